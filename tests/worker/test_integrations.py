@@ -59,7 +59,7 @@ class TestImports:
         importlib.invalidate_caches()
         with pytest.raises(OSError):
             importlib.import_module("frame.late")
-        (tmp_path / "frame" / "late.py").write_text("value = 12345")
+        (tmp_path / "frame" / "late.py").write_text("value = 1")  # of another size, by which Python sees that it is new
         importlib.import_module("frame.late")
         assert seen == ["made"]
 

@@ -8,6 +8,9 @@ import textwrap
 
 import pytest
 
+from orch_core.agent.environment import worker_environment
+from orch_core.contracts.ids import JobName, WorkerId
+from orch_core.contracts.job import JobSpec
 from orch_core.worker import nursery
 
 
@@ -84,6 +87,6 @@ def test_pyarrow_starts_no_thread_that_would_forbid_to_fork():
     look = (
         "import os, pyarrow; print(*(open(f'/proc/self/task/{t}/comm').read() for t in os.listdir('/proc/self/task')))"
     )
-    env = {**os.environ, **nursery.QUIET}
+    env = worker_environment(os.environ, JobSpec(JobName("test"), seed=7), WorkerId("w0.1"))
     said = subprocess.run([sys.executable, "-c", look], env=env, capture_output=True, text=True, check=True).stdout
     assert "jemalloc" not in said
