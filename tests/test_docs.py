@@ -35,6 +35,8 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "orch coordinator": "it needs a second host; tests/integration has some",
     "orch agent": "it needs a second host; tests/integration has some",
     "orch run --on": "it needs other hosts; the tests of plugins/launch_* have some",
+    "orch has no part in it": "it needs a framework and its data; plugins/integration_* test such scripts",
+    "any worker may die": "it needs a framework and its data; plugins/integration_* test such scripts",
     "srun": "it needs SLURM",
     "sudo": "it needs systemd, which checks the unit itself",
     "journalctl": "it needs systemd",
@@ -164,7 +166,7 @@ class Reader:
         self.folder = folder
         fast = {"OMP_NUM_THREADS": "1", "ORCH_SEED": "7"}  # see orch_core.testing.warm
         self.env = os.environ | fast | {"ORCH_HOME": str(folder / "home")}
-        for page in MANUAL:
+        for page in [*MANUAL, TREE / "docs" / "quick-start.md"]:  # pages on frameworks have a train.py, too
             for name, text in blocks(page).items():
                 if "/" not in name:
                     (folder / name).write_text(text)
