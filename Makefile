@@ -26,10 +26,10 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv run test check oldest transformers lightning upgrades platforms sim chaos engines judge bench gpu protos wheels format clean
+.PHONY: help venv run test check oldest frameworks transformers lightning upgrades platforms sim chaos engines judge bench gpu protos wheels format clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 venv: $(STAMP) ## Make .venv with everything installed (the other commands install what they need)
 
@@ -75,13 +75,17 @@ oldest: $(STAMP) ## Install the oldest versions that orch allows, and train with
 		cd $$scratch && \
 		venv/bin/orch run --workers 2 --dashboard --dashboard-port 0 $(CURDIR)/examples/digits/train.py
 
+frameworks: $(STAMP) ## Test the adapters with the newest versions, also with pretrained models and with streams
+	ORCH_CHAOS=full $(PY) -m pytest $(wildcard plugins/integration_*) $(ARGS)
+
 # Beside what is in .venv, which has the newest one, with what else it cannot use from there.
 OLD_TRANSFORMERS := transformers==5.4.0 accelerate==1.12.0 tokenizers==0.22.2 huggingface_hub==1.33.0 kernels==0.12.3 \
 	httpx==0.28.1 httpcore==1.0.9 h11==0.16.0
 transformers: $(STAMP) ## Test the adapter for transformers with the oldest version that it allows
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
 		$(PIP) install --quiet --no-deps --target $$scratch $(OLD_TRANSFORMERS) && \
-		TRANSFORMERS=$$scratch $(PY) -m pytest plugins/integration_transformers/tests/test_jobs.py $(ARGS)
+		TRANSFORMERS=$$scratch $(PY) -m pytest plugins/integration_transformers/tests/test_jobs.py \
+			plugins/integration_transformers/tests/test_loops.py $(ARGS)
 
 lightning: $(STAMP) ## Test the adapter for Lightning with the oldest version that it allows
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \

@@ -68,6 +68,8 @@ BENCHMARKS = (
         "--batch 96 --only orch mlp-1m --pairs 1 --seconds 1",
     ),
     Benchmark("loops", "loops.py", "", "--epochs 8 --widths 24"),
+    Benchmark("streams", "streams.py", "", "--epochs 2 --widths 24 --samples 100000"),
+    Benchmark("frameworks", "frameworks.py", "--pairs 1", None),
     Benchmark("dataplane", "dataplane.py", "", "--members 2 --seconds 0.2"),
     Benchmark("fluid", "fluid.py", "--rounds 2", "--rounds 1"),
     Benchmark("allocator", "allocator.py", "--rounds 1", "--rounds 1 --steps 10"),

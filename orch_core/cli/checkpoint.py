@@ -223,7 +223,8 @@ def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "
     written = datetime.fromtimestamp(manifest["written_at"]).strftime("%Y-%m-%d %H:%M:%S")
     yield "job", f"{manifest['job']}, seed {manifest['seed']}, shards {shown(header['cuts'])}, {manifest['script']}"
     step = cursor.made(manifest["step"])
-    yield "step", f"{step}: {cursor}, of {epochs} epochs of {samples:,} samples in batches of {batch_size}"
+    data = f"{samples:,} samples" if samples else "a stream"
+    yield "step", f"{step}: {cursor}, of {epochs} epochs of {data} in batches of {batch_size}"
     yield "logged", ", ".join(f"{name} {value:.4g}" for name, value in manifests.values(manifest).items()) or "nothing"
     yield "written", f"{written} with torch {manifest['torch']}"
     sizes = [row["bytes"] for row in manifest["parts"]]

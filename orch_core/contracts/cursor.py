@@ -9,6 +9,7 @@ from orch_core.contracts.ids import Made, Step
 EVALUATION = -1  # in place of a trip through a batch: an exchange between two steps, which is none itself
 UPDATE = -2  # the same: an optimizer has updated parameters that have owners
 GATHERING = -3  # the same: each worker's script says something to all others
+SURVEY = -4  # the same: the members look into the lanes of a stream
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,8 @@ class Cursor:
             return f"an optimizer's step after batch {self.batch} of epoch {self.epoch}"
         if self.trip == GATHERING:
             return f"run.sum() or run.gather() in epoch {self.epoch}"
+        if self.trip == SURVEY:
+            return f"a look into the stream before batch {self.batch} of epoch {self.epoch}"
         trip = f"trip {self.trip} through " if self.trip else ""
         return f"{trip}batch {self.batch} of epoch {self.epoch}"
 

@@ -141,7 +141,7 @@ class Training:
     """What the loops of the script are, known once a worker has called ``batches``."""
 
     epochs: int
-    samples: int  # N, the data set's length
+    samples: int  # N, the data set's length. 0: it is a stream that does not know it
     batch_size: int  # B, the global one
     drop_last: bool = False  # an epoch's last batch is left out if it is smaller
     regular: bool = True  # all epochs are alike, as far as they have been seen
@@ -153,7 +153,7 @@ class Training:
     @property
     def steps(self) -> int | None:
         """As many as a DataLoader would make; None where nobody can know."""
-        if not self.regular:
+        if not (self.regular and self.samples):
             return self.limit
         steps = self.epochs * self.batches(self.samples) + self.extra
         return steps if self.limit is None else min(steps, self.limit)

@@ -12,6 +12,10 @@ from orch_core.worker.loops.training_loader import TrainingLoader
 from orch_core.worker.session import Session
 from orch_core.worker.setting import read_setting
 from orch_core.worker.state.carried import Carried
+from orch_core.worker.streams.mixing import mixed
+from orch_core.worker.streams.shuffling import shuffled
+
+__all__ = ["Run", "attach", "init", "mixed", "shuffled"]
 
 Item = TypeVar("Item")
 T = TypeVar("T")
@@ -168,7 +172,7 @@ class Run:
         dataset: Any,
         batch_size: int = 1,
         *,
-        shuffle: bool = True,
+        shuffle: bool | None = None,
         sampler: Any = None,
         batch_sampler: Any = None,
         collate_fn: Callable[[list[Any]], Any] | None = None,
@@ -176,8 +180,12 @@ class Run:
         pin_memory: bool = False,
         drop_last: bool = False,
         persistent_workers: bool = False,
+        worker_init_fn: Callable[[int], None] | None = None,
     ) -> Batches:
-        """A data set's batches, as a DataLoader makes them. `batch_size` is the global one: all workers share it."""
+        """A data set's batches, as a DataLoader makes them. `batch_size` is the global one: all workers share it.
+
+        A map-style data set is shuffled unless `shuffle` is False.
+        """
         return self._session.loops.make_batches(
             dataset,
             batch_size,
@@ -189,6 +197,7 @@ class Run:
             pin_memory=pin_memory,
             drop_last=drop_last,
             persistent_workers=persistent_workers,
+            worker_init_fn=worker_init_fn,
         )
 
     def evaluate(

@@ -33,11 +33,16 @@ from orch_core.worker.state.prepared import Prepared
 LEFT_BEHIND = "gradients were computed from {}, which an earlier pass had left behind"
 DIFFERENT = "a new worker got another gradient than the others from the same data"
 OTHER_DATA = "the job has gone on within an epoch, and reads other data there than before"
+OTHER_SAMPLES = "a stream gave other samples when it was read again, so some may be left out or come twice"
 CARRY = (
     "Another worker does not have it, so the weights depend on which worker computes what. Let run.carry() hold it: "
     "see Values that are carried over in docs/training-api.md"
 )
 ADVICE = {
+    OTHER_SAMPLES: (
+        "Its data have changed, or it draws random numbers that orch does not seed: seed them with "
+        "torch.initial_seed() in its __iter__. See docs/streams.md"
+    ),
     DIFFERENT: (
         "It lacks something that your script has made before, or draws random numbers that orch does not seed. Let "
         "run.keep() hold what the outer body changes, and run.carry() what a pass changes: see docs/training-api.md"

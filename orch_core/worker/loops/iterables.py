@@ -6,11 +6,10 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from orch_core.contracts.ids import Made
-from orch_core.worker.loops.loader import Loader
 from orch_core.worker.loops.stopwatch import LOSS
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import Loops
+    from orch_core.worker.loops.loops import AnyLoader, Loops
 
 
 class Epochs:
@@ -34,7 +33,7 @@ class Epochs:
 class Batches:
     """``for batch in run.batches(dataset, batch_size=240)``: this epoch's steps. Its length is a whole epoch's."""
 
-    def __init__(self, loops: "Loops", loader: Loader) -> None:
+    def __init__(self, loops: "Loops", loader: "AnyLoader") -> None:
         self._loops = loops
         self._loader = loader
 
@@ -59,6 +58,16 @@ class Batch:
     def size(self) -> int:
         """In samples, over all passes."""
         return self._loops.steps.cursor.size
+
+    @property
+    def number(self) -> int:
+        """How many come before it in this loop, also on a worker that has joined later."""
+        return self._loops.steps.cursor.batch
+
+    @property
+    def is_last(self) -> bool:
+        """No other batch follows it in this loop."""
+        return self._loops.is_last_batch
 
     @property
     def part(self) -> range:

@@ -1,4 +1,4 @@
-"""Loads a shard's samples. Map-style data sets only: which samples these are must not depend on the worker.
+"""Loads a shard's samples of a map-style data set: which samples these are does not depend on the worker.
 
 With ``num_workers=0`` the script's process loads; otherwise processes of :mod:`orch_core.worker.loops.pool` do, ahead
 of time, for the shards that are dealt to this worker. Every sample is loaded under its own seed, and loading leaves the
@@ -8,11 +8,12 @@ script's generators as they were.
 import copy
 import zlib
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
-from typing import Any
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from torch.utils.data import IterableDataset, Subset, TensorDataset, default_collate
+from torch.utils.data import Subset, TensorDataset, default_collate
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.ids import Shard
@@ -23,12 +24,17 @@ from orch_core.worker.loops.samples import Samples, ShardSamples
 from orch_core.worker.loops.sampling import ReadingOrder, Sampling, checksum
 from orch_core.worker.loops.seeds import Generators, seed_of
 
+if TYPE_CHECKING:
+    from orch_core.worker.streams.loader import StreamLoader
+
 TASTED = 256  # numbers of each tensor
 AHEAD = 2  # tasks per loader process that are under way or done and not yet used
 
 
 class Loader:
     """One loop over ``run.batches``: what it reads, and the processes that load it."""
+
+    is_far = False  # any sample is found at once
 
     def __init__(
         self,
@@ -42,20 +48,19 @@ class Loader:
         pin_memory: bool = False,
         persistent_workers: bool = False,
         worker_init_fn: Callable[[int], None] | None = None,
-        shuffle: bool = True,
+        shuffle: bool | None = None,
         drop_last: bool = False,
         sampler: Any = None,
         batch_sampler: Any = None,
     ) -> None:
         self.dataset = dataset
         length, subset = samples_in(dataset), subset_of(dataset)
-        sampling = Sampling(length, batch_size, shuffle, drop_last, sampler, batch_sampler, subset)
+        sampling = Sampling(length, batch_size, shuffle is None or shuffle, drop_last, sampler, batch_sampler, subset)
         sampling.check()
         self.sampling = sampling.unbatched
         if batch_sampler is None:
             check_batch(length, batch_size, drop_last=drop_last and sampler is None)
-        if type(num_workers) is not int or num_workers < 0:
-            raise ConfigurationError(f"num_workers is {num_workers!r}: it is a number of processes, 0 for none")
+        check_processes(num_workers)
         self._seed = seed
         self._device = device
         self._pin = pin_memory and torch.cuda.is_available()
@@ -73,11 +78,11 @@ class Loader:
         """Batches in a whole epoch, also if an earlier run has read a part of this one."""
         return self.sampling.count() if self._order is None else len(self._order)
 
-    def begin(self, epoch: int, turn: int = 0, before: "Loader | None" = None) -> None:
+    def begin(self, epoch: int, turn: int = 0, before: "Loader | StreamLoader | None" = None) -> None:
         """The epoch's loop number `turn` begins. `before`: the loader of the last one, whose processes end, or go on
         here if that was wished."""
         if before is not None and before is not self:
-            if self._persists and self._samples.same_as(before._samples):
+            if self._persists and isinstance(before, Loader) and self._samples.same_as(before._samples):
                 self._pool, before._pool = before._pool, self._pool
             before.close()
         self.epoch, self._order = epoch, self.order_of(epoch, turn)
@@ -86,9 +91,13 @@ class Loader:
         """Of that loop. Another order for each, if they are shuffled."""
         return self.sampling.order(seed_of("turn", self._seed, turn) if turn else self._seed, epoch)
 
-    def reads_the_same_as(self, other: "Loader") -> bool:
+    @property
+    def is_foreseeable(self) -> bool:
+        return self.sampling.is_foreseeable
+
+    def reads_the_same_as(self, other: "Loader | StreamLoader") -> bool:
         """As far as that can be seen beforehand: a data set of the script's own may have changed inside."""
-        if self.sampling != other.sampling:
+        if not isinstance(other, Loader) or self.sampling != other.sampling:
             return False
         old, new = other.dataset, self.dataset
         if type(old) is not TensorDataset or type(new) is not TensorDataset:
@@ -110,7 +119,8 @@ class Loader:
     def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
         cuts, number = self.cuts(start, shards), self.order.number(start)
         samples = self.order.samples[start + cuts[shard] : start + cuts[shard + 1]]
-        return ShardSamples(self.epoch, number, shard, samples.tolist() if isinstance(samples, np.ndarray) else samples)
+        listed = samples.tolist() if isinstance(samples, np.ndarray) else samples
+        return ShardSamples(self.epoch, number, shard, listed, start)
 
     def whole(self, start: int) -> Sequence[Any]:
         """The samples of the batch that begins there."""
@@ -132,7 +142,14 @@ class Loader:
             finally:
                 generators.put_back()
         self.taste = 0 if self._fast else taste(loaded)
-        return self._moved(loaded)
+        return moved(loaded, self._device, pin=self._pin)
+
+    def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
+        """For a trip whose gradient does not count. `other`: the script did not like the task's own samples."""
+        return self.load(replace(task, samples=self.whole(task.start)[-len(task.samples) :]) if other else task)
+
+    def go_past(self, said: Sequence[str] = ()) -> None:
+        """The batch is done. Nothing has to be remembered of it."""
 
     def expect(self, wanted: Sequence[tuple[int, Shard]], shards: int) -> None:
         """Load these ahead, in this order; whatever else was loaded or is waiting is dropped. `wanted`: where a batch
@@ -149,29 +166,31 @@ class Loader:
         if self._pool is not None:
             self._pool.close()
 
-    def _moved(self, loaded: Any) -> Any:
-        if self._pin:
-            loaded = _map(loaded, lambda tensor: tensor.pin_memory())
-        if self._device.type == "cpu":
-            return loaded
-        device = self._device
-        return _map(loaded, lambda tensor: tensor.to(device, non_blocking=self._pin), lambda thing: thing.to(device))
+
+def moved(loaded: Any, device: torch.device, *, pin: bool) -> Any:
+    """What a collate function has returned, on the device."""
+    if pin:
+        loaded = _map(loaded, lambda tensor: tensor.pin_memory())
+    if device.type == "cpu":
+        return loaded
+    return _map(loaded, lambda tensor: tensor.to(device, non_blocking=pin), lambda thing: thing.to(device))
+
+
+def check_processes(num_workers: int) -> None:
+    if type(num_workers) is not int or num_workers < 0:
+        raise ConfigurationError(f"num_workers is {num_workers!r}: it is a number of processes, 0 for none")
 
 
 def samples_in(dataset: Any) -> int:
     """The data set's length. Raises LoopError for what is not map-style."""
-    if isinstance(dataset, IterableDataset):
-        raise LoopError(
-            f"{type(dataset).__name__} is an IterableDataset, whose samples have no numbers: batches() takes "
-            f"map-style data sets only; give it __len__ and __getitem__, or read the stream into a list or files first"
-        )
     if isinstance(dataset, torch.utils.data.DataLoader):
         raise LoopError(
             "batches() takes the data set itself, not a DataLoader: pass loader.dataset, batch_size and so on"
         )
     if not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
         raise LoopError(
-            f"a {type(dataset).__name__} is not a map-style data set: batches() needs one with __len__ and __getitem__"
+            f"a {type(dataset).__name__} is not a map-style data set, with __len__ and __getitem__, nor an "
+            f"IterableDataset: make it one of the two"
         )
     return len(dataset)
 

@@ -20,9 +20,10 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import torch
+from torch.utils.data import IterableDataset
 
 from orch_core import failpoints
 from orch_core.contracts.cursor import Cursor
@@ -35,19 +36,21 @@ from orch_core.worker.loops.evaluation import Evaluation
 from orch_core.worker.loops.exactness import OTHER_DATA
 from orch_core.worker.loops.iterables import Batch, Batches, Epochs
 from orch_core.worker.loops.loader import Loader
-from orch_core.worker.loops.partly_read import PartlyRead, next_start, why_anew
+from orch_core.worker.loops.partly_read import PartlyRead, next_start, why_anew, why_other_kind
 from orch_core.worker.loops.passes import Passes, Said
 from orch_core.worker.loops.seeds import after_seed, epoch_seed, seed_all, step_seed
 from orch_core.worker.loops.stopwatch import LOSS, Stopwatch
 from orch_core.worker.loops.trips import Trips
 from orch_core.worker.state.prepared import NamedBuffer
 from orch_core.worker.state.variables import LoopVariables
+from orch_core.worker.streams.loader import StreamLoader
 from orch_core.worker.view.handover import Ended
 
 if TYPE_CHECKING:
     from orch_core.worker.session import Session
 
 T = TypeVar("T")
+AnyLoader: TypeAlias = Loader | StreamLoader
 
 SUM = "run.sum()"  # among what an epoch's evaluations have come to
 MOST_EPOCHS = 2**31  # where the number of steps ends training
@@ -70,7 +73,7 @@ class Loops:
         self._count: int | None = None  # epochs
         self._limit: int | None = None  # steps
         self._begins_at = 0, 0  # a new job: an epoch, and samples of it
-        self._loader: Loader | None = None
+        self._loader: AnyLoader | None = None
         self._fault: BaseException | None = None
         self.in_epochs = False
         self._in_batches = False
@@ -261,7 +264,7 @@ class Loops:
             raise self.wrong("run.batches() after the end of training: there are no more steps to run")
         return Batches(self, self.make_loader(dataset, batch_size, **options))
 
-    def batches(self, loader: Loader, call: str = "run.batches()") -> Iterator[Batch]:
+    def batches(self, loader: AnyLoader, call: str = "run.batches()") -> Iterator[Batch]:
         """`call`: what the script loops over."""
         self.check()
         if not self.in_epochs:
@@ -272,7 +275,7 @@ class Loops:
         self.steps.gradients.is_ordinary = call == "run.loader()"
         return self._batches(loader)
 
-    def _batches(self, loader: Loader) -> Iterator[Batch]:
+    def _batches(self, loader: AnyLoader) -> Iterator[Batch]:
         steps, before = self.steps, self._loader
         if self._turn and not self._whole and self._is_through:  # training has ended in the loop before
             self._in_batches = False
@@ -281,7 +284,7 @@ class Loops:
         loader.begin(self.epoch, self._turn, before)
         self._loader, self._turn = loader, self._turn + 1
         order = loader.order
-        self._first, self._samples = self._samples, self._samples + len(order.samples)
+        self._first, self._samples = self._samples, self._samples + order.span
         if steps.history.training is None or steps.applied is None:
             self._session.get_ready(self._training(loader))
         if steps.applied is None:
@@ -290,7 +293,7 @@ class Loops:
             self._resume(loader)
             steps.train(self._training(loader))
         self._next = self._start_of(steps.cursor)
-        if self._resumed is not None and order.batch(self._next):
+        if self._resumed is not None and isinstance(loader, Loader) and order.batch(self._next):
             self._compare_data(loader, self._resumed)
         trains = self._turn > 1  # the script's code after an epoch expects that there was a step in it
         try:
@@ -306,39 +309,53 @@ class Loops:
                 yield self._batch
                 self._outer_body_over()
                 self._batch = self._newest = None
-                steps.leave_batch()
+                if self._inner_done:
+                    steps.leave_batch()
+                else:
+                    loader.go_past()
                 self._next = self._after()
         except GeneratorExit:
-            self._leave_batches(last=not order.batch(self._after()))
+            self._leave_batches(last=self.is_last_batch)
             raise
         self._in_batches, self._whole = False, not order.batch(self._next)
         if not self._is_later(steps.cursor):
             steps.leave_batches(self._cursor(self._next), whole=self._whole, over=self._is_through)
         seed_all(after_seed(self.seed, self.epoch, self._turn), self.generator)
 
-    def _watch_for_changes(self, loader: Loader, before: Loader | None) -> None:
+    def _watch_for_changes(self, loader: AnyLoader, before: AnyLoader | None) -> None:
         """An epoch is irregular if a worker that joins in the middle of it would read other data, or count
         differently."""
         steps = self.steps
         if before is None:
-            steps.history.irregular = steps.history.irregular or not loader.sampling.is_foreseeable
+            steps.history.irregular = steps.history.irregular or not loader.is_foreseeable
         elif not loader.reads_the_same_as(before):
             steps.history.irregular = True
         self._repeats = self._repeats or self._turn > 0
 
-    def _training(self, loader: Loader) -> Training:
+    def _training(self, loader: AnyLoader) -> Training:
         assert self._count is not None
-        steps, order = self.steps, loader.order
+        steps = self.steps
         extra, regular = 0, not (steps.history.irregular or steps.history.trips > 1 or self._repeats)
+        if isinstance(loader, StreamLoader):
+            return Training(
+                self._count, loader.length, loader.order.usual, loader.order.drop_last, regular, self._limit
+            )
+        order = loader.order
         if regular:
             left = order.count(self._start_of(steps.cursor)) + (self._count - self.epoch - 1) * len(order)
             extra = steps.made + left - self._count * len(order)
         return Training(self._count, len(order.samples), order.usual, order.drop_last, regular, self._limit, extra)
 
-    def _resume(self, loader: Loader) -> None:
+    def _resume(self, loader: AnyLoader) -> None:
         """If the job has begun with a checkpoint from within this epoch, find out where that is in this loop."""
 
         def find(left: PartlyRead) -> int | str:
+            stream = self.steps.history.stream
+            was_stream = stream is not None and stream.epoch == left.cursor.epoch
+            if stream is not None and was_stream and isinstance(loader, StreamLoader):
+                return max(left.cursor.offset, stream.turn * loader.order.span + stream.read)  # more after a `break`
+            if was_stream or isinstance(loader, StreamLoader):
+                return why_other_kind(left, was_stream=was_stream)
             order = loader.order_of(self.epoch, left.turn)
             start = next_start(order, loader.sampling, left)
             if start is None:
@@ -363,7 +380,7 @@ class Loops:
     def _start_of(self, cursor: Cursor) -> int:
         """Where in the present loop the script continues; the loop's end if it continues after this loop."""
         assert self._loader is not None
-        end = len(self._loader.order.samples)
+        end = self._loader.order.span
         if cursor.epoch != self.epoch:
             return 0 if cursor.epoch < self.epoch else end
         return min(max(0, cursor.offset - self._first), end)
@@ -395,22 +412,32 @@ class Loops:
 
     def _begin(self, start: int, trip: int = 0) -> Made | None:
         """The next step, which goes through the batch that begins there. None: there is none in this epoch."""
-        loader, steps = self._loader, self.steps
-        assert loader is not None
-        cursor, order = self._cursor(start, trip), loader.order
-        if steps.begin(cursor, last=not order.batch(order.batch(start).stop)) is None or self._is_later(steps.cursor):
+        loader = self._loader
+        if not self._open(start, trip):
             return None
+        while isinstance(loader, StreamLoader) and not trip and (nearer := loader.prepare(self.start)) is not None:
+            self.steps.history.cursor = self._cursor(nearer)
+            if not (loader.order.batch(nearer) and self._open(nearer)):
+                return None
+        self._watch.begin(self.steps.made)
+        self.load_ahead()
+        return self.steps.made
+
+    def _open(self, start: int, trip: int = 0) -> bool:
+        """False: training is over, or a state has arrived from after this loop."""
+        assert self._loader is not None
+        steps, cursor = self.steps, self._cursor(start, trip)
+        if steps.begin(cursor, last=self._loader.order.is_last(start)) is None or self._is_later(steps.cursor):
+            return False
         if steps.cursor is not cursor:  # a state has arrived: compare what this script reads there with the others
             steps.epoch.begin_step()
-            steps.history.cursor = self._cursor(self._start_of(steps.cursor), steps.cursor.trip)
-        self._watch.begin(steps.made)
-        self.load_ahead()
-        return steps.made
+            steps.history.cursor = self._cursor(self.start, steps.cursor.trip)
+        return True
 
     def load_ahead(self) -> None:
         """Loader processes may begin with what comes after the present pass."""
-        assert self._loader is not None
-        self._loader.expect(self._ahead(self._loader), self.steps.cursor.shards)
+        if isinstance(self._loader, Loader) and self._loader.ahead:
+            self._loader.expect(self._ahead(self._loader), self.steps.cursor.shards)
 
     def _ahead(self, loader: Loader) -> list[tuple[int, Shard]]:
         """What this worker will read next, as far as it is known."""
@@ -440,7 +467,7 @@ class Loops:
             raise self.wrong(
                 f"step {batch.step} ended without its inner loop: put forward and backward into `for ... in batch:`"
             )
-        else:
+        elif isinstance(self._loader, Loader):  # a stream may have no next epoch for which new workers could wait
             self.steps.history.irregular = True  # a batch that was only skipped is no step: the next one is
 
     def _tell_step(self) -> None:
@@ -469,7 +496,7 @@ class Loops:
         self._whole = last and self._inner_done
         if self._whole:
             self.steps.leave_batch()
-        else:
+        elif not (isinstance(self._loader, StreamLoader) and self._inner_done and self._is_through):
             self.steps.history.irregular = True
         self._batch = None
 
@@ -515,6 +542,11 @@ class Loops:
         """Where the open batch begins in the present loop."""
         return self._start_of(self.steps.cursor)
 
+    @property
+    def is_last_batch(self) -> bool:
+        """Of the present loop."""
+        return self._loader is not None and self._loader.order.is_last(self.start)
+
     def passes_of(self, batch: Batch) -> Passes:
         assert self._loader is not None
         return Passes(self, self._loader, self._watch, batch.step, self.start)
@@ -557,13 +589,20 @@ class Loops:
     def variables(self) -> LoopVariables:
         return self._session.variables
 
-    def make_loader(self, dataset: Any, batch_size: int, **options: Any) -> Loader:
+    def make_loader(self, dataset: Any, batch_size: int, **options: Any) -> AnyLoader:
         """`options`: as :class:`Loader` has them."""
-        return Loader(dataset, batch_size, seed=self.seed, device=self._session.device, **options)
+        options |= {"seed": self.seed, "device": self._session.device}
+        if isinstance(dataset, IterableDataset):
+            return StreamLoader(dataset, batch_size, steps=self.steps, has_batch_norm=self._has_batch_norm, **options)
+        return Loader(dataset, batch_size, **options)
 
-    def trips(self, loader: Loader) -> Trips:
+    def _has_batch_norm(self) -> bool:
+        return any(buffer.name.endswith("running_mean") for buffer in self.buffers)
+
+    def trips(self, loader: AnyLoader) -> Trips:
         """The script's loop over ``run.loader``."""
-        return Trips(self, loader, shares=not self._session.setting.alone or self.steps.cursor.shards > 1)
+        setting = self._session.setting
+        return Trips(self, loader, shares=not setting.alone or self.steps.cursor.shards > 1 or bool(setting.spec.cuts))
 
     def log_loss(self, loss: torch.Tensor | Sequence[torch.Tensor]) -> None:
         """In a pass: what it was, unless the script says so itself."""
@@ -575,7 +614,13 @@ class Loops:
 
     def make_evaluation(self, dataset: Any, batch_size: int, **options: Any) -> Evaluation:
         self.check()
-        return Evaluation(self, self.make_loader(dataset, batch_size, shuffle=False, **options))
+        loader = self.make_loader(dataset, batch_size, shuffle=False, **options)
+        if isinstance(loader, StreamLoader):
+            raise ConfigurationError(
+                "run.evaluate() shares out numbered samples, and was given an IterableDataset: give it list(dataset), "
+                "or loop over run.loader(dataset, ...) under torch.no_grad()"
+            )
+        return Evaluation(self, loader)
 
     def evaluate(self, evaluation: Evaluation) -> Iterator[Any]:
         self.check()

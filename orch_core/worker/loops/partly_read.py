@@ -43,6 +43,12 @@ def next_start(order: ReadingOrder, sampling: Sampling, left: PartlyRead) -> int
     return left.offset if same else None
 
 
+def why_other_kind(left: PartlyRead, *, was_stream: bool) -> str:
+    """For people, if the script has changed from a stream to a map-style data set, or back."""
+    before = "a stream" if was_stream else "a map-style data set"
+    return f"epoch {left.cursor.epoch} begins anew: a part of it was read before, but from {before}"
+
+
 def why_anew(order: ReadingOrder, left: PartlyRead) -> str:
     """For people."""
     before, now = left.training.samples, len(order.samples)

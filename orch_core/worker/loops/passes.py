@@ -18,16 +18,12 @@ from torch import Tensor
 
 from orch_core.contracts.ids import Made, Shard
 from orch_core.local.journal import DATA, FORWARD, SYNC
-from orch_core.worker.loops.loader import Loader
-from orch_core.worker.loops.samples import ShardSamples
+from orch_core.worker.loops.samples import FEW, NO_SHARD, ShardSamples
 from orch_core.worker.loops.seeds import pass_seed, seed_all
 from orch_core.worker.loops.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import Loops
-
-FEW = 2  # samples: BatchNorm wants more than one
-NO_SHARD = Shard(-1)
+    from orch_core.worker.loops.loops import AnyLoader, Loops
 
 
 @dataclass(slots=True)
@@ -44,7 +40,7 @@ class Said:
 class Passes:
     """Each step has new ones, from the script's inner loop to its end. `start`: where its batch begins."""
 
-    def __init__(self, loops: "Loops", loader: Loader, watch: Stopwatch, step: Made, start: int) -> None:
+    def __init__(self, loops: "Loops", loader: "AnyLoader", watch: Stopwatch, step: Made, start: int) -> None:
         self._loops, self._steps, self._loader, self._watch = loops, loops.steps, loader, watch
         self.step, self._start = step, start
         self._shards = self._steps.cursor.shards
@@ -59,6 +55,8 @@ class Passes:
         """The shard to compute next. None: the step is applied, and the mean gradient is in `.grad`."""
         while (shard := self._steps.next_pass()) is not None and not self._share(shard):
             self._steps.leave_empty(shard)
+        if shard is None:
+            self._loader.go_past(self._steps.work.gathered)
         return shard
 
     def _share(self, shard: Shard) -> float:
@@ -72,8 +70,11 @@ class Passes:
 
     def begin(self, shard: Shard) -> Any:
         """Its samples, and everything as each pass over it finds it."""
-        data = self.load(shard)
+        work = self._steps.work
+        spare = work.task is not None and work.task.rehearsal and self._loader.is_far  # a follower must keep up
+        data = self._load(self._loader.task(self._start, self._shards, shard), spare=spare)
         self.count()
+        work.rehearsed = work.rehearsed and not spare
         return data
 
     def load(self, shard: Shard) -> Any:
@@ -85,11 +86,9 @@ class Passes:
         a whole shard. `late`: the step is applied, and the script did not like the first samples."""
         shard = next(shard for shard in map(Shard, range(self._shards)) if self._share(shard))
         task = self._loader.task(self._start, self._shards, shard)
-        if late:
-            task = replace(task, samples=self._loader.whole(self._start)[-len(task.samples) :])
         if not self._steps.carried.names:
             task = replace(task, shard=NO_SHARD, samples=task.samples[-FEW:])
-        return self._load(task, late=late)
+        return self._load(task, spare=True, late=late)
 
     def copy_buffers(self) -> list[Tensor]:
         return [buffer.tensor.clone() for buffer in self._loops.buffers]
@@ -104,7 +103,7 @@ class Passes:
         self._steps.carried.leave()
         self._loops.end_pass()
 
-    def _load(self, task: ShardSamples, *, late: bool = False) -> Any:
+    def _load(self, task: ShardSamples, *, spare: bool = False, late: bool = False) -> Any:
         self._watch.enter(DATA)
         steps, loader = self._steps, self._loader
         self._task, self._said = task, self._loops.begin_pass(task.shard, task.samples)
@@ -112,7 +111,7 @@ class Passes:
             self._said.part = range(self._cuts[task.shard], self._cuts[task.shard + 1])
         if loader.ahead:
             self._loops.load_ahead()
-        data = loader.load(task)
+        data = loader.load_spare(task, other=late) if spare else loader.load(task)
         self._taste = loader.taste
         if not late:
             steps.restore_buffers()

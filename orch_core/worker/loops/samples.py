@@ -7,6 +7,9 @@ from typing import Any
 from orch_core.contracts.ids import Shard
 from orch_core.worker.loops.seeds import sample_seed, seed_of, seed_sample
 
+FEW = 2  # samples of a trip that does not count: BatchNorm wants more than one
+NO_SHARD = Shard(-1)
+
 
 @dataclass(frozen=True, slots=True)
 class ShardSamples:
@@ -16,6 +19,7 @@ class ShardSamples:
     batch: int
     shard: Shard
     samples: Sequence[Any]
+    start: int = 0  # of the batch
 
     @property
     def key(self) -> tuple[int, int, Shard]:

@@ -35,6 +35,14 @@ class ReadingOrder:
         """In batches."""
         return self.count(0)
 
+    @property
+    def span(self) -> int:
+        """What a loop takes up of its epoch, in samples."""
+        return len(self.samples)
+
+    def is_last(self, start: int) -> bool:
+        return not self.batch(self.batch(start).stop)
+
     def count(self, start: int) -> int:
         """Batches from there on."""
         if self.starts:

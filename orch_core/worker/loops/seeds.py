@@ -83,6 +83,12 @@ class Generators(NamedTuple):
     def now(cls) -> "Generators":
         return cls(torch.default_generator.get_state(), np.random.get_state(), random.getstate())
 
+    def moved(self, other: "Generators") -> set[str]:
+        """Those that have another state there."""
+        same_numpy = all(np.array_equal(one, two) for one, two in zip(self.numpy, other.numpy, strict=True))
+        same = torch.equal(self.torch, other.torch), same_numpy, self.python == other.python
+        return {name for name, is_same in zip(self._fields, same, strict=True) if not is_same}
+
     def put_back(self) -> None:
         torch.default_generator.set_state(self.torch)
         np.random.set_state(self.numpy)

@@ -10,7 +10,7 @@ import time
 from dataclasses import replace
 
 from orch_core import failpoints, telemetry
-from orch_core.contracts.cursor import EVALUATION, GATHERING, UPDATE, Cut
+from orch_core.contracts.cursor import EVALUATION, GATHERING, SURVEY, UPDATE, Cut
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobSpec
@@ -71,7 +71,7 @@ class StepEnd:
             task.deal,
             task.index,
             group,
-            stop=self._stepper.ends(wanted=stop),
+            stop=cursor.trip != SURVEY and self._stepper.ends(wanted=stop),  # a script expects a step in each epoch
             digests=digests,
             cursor=cursor,
             cut=self._stepper.ordered,
@@ -79,7 +79,7 @@ class StepEnd:
             taste=work.taste,
             learnt=state.exactness.learnt,
             inexact=state.exactness.found,
-            said=work.said,
+            said="\n".join(work.found) if is_step or cursor.trip == SURVEY else work.said,
             saves=self._checkpoints.willing(
                 self._stepper.save,
                 state.made + is_step,
@@ -162,13 +162,12 @@ class StepEnd:
             ):
                 return
         self._links.agree()
-        evaluated = None
+        evaluated, work.gathered = None, [part.said for part in results.parts]
         if state.cursor.trip == EVALUATION:
             evaluated = work.evaluated = Totals(results.totals).means
             self._end_exchange(work)
             state.remember(evaluated)
-        elif state.cursor.trip == GATHERING:
-            work.gathered = [part.said for part in results.parts]
+        elif state.cursor.trip in (GATHERING, SURVEY):
             self._end_exchange(work)
         elif state.cursor.trip == UPDATE:
             if isinstance(results, Results) and isinstance(values := results.rounds.get(VALUES), tuple):

@@ -27,7 +27,7 @@ from typing import Any, NoReturn
 from torch import Tensor
 
 from orch_core import failpoints
-from orch_core.contracts.cursor import EVALUATION, GATHERING, UPDATE, Cursor
+from orch_core.contracts.cursor import EVALUATION, GATHERING, SURVEY, UPDATE, Cursor
 from orch_core.contracts.document import Finished, Training
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import Made, Shard, Step
@@ -234,6 +234,7 @@ class Steps:
             self.history.cursor = replace(self.cursor, offset=found)
         else:
             self.history.cursor, arrival.anew = self.cursor.entrance(self.cursor.epoch), found
+            self.history.stream = None
             self.epoch.begin_anew()
 
     def begin(self, cursor: Cursor, *, last: bool = False) -> Made | None:
@@ -326,9 +327,16 @@ class Steps:
         self._pass_nothing()
         return self.work.gathered
 
-    def _pass_nothing(self) -> None:
+    def survey(self, look: Callable[[Shard], None]) -> Sequence[str]:
+        """What the readers of all members find in a stream. `look` is called for this member's shards."""
+        self._begin_exchange(SURVEY, 0)
+        self._pass_nothing(look)
+        return self.work.gathered
+
+    def _pass_nothing(self, look: Callable[[Shard], None] = lambda shard: None) -> None:
         """The exchange has no shards to compute."""
         while (shard := self.next_pass()) is not None:
+            look(shard)
             self.work.passes -= 1
             self._report(shard, Totals())
 

@@ -4,7 +4,14 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, default_collate
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    default_collate,
+)
 from torch.utils.data.distributed import DistributedSampler
 
 from orch_core.contracts.errors import ConfigurationError
@@ -12,9 +19,10 @@ from orch_core.contracts.ids import Shard
 from orch_core.worker.loops.loader import Loader
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import Loops
+    from orch_core.worker.loops.loops import AnyLoader, Loops
 
 WHOLE = Shard(0)  # a batch is not cut
+NO_SIZE = "run.loader() needs a batch_size, because all workers share each batch: let the data set give single samples"
 
 
 class TrainingLoader:
@@ -27,17 +35,22 @@ class TrainingLoader:
         self._loops = loops
         if isinstance(dataset, DataLoader):
             dataset, options = dataset.dataset, {**_arguments_of(dataset), **options}
+        if isinstance(dataset, IterableDataset) and "batch_size" not in options:
+            raise ConfigurationError(NO_SIZE)
         self._dataset, self._options = dataset, {"batch_size": 1, "shuffle": False, **options}
         self._loader = self._make()
 
-    def _make(self) -> Loader:
+    def _make(self) -> "AnyLoader":
         return self._loops.make_loader(self._dataset, **self._options)
 
     def __len__(self) -> int:
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
-        return self._loops.trips(self._loader) if torch.is_grad_enabled() else self._read(self._make())
+        if torch.is_grad_enabled():
+            return self._loops.trips(self._loader)
+        loader = self._make()
+        return self._read(loader) if isinstance(loader, Loader) else loader.whole_batches(self._loops.epoch)
 
     def _read(self, loader: Loader) -> Iterator[Any]:
         """For a script that only computes something of the data, such as an accuracy."""
@@ -57,6 +70,11 @@ class TrainingLoader:
         """After `loss.backward()`: what the batch's passes have logged, over all its samples, on every worker."""
         self._loops.check()
         return self._loops.steps.history.means
+
+    @property
+    def is_last(self) -> bool:
+        """In a trip: no other batch follows in this loop."""
+        return self._loops.is_last_batch
 
     # ---------------------------------------------------------------- as a DataLoader has them
 
@@ -112,6 +130,8 @@ def _arguments_of(loader: DataLoader[Any]) -> dict[str, Any]:
     if loader.batch_size is None:
         return {**found, "batch_sampler": loader.batch_sampler}
     found |= {"batch_size": loader.batch_size, "drop_last": loader.drop_last}
+    if isinstance(loader.dataset, IterableDataset):
+        return found
     match loader.sampler:
         case RandomSampler(replacement=False, _num_samples=None) | DistributedSampler(shuffle=True):
             return {**found, "shuffle": True}

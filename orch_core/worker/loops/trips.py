@@ -33,11 +33,10 @@ from orch_core.worker.loops import frames
 from orch_core.worker.loops.body import OTHER_LOOP, Body, Done, variables_again
 from orch_core.worker.loops.gradients import Gradients
 from orch_core.worker.loops.iterables import Batch
-from orch_core.worker.loops.loader import Loader
 from orch_core.worker.loops.passes import Passes
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import Loops
+    from orch_core.worker.loops.loops import AnyLoader, Loops
 
 T = TypeVar("T")
 
@@ -55,7 +54,7 @@ class TripStage(Enum):
 class Trips:
     """The iterator of one such loop. `shares`: this worker may have to compute more than one shard of a batch."""
 
-    def __init__(self, loops: "Loops", loader: Loader, *, shares: bool) -> None:
+    def __init__(self, loops: "Loops", loader: "AnyLoader", *, shares: bool) -> None:
         self._loops, self._steps, self._loader = loops, loops.steps, loader
         self._batches = loops.batches(loader, "run.loader()")
         self._variables, self._carried = loops.variables, self._steps.carried

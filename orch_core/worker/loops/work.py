@@ -17,7 +17,8 @@ class Work:
     before: Cursor | None = None  # where the script was when this exchange began, if it is no step of the script
     evaluated: Mapping[str, float] = field(default_factory=dict)  # the means, if it was an evaluation
     said: str = ""  # by this worker's script to all others
-    gathered: Sequence[str] = ()  # what the scripts of all members have said
+    found: list[str] = field(default_factory=list)  # by its readers of a stream, for all others
+    gathered: Sequence[str] = ()  # what all members have said, or found
     compared: tuple[Sequence[str], Sequence[WorkerId]] = ((), ())  # what this step's digests are of, and all members
     task: Pass | None = None  # the newest pass
     began: float = 0.0  # time.perf_counter(), when it did

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field, replace
 
 from orch_core.contracts.cursor import Cursor, Cuts
 from orch_core.contracts.document import Training
+from orch_core.protocol.lanes import Progress
 
 
 @dataclass(slots=True)
@@ -17,6 +18,7 @@ class History:
     trips: int = 0  # through each batch; 0: not known
     means: dict[str, float] = field(default_factory=dict)  # logged in the step before: by its passes
     outer: dict[str, float] = field(default_factory=dict)  # and by its outer body
+    stream: Progress | None = None  # of the newest loop over one
 
     @classmethod
     def first(cls, shards: int) -> "History":

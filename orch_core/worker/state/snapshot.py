@@ -9,6 +9,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from typing import Any, Protocol
 
+import msgspec
+
 from orch_core.contracts.cursor import Cursor, Cut
 from orch_core.contracts.document import Training
 from orch_core.contracts.errors import MalformedMessage
@@ -16,6 +18,7 @@ from orch_core.contracts.ids import Made, Shard, Step, ViewNumber
 from orch_core.dataplane.barrier import STATE_LOST
 from orch_core.dataplane.group import Blob
 from orch_core.dataplane.kept import Decision, Results
+from orch_core.protocol.lanes import Progress
 from orch_core.worker.state.history import History
 
 VERSION = 6
@@ -76,6 +79,7 @@ class Snapshot:
             "training": list(astuple(history.training)),
             "irregular": history.irregular,
             "trips": history.trips,
+            "stream": msgspec.to_builtins(history.stream),
             "over": self.over,
             "means": history.means,
             "outer": history.outer,
@@ -107,6 +111,7 @@ class Snapshot:
                 int(raw.get("trips", 0)),
                 {str(name): float(value) for name, value in raw["means"].items()},
                 {str(name): float(value) for name, value in raw["outer"].items()},
+                msgspec.convert(raw.get("stream"), Progress | None),
             )
             return cls(
                 step,
@@ -122,7 +127,7 @@ class Snapshot:
                 Blob(raw["strategy"], tensors[own:]),
                 origins=tuple(map(str, raw.get("origins", ()))),
             )
-        except (KeyError, TypeError, ValueError) as error:
+        except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
             raise MalformedMessage(f"a state cannot be read: {error!r}") from error
 
 

@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Any, NoReturn
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, Sampler
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sampler
 
 from orch_core import Run
 from orch_core.contracts.errors import ConfigurationError
@@ -78,6 +78,8 @@ class TrainBatches:
     length of an epoch, too. `next_epoch`: begins the job's next one, if there is one.
     """
 
+    sampler: Any
+
     def __init__(
         self,
         run: Run,
@@ -96,21 +98,33 @@ class TrainBatches:
         self.dataset, self.sampler, self.accumulate = loader.dataset, own.sampler, accumulate
         self._micro_size = own.batch_size * devices
         self.batch_size = self._micro_size * accumulate
-        rows = len(own.sampler)  # type: ignore[arg-type]
-        whole = rows - rows % self._micro_size if own.drop_last else rows
-        count = -(-whole // self._micro_size)
-        most = min(limit, count) if isinstance(limit, int) else int(limit * count)
-        self.samples = min(whole, most * self._micro_size)
         self._options: dict[str, Any] = {
             "batch_size": self.batch_size,
-            "sampler": Order(own.sampler, self.samples, partial(validations, len(self))),
             "collate_fn": list if accumulate > 1 else loader.collate_fn,
             "num_workers": loader.num_workers,
             "pin_memory": loader.pin_memory and accumulate == 1,
             "persistent_workers": loader.persistent_workers,
         }
         self._open: Generator[Any] | None = None
+        self._is_whole = False  # the newest batch is its epoch's last one
         self.given = 0  # batches of the present epoch, by the job
+        self._options |= self._reading(loader, limit, validations)
+
+    def _reading(self, loader: Any, limit: int | float, validations: Callable[[int, int], int]) -> dict[str, Any]:
+        """Which samples an epoch has, as arguments of `run.batches`."""
+        self.samples = self._limited(len(self.sampler), limit, drop_last=loader.batch_sampler.drop_last)
+        return {"sampler": Order(self.sampler, self.samples, partial(validations, len(self)))}
+
+    def _limited(self, rows: int, limit: int | float, *, drop_last: bool) -> int:
+        whole = rows - rows % self._micro_size if drop_last else rows
+        count = -(-whole // self._micro_size)
+        most = min(limit, count) if isinstance(limit, int) else int(limit * count)
+        return min(whole, most * self._micro_size)
+
+    @property
+    def longest(self) -> int:
+        """No epoch has more batches."""
+        return len(self)
 
     def __len__(self) -> int:
         return -(-self.samples // self.batch_size)
@@ -122,7 +136,7 @@ class TrainBatches:
             self._open = iter(self._run.batches(self.dataset, **self._options))  # type: ignore[assignment]
             assert self._open is not None
             for batch in self._open:
-                self.given += 1
+                self.given, self._is_whole = self.given + 1, batch.is_last
                 yield GlobalBatch(batch)
             self._open = None
 
@@ -130,7 +144,7 @@ class TrainBatches:
         """The Trainer counts batches, and does not ask whether there is another one after the last."""
         before, self._open = self._open, None
         if before is not None:
-            if self.given >= len(self):
+            if self._is_whole:
                 next(before, None)
             before.close()
         self.given = 0
@@ -159,10 +173,10 @@ class TrainBatches:
 
 def _check(loader: Any) -> None:
     """Raises ConfigurationError for data of which nobody could say who reads what."""
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+    if not isinstance(loader, DataLoader) or loader.batch_sampler is None:
         raise ConfigurationError(
-            f"the Trainer cannot train on orch with a {type(loader).__name__} that has no numbered samples: give it "
-            f"one DataLoader with a map-style dataset"
+            f"the Trainer cannot train on orch with a {type(loader).__name__} that has no batch_size: give it one "
+            f"DataLoader that makes batches of single samples"
         )
     if type(loader.batch_sampler) is not BatchSampler:
         raise ConfigurationError(

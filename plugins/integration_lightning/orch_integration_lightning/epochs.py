@@ -6,6 +6,7 @@ from typing import Any
 from orch_core import Run
 from orch_integration_lightning.batches import TrainBatches
 from orch_integration_lightning.kept import in_steps
+from orch_integration_lightning.streams import StreamBatches
 
 MOST = 2**31 - 1  # where the script sets no limit
 
@@ -19,15 +20,17 @@ class JobEpochs:
     def __init__(self, run: Run, trainer: Any, batches: TrainBatches, *, continues_other: bool) -> None:
         fit = trainer.fit_loop
         in_steps(fit.epoch_loop.batch_progress, batches.accumulate)
-        epoch, length = fit.epoch_progress.current, len(batches)
+        epoch, length = fit.epoch_progress.current, batches.longest
         most = fit.max_epochs if fit.max_epochs >= 0 else MOST
         if trainer.max_steps >= 0 and not continues_other:
             found = run.epochs(steps=min(trainer.max_steps, most * length))
         else:
-            if trainer.max_steps >= 0:
+            if trainer.max_steps >= 0 and not isinstance(batches, StreamBatches):
                 most = min(most, -(-trainer.max_steps // length))
             is_open = epoch.ready > epoch.processed
-            whole, done = divmod(fit.epoch_loop.batch_progress.current.ready if is_open else 0, length)
+            progress = fit.epoch_loop.batch_progress
+            ready = length if progress.is_last_batch else progress.current.ready
+            whole, done = divmod(ready if is_open else 0, length)
             found = run.epochs(most, start=epoch.processed + whole, samples_read=done * batches.batch_size)
             batches.given = done
         self._epochs: Iterator[int] = iter(found)

@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils.data import IterableDataset
 
 import orch_core as orch
 from orch_core.contracts.errors import ConfigurationError
@@ -30,6 +31,7 @@ from orch_integration_lightning.files import Files
 from orch_integration_lightning.kept import Callbacks, Counters, Results, forgetful, in_micro_batches
 from orch_integration_lightning.logged import LOSS, Recorder, StepLogs
 from orch_integration_lightning.metrics import Metrics
+from orch_integration_lightning.streams import StreamBatches
 from orch_integration_lightning.validation import Row, SharedBatches, replay_row
 
 CHANGED = ("accumulate_grad_batches", "limit_train_batches", "val_check_interval")  # in the Trainer, while it trains
@@ -163,7 +165,9 @@ class OnOrch:
                     f"accumulate_grad_batches={accumulate}"
                 )
             trainer.val_check_interval = interval // accumulate
-        self.batches = TrainBatches(
+        is_stream = isinstance(getattr(dataloader, "dataset", None), IterableDataset)
+        make = functools.partial(StreamBatches, trainer) if is_stream else TrainBatches
+        self.batches = make(
             self.run,
             dataloader,
             accumulate,

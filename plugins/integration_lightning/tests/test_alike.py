@@ -24,7 +24,10 @@ def numbers(value):
 @pytest.mark.parametrize(
     ("framework", "names"),
     [
-        ("lightning.pytorch", ["metrics", "outputs", "hooks", "steps", "resumed"]),
+        (
+            "lightning.pytorch",
+            ["metrics", "outputs", "hooks", "steps", "stream", "sized stream", "limited stream", "resumed"],
+        ),
         ("pytorch_lightning", ["metrics"]),
     ],
 )

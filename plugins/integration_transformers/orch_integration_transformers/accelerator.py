@@ -21,6 +21,7 @@ from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.utils import concatenate, recursively_apply, send_to_device
 from torch import Tensor
+from torch.utils.data import IterableDataset
 
 import orch_core as orch
 from orch_core.contracts.errors import ConfigurationError
@@ -176,10 +177,12 @@ class OnOrch(Accelerator):
         if id(loader) not in self._loaders:
             self._loaders[id(loader)] = self.run.loader(loader.dataset, **options_of(loader, self._draws))
         loader.begin()
-        self._reads, length = loader, len(loader)
+        self._reads, ours = loader, self._loaders[id(loader)]
+        if isinstance(loader.dataset, IterableDataset):
+            loader.set_epoch(self.run.epoch)
         try:
-            for number, batch in enumerate(self._loaders[id(loader)]):
-                loader.end_of_dataloader = number + 1 == length
+            for number, batch in enumerate(ours):
+                loader.end_of_dataloader = ours.is_last
                 self._begin_trip(number)
                 yield batch
         finally:

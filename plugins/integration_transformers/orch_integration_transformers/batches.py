@@ -8,6 +8,7 @@ ends, so that no device has to hold more samples at once than the script says.
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
+from operator import length_hint
 from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Sampler
@@ -58,26 +59,37 @@ class TrainBatches:
         assert isinstance(sampler, BatchSampler)
         self.dataset, self.micro_size = loader.dataset, sampler.batch_size
         self.batch_size = self.micro_size * micro_batches
+        self.is_stream = isinstance(self.dataset, IterableDataset)
         self._cuts = micro_batches > 1
         self.given = 0  # batches, in the present epoch
-        rows = len(sampler.sampler)  # type: ignore[arg-type]
-        self.samples = rows - rows % self.micro_size if sampler.drop_last else rows
+        self.newest: Any = None  # of them
+        rows = length_hint(self.dataset if self.is_stream else sampler.sampler)
+        self.samples = rows - rows % self.micro_size if sampler.drop_last else rows  # 0: not known
         self._options: dict[str, Any] = {
             "batch_size": self.batch_size,
-            "sampler": Order(sampler.sampler, self.samples),
             "collate_fn": list if self._cuts else loader.collate_fn,
             "num_workers": loader.num_workers,
             "pin_memory": loader.pin_memory and not self._cuts,
             "persistent_workers": loader.persistent_workers,
         }
+        if self.is_stream:
+            self._options["drop_last"] = sampler.drop_last
+        else:
+            self._options["sampler"] = Order(sampler.sampler, self.samples)
 
     def __len__(self) -> int:
+        if self.is_stream and not self.samples:
+            raise TypeError("this stream does not know its length")
         return -(-self.samples // self.batch_size)
+
+    def set_epoch(self, epoch: int) -> None:
+        if self.is_stream and hasattr(self.dataset, "set_epoch"):
+            self.dataset.set_epoch(epoch)
 
     def __iter__(self) -> Iterator[GlobalBatch]:
         self.given = 0
         for batch in self._run.batches(self.dataset, **self._options):
-            self.given += 1
+            self.given, self.newest = self.given + 1, batch
             yield GlobalBatch(batch)
 
     def micro_batches(self, batch: Any) -> int:
@@ -99,10 +111,10 @@ class TrainBatches:
 
 def _check(loader: Any) -> None:
     """Raises ConfigurationError for data of which nobody could say who reads what."""
-    if isinstance(getattr(loader, "dataset", None), IterableDataset) or not hasattr(loader, "batch_sampler"):
+    if getattr(loader, "batch_sampler", None) is None:
         raise ConfigurationError(
-            "the Trainer's train_dataset is a stream, which orch cannot share out: give it a data set with a length, "
-            "such as load_dataset() without streaming=True"
+            "the Trainer's data come in batches of their own, which orch cannot share out: give it a train_dataset of "
+            "single samples"
         )
     if type(loader.batch_sampler) is not BatchSampler:
         raise ConfigurationError(

@@ -49,8 +49,14 @@ def check_epochs(found: range) -> None:
 
 def check_data(loader: Any) -> None:
     """Raises ConfigurationError."""
-    if isinstance(loader, DataLoaderDispatcher) or isinstance(loader.dataset, IterableDataset):
+    if not isinstance(loader.dataset, IterableDataset):
+        if isinstance(loader, DataLoaderDispatcher):
+            raise ConfigurationError(
+                "Accelerate cannot train on orch with dispatch_batches=True: leave it out, each worker reads its part"
+            )
+    elif loader.batch_sampler is None:
+        raise ConfigurationError("all workers share each batch: give the loader a batch_size, and single samples")
+    elif loader.skip_batches:
         raise ConfigurationError(
-            "Accelerate cannot train on orch with a stream, or with dispatch_batches=True: give the loader a data set "
-            "with a length, of which each worker reads its part"
+            "skip_first_batches() cannot find the place in a stream that workers share: go on with `orch run --resume`"
         )

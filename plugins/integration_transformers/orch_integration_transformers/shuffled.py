@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils.data import BatchSampler, RandomSampler, Sampler, SequentialSampler
+from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, Sampler, SequentialSampler
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ def options_of(loader: Any, draws: Draws | None) -> dict[str, Any]:
         return {**found, "batch_sampler": batches}
     found |= {"batch_size": batches.batch_size, "drop_last": batches.drop_last}
     own = batches.sampler
-    if type(own) is SequentialSampler:
+    if type(own) is SequentialSampler or isinstance(loader.dataset, IterableDataset):
         return found
     if type(own) is RandomSampler and own.generator is None and draws is not None:
         own = Shuffled(own, draws)

@@ -10,7 +10,9 @@ What only one process may do is done by one (:meth:`Run.once`), and what all hav
 
 import math
 import os
+import sys
 from collections.abc import Generator, Iterator
+from operator import length_hint
 from typing import Any
 
 import torch
@@ -58,7 +60,7 @@ class Loop(TrainerCallback):
         run.keep(trainer=Counters(trainer), callbacks=Callbacks(trainer), log_history=History(trainer))
         steps, batches = trainer.steps_per_epoch, trainer.batches
         start, done = divmod(state.global_step, steps)
-        read = 0 if args.ignore_data_skip else min(done * batches.batch_size, batches.samples)
+        read = 0 if args.ignore_data_skip else min(done * batches.batch_size, batches.samples or sys.maxsize)
         if trainer.continues_other:  # a worker that joins later does not know how many steps that had made
             epochs = run.epochs(state.num_train_epochs, start=start, samples_read=read)
         else:
@@ -69,9 +71,22 @@ class Loop(TrainerCallback):
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """The Trainer counts from where this worker has begun."""
         trainer, micro = self._trainer, self._trainer.micro_batches
+        batches = trainer.batches
         whole, done = divmod(state.global_step - 1, trainer.steps_per_epoch)
-        in_epoch = -(-trainer.batches.samples // trainer.batches.micro_size)
+        if batches.is_stream:
+            whole, done = self._run.epoch, batches.newest.number
+            if args.max_steps < 0 and state.global_step == state.max_steps and args.num_train_epochs % 1 == 0:
+                self._check_end(whole + batches.newest.is_last, args.num_train_epochs)
+        in_epoch = -(-batches.samples // batches.micro_size) or state.max_steps * micro
         state.epoch = whole + min((done + 1) * micro, in_epoch) / in_epoch
+
+    def _check_end(self, epochs: int, wanted: float) -> None:
+        if epochs < wanted:
+            say(
+                self._run,
+                "training ends after the steps that len() of the stream has promised, before its last samples, because "
+                "some batches were smaller: see Ends in docs/streams.md",
+            )
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """A job that was resumed at the end of an epoch has no batch in it. The Trainer takes that for the end."""
@@ -147,7 +162,7 @@ class OnOrch(Evaluates):
         loader = super().get_train_dataloader()
         args.gradient_accumulation_steps = 1  # the Trainer's loop has one global batch for each step
         self.batches = TrainBatches(self.run, loader, self.micro_batches)
-        self.steps_per_epoch = len(self.batches)
+        self.steps_per_epoch = length_hint(self.batches, args.max_steps)
         return self.batches
 
     def get_total_train_batch_size(self, args: Any) -> int:
@@ -156,9 +171,17 @@ class OnOrch(Evaluates):
     def _run_epoch(self, *, epoch: int, **options: Any) -> None:
         if self._loop.move_to(epoch):
             options |= {"resume_from_checkpoint": None, "steps_trained_in_current_epoch": 0}  # orch knows the place
+            if self.batches.is_stream:  # it may have more batches than it says
+                options["num_update_steps_per_epoch"] = sys.maxsize
             super()._run_epoch(epoch=epoch, **options)
         elif self._loop.epoch is None:
             self.control.should_training_stop = True
+
+    def get_batch_samples(self, *args: Any, **options: Any) -> Any:
+        """The Trainer would go on asking an epoch that has ended."""
+        found = super().get_batch_samples(*args, **options)
+        self.control.should_epoch_stop = self.control.should_epoch_stop or (self.batches.is_stream and not found[0])
+        return found
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> torch.Tensor:
         """All of this worker's passes. Returns the loss over the whole batch."""

@@ -10,25 +10,38 @@ import pytest
 
 from orch_core.testing.live import LiveJob, members
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]
 
-SCRIPT = Path(__file__).parent / "scripts" / "classify.py"
+SCRIPTS = Path(__file__).parent / "scripts"
+TUNING = "--bf16 False --gradient_checkpointing False --learning_rate 1e-4"
+KINDS = {  # a script, and its own arguments
+    "small": "classify.py",
+    "stream": "classify.py",
+    "pretrained": "classify.py --learning_rate 1e-5",
+    "lora": f"finetune.py {TUNING}",
+    "packing": f"finetune.py {TUNING} --packing --packing_strategy wrapped --max_length 12",
+}
 ARGUMENTS = (
     "--use_cpu --per_device_train_batch_size 5 --gradient_accumulation_steps 2 --learning_rate 3e-3 "
     "--lr_scheduler_type constant --logging_steps 1 --eval_strategy steps --eval_steps 7 --save_steps 20 "
     "--save_total_limit 2 --report_to none --disable_tqdm True"
 )
-ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
+ENVIRONMENT = {"OMP_NUM_THREADS": "1"}
 if OLDER := os.environ.get("TRANSFORMERS"):  # a folder with another version: see `make transformers`
     ENVIRONMENT["PYTHONPATH"] = OLDER
 CLOCKED = ("_runtime", "_per_second")
 MORE = 10  # steps, after the job was stopped
 
 
-def job(folder, *more, name="live", workers=2, options=()):
+def script(kind):
+    file, *own = KINDS[kind].split()
+    return [str(SCRIPTS / file), *ARGUMENTS.split(), *own]
+
+
+def job(folder, kind, *more, name="live", workers=2, options=()):
     given = ["--coordinators", "1", "--check-every", "5", *options]
-    arguments = [*ARGUMENTS.split(), "--output_dir", f"{name}-out", *more]
-    return LiveJob(folder, SCRIPT, *arguments, workers=workers, shards=2, options=given, env=ENVIRONMENT, name=name)
+    arguments, env = [*script(kind), "--output_dir", f"{name}-out", *more], {**ENVIRONMENT, "KIND": kind}
+    return LiveJob(folder, *arguments, workers=workers, shards=2, options=given, env=env, name=name)
 
 
 def finished(job):
@@ -43,19 +56,26 @@ def logged(folder):
     return [{name: value for name, value in row.items() if not name.endswith(CLOCKED)} for row in log]
 
 
-def plain(folder, *more):
+def plain(folder, kind, *more):
     folder.mkdir(exist_ok=True)
-    command = [sys.executable, str(SCRIPT), *ARGUMENTS.split(), "--output_dir", "plain-out", *more]
+    command = [sys.executable, *script(kind), "--output_dir", "plain-out", *more]
     done = subprocess.run(
-        command, cwd=folder, env={**os.environ, **ENVIRONMENT}, capture_output=True, text=True, timeout=300, check=False
+        command,
+        cwd=folder,
+        env={**os.environ, **ENVIRONMENT, "KIND": kind},
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
     )
     assert done.returncode == 0, done.stderr[-4000:]
     return logged(folder / "plain-out")
 
 
-def test_an_unchanged_script_survives_the_death_of_all_its_workers_and_a_stop(tmp_path):
+@pytest.mark.parametrize("kind", [pytest.param(k, marks=() if k == "small" else pytest.mark.thorough) for k in KINDS])
+def test_an_unchanged_script_survives_the_death_of_all_its_workers_and_a_stop(tmp_path, kind):
     """Its losses are those of one process, and its weights those of an undisturbed job."""
-    with job(tmp_path, "--max_steps", "1000000") as first:
+    with job(tmp_path, kind, "--max_steps", "1000000") as first:
         first.wait_step(10, 300)
         for victim in ("w1.1", "w0.1"):
             first.kill_worker(victim)
@@ -67,25 +87,28 @@ def test_an_unchanged_script_survives_the_death_of_all_its_workers_and_a_stop(tm
     assert len(stopped.summary["recoveries"]) == 2
     assert stopped.summary["bit_exact"]
     steps = str(stopped.summary["steps"] + MORE)
-    with job(tmp_path, "--max_steps", steps, options=["--resume"]) as second:
+    with job(tmp_path, kind, "--max_steps", steps, options=["--resume"]) as second:
         resumed = finished(second)
-    with job(tmp_path / "undisturbed", "--max_steps", steps, workers=1) as other:
+    with job(tmp_path / "undisturbed", kind, "--max_steps", steps, workers=1) as other:
         expected = finished(other)
     assert resumed.summary["weights_sha256"] == expected.summary["weights_sha256"]
     log = logged(tmp_path / "live-out")
     assert log[:-1] == logged(tmp_path / "undisturbed" / "live-out")[:-1]
-    for ours, theirs in zip(log[:-1], plain(tmp_path, "--max_steps", steps)[:-1], strict=True):
+    for ours, theirs in zip(log[:-1], plain(tmp_path, kind, "--max_steps", steps)[:-1], strict=True):
         assert ours == pytest.approx(theirs, abs=1e-3)
     assert (
-        sorted(path.name for path in (tmp_path / "live-out").glob("checkpoint-*/*.safetensors"))
+        sorted(
+            path.name.removeprefix("adapter_") for path in (tmp_path / "live-out").glob("checkpoint-*/*.safetensors")
+        )
         == ["model.safetensors"] * 2
     )
 
 
+@pytest.mark.thorough
 def test_it_goes_on_from_a_checkpoint_that_the_trainer_has_written_under_plain_python(tmp_path):
-    expected = plain(tmp_path, "--max_steps", "24")
+    expected = plain(tmp_path, "small", "--max_steps", "24")
     checkpoint = tmp_path / "plain-out" / "checkpoint-20"
-    with job(tmp_path, "--max_steps", "24", "--resume_from_checkpoint", str(checkpoint)) as late:
+    with job(tmp_path, "small", "--max_steps", "24", "--resume_from_checkpoint", str(checkpoint)) as late:
         finished(late)
     found = logged(tmp_path / "live-out")
     assert len(found) == len(expected)

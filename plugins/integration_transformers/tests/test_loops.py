@@ -46,9 +46,12 @@ def logged(folder):
     return [json.loads(line) for line in (folder / "out" / "log.jsonl").read_text().splitlines()]
 
 
-def test_an_unchanged_loop_survives_the_death_of_all_its_workers_and_a_stop(tmp_path):
+@pytest.mark.parametrize(
+    "data", [[], pytest.param(["--streaming"], marks=pytest.mark.thorough)], ids=["rows", "stream"]
+)
+def test_an_unchanged_loop_survives_the_death_of_all_its_workers_and_a_stop(tmp_path, data):
     """It ends with the weights of an undisturbed job, whose losses are those of one process."""
-    with job(tmp_path, *ACCUMULATING, "--max_train_steps", "1000000") as first:
+    with job(tmp_path, *ACCUMULATING, *data, "--max_train_steps", "1000000") as first:
         first.wait_step(10, 300)
         for victim in ("w1.1", "w0.1"):
             first.kill_worker(victim)
@@ -60,21 +63,22 @@ def test_an_unchanged_loop_survives_the_death_of_all_its_workers_and_a_stop(tmp_
     assert len(stopped.summary["recoveries"]) == 2
     assert stopped.summary["bit_exact"]
     steps = str(stopped.summary["steps"] // 4 + MORE)
-    with job(tmp_path, *ACCUMULATING, "--max_train_steps", steps, options=["--resume"]) as second:
+    with job(tmp_path, *ACCUMULATING, *data, "--max_train_steps", steps, options=["--resume"]) as second:
         resumed = finished(second)
-    with job(tmp_path / "undisturbed", *ACCUMULATING, "--max_train_steps", steps, workers=1) as other:
+    with job(tmp_path / "undisturbed", *ACCUMULATING, *data, "--max_train_steps", steps, workers=1) as other:
         expected = finished(other)
     assert resumed.summary["steps"] == expected.summary["steps"]
     assert resumed.summary["weights_sha256"] == expected.summary["weights_sha256"]
     ours, theirs = (
         logged(tmp_path / "undisturbed"),
-        plain(tmp_path / "plain", *ACCUMULATING, "--max_train_steps", steps),
+        plain(tmp_path / "plain", *ACCUMULATING, *data, "--max_train_steps", steps),
     )
     assert len(ours) == len(theirs)
     for one, other in zip(ours, theirs, strict=True):
         assert one == pytest.approx(other, rel=1e-3)
 
 
+@pytest.mark.thorough
 def test_it_goes_on_from_what_save_state_has_written(tmp_path):
     expected = plain(tmp_path, "--num_train_epochs", "3", "--checkpointing_steps", "epoch")
     (tmp_path / "out" / "log.jsonl").unlink()

@@ -77,10 +77,10 @@ def test_a_short_last_micro_batch_is_left_out_if_the_script_says_so():
     assert (len(batches), batches.samples, batches.batch_size) == (3, 20, 8)
 
 
-def test_a_stream_is_refused():
+def test_a_stream_of_whole_batches_is_refused():
     class Stream(torch.utils.data.IterableDataset):
         def __iter__(self):
             return iter(range(3))
 
-    with pytest.raises(ConfigurationError, match="is a stream, which orch cannot share out"):
-        TrainBatches(None, DataLoader(Stream(), 2), micro_batches=1)
+    with pytest.raises(ConfigurationError, match="batches of their own, which orch cannot share out"):
+        TrainBatches(None, DataLoader(Stream(), None), micro_batches=1)

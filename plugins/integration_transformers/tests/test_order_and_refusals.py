@@ -80,13 +80,13 @@ def test_a_model_that_is_shared_out_is_refused_in_a_sentence(options, environmen
         refused_loops.check_accelerator(options, environment)
 
 
-def test_streams_and_strange_epochs_are_refused():
+def test_whole_batches_and_strange_epochs_are_refused():
     class Stream(torch.utils.data.IterableDataset):
         def __iter__(self):
             return iter([1])
 
-    with pytest.raises(ConfigurationError, match="with a stream"):
-        refused_loops.check_data(DataLoader(Stream()))
+    with pytest.raises(ConfigurationError, match="give the loader a batch_size"):
+        refused_loops.check_data(DataLoader(Stream(), None))
     with pytest.raises(ConfigurationError, match="counts from 0 or more, by 1"):
         refused_loops.check_epochs(range(0, 10, 2))
     refused_loops.check_accelerator({"cpu": True, "fsdp_plugin": None}, {})

@@ -14,7 +14,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, TensorDataset
+from torch.utils.data import ConcatDataset, DataLoader, TensorDataset
 
 from orch_core import telemetry
 from orch_core.contracts.errors import ConfigurationError, LoopError
@@ -639,13 +639,8 @@ def a_new_layer(run, model, optimizer):
             model.append(nn.Linear(2, 2))
 
 
-def a_stream(run, model, optimizer):
-    class Stream(IterableDataset):
-        def __iter__(self):
-            return iter([])
-
-    for _ in run.epochs(1):
-        run.batches(Stream(), 8)
+def an_iterator(run, model, optimizer):
+    run.batches(iter([1, 2]), 8)
 
 
 def a_loader(run, model, optimizer):
@@ -679,7 +674,7 @@ MISUSE = {
     an_epoch_without_batches: "ended before its first step",
     prepare_late: "prepare and keep everything before",
     a_new_layer: r"parameter 3\.weight was added after prepare",
-    a_stream: "IterableDataset.*map-style",
+    an_iterator: "map-style.*IterableDataset",
     a_loader: "pass loader.dataset",
     means_too_early: "read it in the outer body",
 }

@@ -14,7 +14,7 @@ from functools import partial
 
 import torch
 import torch.nn.functional as F
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset, get_worker_info
 from torchmetrics import MetricCollection
 from torchmetrics.classification import MulticlassAccuracy, MulticlassAUROC, MulticlassF1Score
 
@@ -95,7 +95,21 @@ class WithHooks(Model):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
 
 
+class Stream(IterableDataset):
+    def __iter__(self):
+        info, rows = get_worker_info(), list(samples(97, 1))
+        return iter(rows[info.id :: info.num_workers] if info else rows)
+
+
+class SizedStream(Stream):
+    def __len__(self):
+        return 97
+
+
 KINDS = {
+    "stream": (Model, {}, Stream),
+    "sized stream": (WithHooks, {}, SizedStream),
+    "limited stream": (Model, {"limit_train_batches": 6, "accumulate_grad_batches": 2}, Stream),
     "metrics": (WithMetrics, {"val_check_interval": 0.5, "limit_val_batches": 4}),
     "outputs": (WithOutputs, {"check_val_every_n_epoch": 2}),
     "hooks": (WithHooks, {"accumulate_grad_batches": 3, "limit_train_batches": 7, "gradient_clip_val": 0.1}),
@@ -108,7 +122,7 @@ def samples(count, seed):
     return TensorDataset(x, x[:, :3].argmax(1))
 
 
-def train(kind, options, *, epochs=3, folder=None, checkpoint=None):
+def train(kind, options, stream=None, *, epochs=3, folder=None, checkpoint=None):
     torch.manual_seed(5)
     trainer = L.Trainer(
         max_epochs=epochs,
@@ -121,9 +135,8 @@ def train(kind, options, *, epochs=3, folder=None, checkpoint=None):
         **options,
     )
     model = kind()
-    trainer.fit(
-        model, DataLoader(samples(97, 1), 10, shuffle=True), DataLoader(samples(43, 2), 8), ckpt_path=checkpoint
-    )
+    data = DataLoader(stream(), 10) if stream else DataLoader(samples(97, 1), 10, shuffle=True)
+    trainer.fit(model, data, DataLoader(samples(43, 2), 8), ckpt_path=checkpoint)
     area = trainer.validate(model, DataLoader(samples(30, 3), 8), verbose=False)
     return {"rows": model.rows, "after": area, "weights": [w.flatten().tolist() for w in model.parameters()]}
 

@@ -27,6 +27,15 @@ def make_rows(count, seed):
     return rows
 
 
+class Streamed(torch.utils.data.IterableDataset):
+    def __init__(self, rows):
+        self.rows = list(rows)
+
+    def __iter__(self):
+        info = torch.utils.data.get_worker_info()
+        return iter(self.rows[info.id :: info.num_workers] if info else self.rows)
+
+
 def parse_args():
     parser = argparse.ArgumentParser()
     parser.add_argument("--output_dir", required=True)
@@ -36,6 +45,7 @@ def parse_args():
     parser.add_argument("--lr_scheduler_type", default="linear")
     parser.add_argument("--checkpointing_steps")
     parser.add_argument("--resume_from_checkpoint")
+    parser.add_argument("--streaming", action="store_true")
     return parser.parse_args()
 
 
@@ -57,6 +67,8 @@ def main():
     eval_dataloader = DataLoader(eval_dataset, batch_size=8)
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     steps_per_epoch = math.ceil(len(train_dataloader) / args.gradient_accumulation_steps)
+    if args.streaming:
+        train_dataloader = DataLoader(Streamed(train_dataset), batch_size=8)
     if args.max_train_steps is None:
         args.max_train_steps = args.num_train_epochs * steps_per_epoch
     lr_scheduler = get_scheduler(

@@ -1,6 +1,7 @@
 """Text classification as the framework's examples have it: nothing here knows of orch."""
 
 import json
+import os
 import sys
 
 import numpy as np
@@ -16,6 +17,7 @@ from transformers import (
 )
 
 WORDS = 50
+KIND = os.environ.get("KIND")
 
 
 class Reviews(torch.utils.data.Dataset):
@@ -36,6 +38,15 @@ class Reviews(torch.utils.data.Dataset):
         return self.rows[index]
 
 
+class Streamed(torch.utils.data.IterableDataset):
+    def __init__(self, rows):
+        self.rows = list(rows)
+
+    def __iter__(self):
+        info = torch.utils.data.get_worker_info()
+        return iter(self.rows[info.id :: info.num_workers] if info else self.rows)
+
+
 def collate(rows):
     longest = max(len(row["input_ids"]) for row in rows)
     padded = [row["input_ids"] + [0] * (longest - len(row["input_ids"])) for row in rows]
@@ -53,11 +64,17 @@ config = DistilBertConfig(
     vocab_size=WORDS, dim=16, hidden_dim=32, n_layers=1, n_heads=2, max_position_embeddings=16, dropout=0.0,
     attention_dropout=0.0, seq_classif_dropout=0.0,
 )  # fmt: skip
+if KIND == "pretrained":
+    model = DistilBertForSequenceClassification.from_pretrained(
+        "distilbert/distilbert-base-uncased", dropout=0.0, attention_dropout=0.0, seq_classif_dropout=0.0
+    )
+else:
+    model = DistilBertForSequenceClassification(config)
 trainer = Trainer(
-    DistilBertForSequenceClassification(config),
+    model,
     args,
     data_collator=collate,
-    train_dataset=Reviews(90, seed=1),
+    train_dataset=Streamed(Reviews(90, seed=1)) if KIND == "stream" else Reviews(90, seed=1),
     eval_dataset=Reviews(37, seed=2),
     compute_metrics=accuracy,
     callbacks=[EarlyStoppingCallback(2)] if args.load_best_model_at_end else [],

@@ -1,0 +1,70 @@
+"""Each lane reads a copy of the data set, as each process of a DataLoader does: a stream keeps its place in itself."""
+
+import copy
+import io
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import torch
+
+from orch_core.contracts.errors import ConfigurationError
+
+MANY = 1000  # items: a container with more holds samples, which reading does not change
+LARGE = 64 << 20  # bytes: the same for a tensor
+SHARED = ("pyarrow", "tokenizers", "queue", "threading", "multiprocessing")  # modules whose objects are not copied
+CONTAINERS = (list, tuple, set, dict, deque)
+
+
+def copy_of(dataset: Any) -> Any:
+    """Data, models, and what cannot be copied are shared. Raises ConfigurationError."""
+    instead = {id(part): part for part in parts_of(dataset)[1:] if _is_shared(part)}
+    instead |= {key: copy.copy(part) for key, part in instead.items() if isinstance(part, CONTAINERS)}  # for a shuffle
+    try:
+        return copy.deepcopy(dataset, instead)
+    except Exception as error:  # whatever the script's objects raise
+        raise ConfigurationError(
+            f"{type(dataset).__name__} cannot be copied for each of its lanes ({error}): make that in its __iter__"
+        ) from error
+
+
+def parts_of(dataset: Any) -> list[Any]:
+    """It, and all objects in it, but for the inside of what copies share."""
+    found, seen = [dataset], {id(dataset)}
+    for value in found:
+        if value is dataset or not _is_shared(value):
+            inside = value if isinstance(value, CONTAINERS) else getattr(value, "__dict__", {})
+            new = {id(part): part for part in (inside.values() if isinstance(inside, dict) else inside)}
+            found += [part for key, part in new.items() if key not in seen]
+            seen.update(new)
+    return found
+
+
+def check_apart(dataset: Any, copied: Any) -> None:
+    """The copy has begun to read. Raises ConfigurationError if all lanes would move one position."""
+    theirs = {id(part): part for part in parts_of(dataset) if isinstance(part, Iterator)}
+    for part in parts_of(copied) if theirs else ():
+        if id(part) in theirs and not (isinstance(part, io.IOBase) and (part.closed or not part.readable())):
+            raise ConfigurationError(
+                f"{type(dataset).__name__} holds an open {type(part).__name__}, which cannot be read again after a "
+                f"failure: open or make it in __iter__"
+            )
+
+
+def _is_shared(value: Any) -> bool:
+    if isinstance(value, CONTAINERS):
+        return len(value) > MANY
+    if isinstance(value, torch.utils.data.IterableDataset):
+        return False
+    if isinstance(value, torch.Tensor):
+        return value.layout != torch.strided or value.requires_grad or value.untyped_storage().nbytes() > LARGE
+    if isinstance(value, np.ndarray):
+        return value.nbytes > LARGE or isinstance(value, np.memmap)
+    kind = type(value)
+    if isinstance(value, torch.nn.Module) or kind.__module__.partition(".")[0] in SHARED or hasattr(kind, "__del__"):
+        return True
+    try:
+        return copy.copy(value) is value
+    except Exception:  # noqa: BLE001 - a lock, a connection: each refuses in its own way
+        return True

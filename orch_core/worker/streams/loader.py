@@ -1,0 +1,288 @@
+"""One loop over a stream: loads the samples that :mod:`orch_core.protocol.lanes` gives to this worker's shards.
+
+What readers find travels in the step's barrier, and counts when the step is applied. So every member has the position
+of every lane, and a step that is computed again reads the same samples.
+"""
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import torch
+from torch.utils.data import default_collate
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import Shard
+from orch_core.protocol import lanes
+from orch_core.protocol.lanes import Batching, Draw, Progress, Report, Take
+from orch_core.protocol.sample_order import batches_in, check_batch, cut
+from orch_core.worker.loops.exactness import OTHER_SAMPLES
+from orch_core.worker.loops.loader import Loader, check_processes, moved
+from orch_core.worker.loops.samples import FEW, NO_SHARD, ShardSamples
+from orch_core.worker.loops.seeds import seed_of
+from orch_core.worker.streams import libraries
+from orch_core.worker.streams.copies import parts_of
+from orch_core.worker.streams.order import StreamOrder
+from orch_core.worker.streams.reader import Answer, Request, collate
+from orch_core.worker.streams.readers import Readers
+from orch_core.worker.streams.source import Stream
+
+if TYPE_CHECKING:
+    from orch_core.worker.loops.steps import Steps
+
+NOT_SPLIT = """\
+the IterableDataset {name} does not split itself, so every worker reads all of it and keeps its part of each batch. \
+To read less, add this to its __iter__:
+    info = torch.utils.data.get_worker_info()
+    files = self.files if info is None else self.files[info.id :: info.num_workers]"""
+IRREGULAR = (
+    "new workers and a resumed job can only begin where an epoch does, because epochs have loops over different data "
+    "or are left by `break`: if this stream is long, read it in the only loop, and end that with run.epochs(steps=N)"
+)
+UNEVEN = 1.05  # batches for each one that a single process would have
+
+_REPORTS = msgspec.json.Decoder(Report)
+
+
+class StreamLoader:
+    """As :class:`Loader`, for an IterableDataset. `has_batch_norm`: whether a prepared model has."""
+
+    ahead = 0  # readers know by themselves what comes next
+    taste = 0  # and compare what they read
+    is_foreseeable = True
+    order: StreamOrder  # once a loop has begun
+
+    def __init__(
+        self,
+        dataset: Any,
+        batch_size: int,
+        *,
+        steps: "Steps",
+        has_batch_norm: Callable[[], bool],
+        seed: int,
+        device: torch.device,
+        collate_fn: Callable[[list[Any]], Any] | None = None,
+        num_workers: int = 0,
+        pin_memory: bool = False,
+        persistent_workers: bool = False,
+        worker_init_fn: Callable[[int], None] | None = None,
+        drop_last: bool = False,
+        **orders: Any,
+    ) -> None:
+        for name in (name for name, given in orders.items() if given is not None and given is not False):
+            raise ConfigurationError(
+                f"{type(dataset).__name__} is an IterableDataset, which has an order of its own: leave out `{name}`, "
+                f"and shuffle it with orch.shuffled(dataset, buffer_size=10_000)"
+            )
+        check_batch(1, batch_size)
+        check_processes(num_workers)
+        self.dataset = dataset
+        self._steps, self._seed, self._has_batch_norm = steps, seed, has_batch_norm
+        self._batching = Batching(batch_size, 1, drop_last)
+        self._stream = Stream(
+            dataset, None if collate_fn is default_collate else collate_fn, worker_init_fn, num_workers
+        )
+        self._moved = partial(moved, device=device, pin=pin_memory and torch.cuda.is_available())
+        self._readers = Readers(self._stream)
+        self._spare: list[Any] = []  # samples for trips that do not count
+        self._said: set[str] = set()
+
+    def __len__(self) -> int:
+        """Raises TypeError if the data set does not know its length."""
+        return batches_in(len(self.dataset), self._batching.size, drop_last=self._batching.drop_last)
+
+    @property
+    def length(self) -> int:
+        """In samples. 0: not known."""
+        try:
+            return len(self.dataset)
+        except (TypeError, NotImplementedError):
+            return 0
+
+    def begin(self, epoch: int, turn: int, before: "Loader | StreamLoader | None") -> None:
+        """The epoch's loop number `turn` begins. `before`: the loader of the last one."""
+        if before is not None:
+            before.close()
+        if isinstance(before, StreamLoader):
+            self._said = before._said
+        self._stream = replace(self._stream, seed=seed_of("stream", self._seed, epoch, turn), epoch=epoch)
+        self._readers, self._spare = Readers(self._stream), []
+        steady = self._batching.drop_last and bool(self._steps.carried.names)
+        batching = replace(self._batching, steady=steady, pairs=self._has_batch_norm())
+        self._why_one_lane = libraries.why_one_lane(parts_of(self.dataset))
+        lanes_each = 0 if self._why_one_lane else self._stream.processes or 1
+        self.order = StreamOrder(self._steps, epoch, turn, batching, lanes_each)
+
+    def reads_the_same_as(self, other: "Loader | StreamLoader") -> bool:
+        return isinstance(other, StreamLoader) and (self.dataset is other.dataset and self._batching == other._batching)
+
+    def whole_batches(self, epoch: int) -> Iterator[Any]:
+        """All of the stream, for a script that only computes something of it. It is read as one lane."""
+        size, readers = self._batching.size, Readers(replace(self._stream, seed=seed_of("whole", self._seed, epoch)))
+        progress, batching = lanes.beginning(epoch, 0, 1, self._batching), self._batching
+        try:
+            readers.open(progress, [0])
+            while (batch := lanes.draw(progress, batching)).size:
+                start, stop, sight = batch.start, batch.start + (0 if batch.unseen else batch.size), batch.sights[0]
+                then = Request(stop, stop + size, stop + size, stop + size + sight)
+                readers.ask(progress, 0, Request(start, stop, stop, stop + sight), then)
+                answer = readers.take(0)
+                progress = lanes.informed(batch.before if batch.unseen else batch.after, [answer.report])
+                if not batch.unseen:
+                    yield self._moved(answer.data)
+        finally:
+            readers.close()
+
+    def close(self) -> None:
+        self._readers.close()
+
+    # ---------------------------------------------------------------- between two batches
+
+    def prepare(self, start: int) -> int | None:
+        """None if the batch that begins there is known. Otherwise all members get nearer to it together, and this
+        returns where it begins now. A job may have been told to begin in the middle."""
+        order = self.order
+        while not order.next.unseen and order.next.size and order.next.start < start:
+            order.open()
+            order.go_past()
+        batch = order.next
+        if batch.unseen:
+            self._survey(batch)
+            return start if order.next.size else order.next.start
+        if not batch.size or (batch.start, batch.size) != (start, self._steps.cursor.size):
+            return batch.start
+        if self._why_one_lane and order.batching.shards > 1:
+            self._say(f"every worker reads all of {self._stream.name} as one lane, because {self._why_one_lane}")
+        if self._steps.history.irregular and not self.length:
+            self._say(IRREGULAR)
+        order.open()
+        return None
+
+    def _survey(self, batch: Draw) -> None:
+        before = batch.before
+        reports = _decoded(self._steps.survey(partial(self._look, batch)))
+        progress = lanes.informed(before, reports)
+        if len(before.lanes) > 1 and not any(lane.seen for lane in before.lanes) and not lanes.is_split(reports):
+            self._say(NOT_SPLIT.format(name=self._stream.name))
+            progress = lanes.beginning(before.epoch, before.turn, 1, self.order.batching)
+        self._steps.history.stream = progress
+        if not progress.batches and not self.order.next.size:
+            raise ConfigurationError(
+                f"{self._stream.name} gives {sum(lane.seen for lane in progress.lanes)} samples in epoch "
+                f"{progress.epoch}, which make no batch: its __iter__ has to begin anew each time that it is called"
+            )
+
+    def _look(self, batch: Draw, shard: Shard) -> None:
+        numbers = [number for own in batch.spread[shard : shard + 1] for number in own if number in batch.unseen]
+        readers = self._opened(batch.before, numbers)
+        for number in numbers:
+            at = batch.before.lanes[number].read
+            readers.ask(batch.before, number, Request(at, at, at, at + batch.sights[number]))
+        for number in numbers:
+            self._note(readers.take(number))
+
+    def go_past(self, said: Sequence[str] = ()) -> None:
+        """The batch is applied, and the members have `said` this in its barrier. Or the script has skipped it."""
+        reports = _decoded(said)
+        if lanes.disagree(reports):
+            self._steps.exactness.found = OTHER_SAMPLES
+        self.order.go_past(reports)
+        if not self.order.next.size:
+            self._judge(self.order.progress)
+
+    def _judge(self, progress: Progress) -> None:
+        """All lanes have ended."""
+        name, size, count = self._stream.name, self._batching.size, len(progress.lanes)
+        if (seen := sum(lane.seen for lane in progress.lanes)) != self.length and self.length:
+            self._say(
+                f"the {count} lanes of {name} had {seen:,} samples together, but its len() is {self.length:,}: see "
+                f"that each sample is in one lane, in docs/streams.md"
+            )
+        if progress.batches > UNEVEN * batches_in(progress.read, size) + self._stream.processes + 1:
+            self._say(
+                f"some of the {count} lanes of {name} end early, so an epoch has more batches, of which the last ones "
+                f"have fewer than {size} samples: give it files of equal size, {count} or a multiple of that"
+            )
+
+    # ---------------------------------------------------------------- passes
+
+    def cuts(self, start: int, shards: int) -> tuple[int, ...]:
+        """Where the shards of that batch begin and end. There may be others than in the last trip through it."""
+        batch = self.order.draw(start)
+        return batch.cuts if len(batch.takes) == shards else cut(batch.size, shards, self.order.usual)
+
+    def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
+        """Its samples are numbered as the loop reads them."""
+        cuts = self.cuts(start, shards)
+        samples = range(start + cuts[shard], start + cuts[shard + 1])
+        return ShardSamples(self._stream.epoch, self.order.number(start), shard, samples, start)
+
+    def load(self, task: ShardSamples) -> Any:
+        """What the collate function makes of a shard's samples, on the device."""
+        batch = self.order.draw(task.start)
+        takes = batch.within(task.samples[0] - task.start, task.samples[-1] + 1 - task.start)
+        if batch.takes[task.shard : task.shard + 1] == tuple(takes):
+            return self._moved(self._read(batch, takes[0], task.shard))
+        samples = [sample for take in takes for sample in self._read(batch, take, None)]
+        return self._moved(collate(self._stream, samples, takes[0].lane, takes[0].start))
+
+    @property
+    def is_far(self) -> bool:
+        """It would take long to find the place in a lane."""
+        return any(lane.read > lanes.SOON_FOUND and not lane.mark.state for lane in self.order.progress.lanes)
+
+    def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
+        """As many samples as the task has, for a trip whose gradient does not count. They are from the beginning of a
+        lane, where nobody has to look for a place. `other`: the script did not like the last ones."""
+        count = FEW if task.shard == NO_SHARD else len(task.samples)
+        if not self._spare:
+            known = self.order.progress.lanes
+            number = max(range(len(known)), key=lambda one: known[one].seen)
+            stop = min(known[number].seen, self.order.batching.sight(1))
+            fresh = lanes.beginning(0, 0, len(known), self._batching)
+            with closing(Readers(replace(self._stream, lanes=len(known)))) as readers:
+                readers.open(fresh, [number])
+                readers.ask(fresh, number, Request(0, stop, 0, stop, collated=False))
+                self._spare = readers.take(number).data
+        if other:
+            self._spare = self._spare[count:] + self._spare[:count]
+        return self._moved(collate(self._stream, (self._spare * count)[:count], 0, 0))
+
+    def _read(self, batch: Draw, take: Take, shard: Shard | None) -> Any:
+        """`shard`: whose whole pass it is. Otherwise the samples are not collated."""
+        readers = self._opened(batch.before, [take.lane] if shard is None else batch.spread[shard])
+        moves_to, sight = batch.after.lanes[take.lane].read, batch.sights[take.lane]
+        request, then = Request(take.start, take.stop, moves_to, moves_to + sight, shard is not None), None
+        if self._stream.processes and shard is not None:
+            start, stop, end = lanes.next_take(batch, shard, self.order.batching)
+            then = Request(start, stop, end, end + sight)
+        readers.ask(batch.before, take.lane, request, then)
+        return self._note(readers.take(take.lane))
+
+    def _opened(self, progress: Progress, numbers: Sequence[int]) -> Readers:
+        if self._readers.stream.lanes != len(progress.lanes):
+            self._readers.close()
+            self._readers = Readers(replace(self._stream, lanes=len(progress.lanes)))
+        self._readers.open(progress, numbers)
+        return self._readers
+
+    def _note(self, answer: Answer) -> Any:
+        self._steps.work.found.append(msgspec.json.encode(answer.report).decode())
+        if answer.strayed:
+            self._steps.exactness.found = OTHER_SAMPLES
+        for remark in answer.remarks:
+            self._say(remark)
+        return answer.data
+
+    def _say(self, text: str) -> None:
+        if text not in self._said and self._steps.is_first:
+            self._said.add(text)
+            print(f"orch: {text}", file=sys.stderr, flush=True)
+
+
+def _decoded(said: Sequence[str]) -> list[Report]:
+    return [report for text in said for report in _REPORTS.decode_lines(text)]

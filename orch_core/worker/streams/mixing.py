@@ -1,0 +1,84 @@
+"""``orch.mixed``: one stream of several, by weight. Its position is made of theirs."""
+
+import math
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+from torch.utils.data import ChainDataset
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.worker.streams.shuffling import drawn_seed
+from orch_core.worker.streams.source import has_state
+
+_ENDED = object()
+
+
+def mixed(streams: Sequence[Any], weights: Sequence[float] | None = None) -> "Mixed":
+    """Each sample comes from one of the streams, chosen by their `weights`. When one has ended the others go on."""
+    weights = [1.0] * len(streams) if weights is None else list(weights)
+    if not streams or len(weights) != len(streams) or not all(0 < weight < math.inf for weight in weights):
+        raise ConfigurationError(f"orch.mixed(): give each of the {len(streams)} streams one weight above 0")
+    return Mixed(streams, weights)
+
+
+class Mixed(ChainDataset):
+    """As a chain, it splits itself only if all of its streams do."""
+
+    def __init__(self, streams: Sequence[Any], weights: Sequence[float]) -> None:
+        self.streams, self._weights = list(streams), weights
+        super().__init__(self.streams)
+        self._loaded: Mapping[str, Any] | None = None
+        self._seed = 0
+        self._read = [0] * len(streams)
+        self._living = list(range(len(streams)))
+        self._unopened: dict[int, Any] = {}  # with the states from which they begin
+
+    def __len__(self) -> int:
+        return sum(map(len, self.streams))
+
+    def __bool__(self) -> bool:
+        return True
+
+    def set_epoch(self, epoch: int) -> None:
+        for stream in self.streams:
+            if hasattr(stream, "set_epoch"):
+                stream.set_epoch(epoch)
+
+    def state_dict(self) -> dict[str, Any]:
+        states = {index: self._state_of(index) for index in self._living}
+        return {"seed": self._seed, "read": list(self._read), "living": states}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._loaded = state
+
+    def _state_of(self, index: int) -> Any:
+        stream = self.streams[index]
+        return stream.state_dict() if index not in self._unopened and has_state(stream) else self._unopened.get(index)
+
+    def __iter__(self) -> Iterator[Any]:
+        count = len(self.streams)
+        state = self._loaded or {
+            "seed": drawn_seed(self._seed),
+            "read": [0] * count,
+            "living": dict.fromkeys(range(count)),
+        }
+        self._loaded, self._seed, self._read = None, state["seed"], list(state["read"])
+        self._living, self._unopened = list(state["living"]), dict(state["living"])
+        samples = {index: self._samples(index) for index in self._living}
+        while self._living:
+            chance = random.Random(self._seed + sum(self._read))
+            [index] = chance.choices(self._living, [self._weights[one] for one in self._living])
+            if (sample := next(samples[index], _ENDED)) is _ENDED:
+                self._living.remove(index)
+            else:
+                yield sample
+
+    def _samples(self, index: int) -> Iterator[Any]:
+        stream, state = self.streams[index], self._unopened.pop(index)
+        if state is not None:
+            stream.load_state_dict(state)
+        for sample in islice(stream, self._read[index] if state is None else 0, None):
+            self._read[index] += 1
+            yield sample

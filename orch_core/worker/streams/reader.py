@@ -1,0 +1,189 @@
+"""Reads one lane: finds its place, keeps what no applied step has used, and looks ahead.
+
+A data set's own state is never taken on trust. A mark is published only when many samples lie between it and the lane's
+position. Whoever begins there reads these again, and must arrive at the lane's checksum. If it does not, it reads the
+lane from the beginning. If that gives another checksum, too, the stream does not repeat itself, and the job says so.
+"""
+
+import copy
+import sys
+import time
+from collections import deque
+from itertools import islice
+from typing import Any, NamedTuple
+
+from torch.utils.data import default_collate
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.protocol.lanes import Lane, Mark, Report
+from orch_core.worker.loops.seeds import Generators, seed_of, seed_sample
+from orch_core.worker.streams.checksums import checksum
+from orch_core.worker.streams.source import Source, Stream
+
+PROOF = 256  # samples between a published mark and the position, at least
+MARK_EVERY = 512  # samples, at least
+MARK_BYTES = 16  # for each sample, at most: large states are taken less often
+AT_ONCE = 64  # samples that are read and dropped
+OPENING = 4  # samples by which lanes are told apart
+FIRST_WORD_S, NEXT_WORD_S = 1.0, 10.0
+
+
+class Request(NamedTuple):
+    """All in samples from the beginning of the lane."""
+
+    start: int
+    stop: int
+    moves_to: int  # the lane's position after this batch
+    looks_to: int
+    collated: bool = True
+
+
+class Answer(NamedTuple):
+    data: Any
+    report: Report
+    strayed: bool  # this reader has found other samples than the one before it
+    remarks: tuple[str, ...]  # for people
+
+
+class Reader:
+    """Goes forward only."""
+
+    def __init__(self, stream: Stream, number: int, lane: Lane) -> None:
+        self._stream, self._number = stream, number
+        self._strayed = False
+        self._remarks: list[str] = []
+        if not (lane.mark.state and self._finds_by_mark(lane)):
+            self._open(Mark())
+            if lane.mark.state:
+                self._source.why_no_state = "load_state_dict() does not go on where state_dict() was called"
+        self.move_to(lane)
+
+    def move_to(self, lane: Lane) -> None:
+        """Forget what applied steps have used."""
+        if lane.checked >= self._first:
+            self._drop_until(lane.checked)
+            self._strayed = self._strayed or self._checksums[0] != lane.checksum
+        self._drop_until(lane.read)
+
+    def answer(self, request: Request) -> Answer:
+        """Raises what the data set raises."""
+        self._read_until(request.looks_to)
+        self._expect(request.moves_to)
+        first, marks = self._first, self._marks
+        data = self._samples[request.start - first : request.stop - first]
+        if data and request.collated:
+            data = collate(self._stream, data, self._number, request.start)
+        opening = 0
+        if not first and self._source.knows_its_lane:
+            opening = self._checksums[: OPENING + 1][-1] or 1
+        mark = next((mark for mark in reversed(marks) if mark.at + PROOF <= request.moves_to), None)
+        seen, found = min(self._end, request.looks_to), self._checksums[request.moves_to - first]
+        report = Report(self._number, seen, seen < request.looks_to, request.moves_to, found, mark, opening)
+        return Answer(data, report, self._strayed, tuple(self._remarks))
+
+    @property
+    def _end(self) -> int:
+        return self._first + len(self._samples)
+
+    def _open(self, mark: Mark) -> None:
+        self._source = Source(self._stream, self._number)
+        self._first = mark.at  # samples before those that are kept
+        self._samples: list[Any] = []
+        self._checksums = [mark.checksum]  # before each of them, and after the last one
+        self._marks: deque[Mark] = deque()  # that are not published yet
+        self._next_mark = mark.at + MARK_EVERY
+        self._ended = False
+        with self._source.surroundings():
+            self._source.open(mark.state)
+
+    def _finds_by_mark(self, lane: Lane) -> bool:
+        try:
+            self._open(lane.mark)
+            self._drop_until(lane.checked)
+        except Exception:  # noqa: BLE001 - if the state is not to blame, reading from the beginning raises it again
+            return False
+        return self._checksums[0] == lane.checksum
+
+    def _drop_until(self, position: int) -> None:
+        due = time.monotonic() + FIRST_WORD_S
+        while self._first < position:
+            until = min(position, self._end + AT_ONCE)
+            self._read_until(until)
+            self._expect(until)
+            del self._samples[: until - self._first], self._checksums[: until - self._first]
+            self._first = until
+            while self._marks and self._marks[0].at + PROOF <= until:
+                self._marks.popleft()
+            if time.monotonic() > due and until < position:
+                due = time.monotonic() + NEXT_WORD_S
+                where = f"lane {self._number} of {self._stream.name}: sample {until:,} of {position:,}"
+                print(f"orch: looking for the place in {where}", file=sys.stderr, flush=True)
+
+    def _expect(self, count: int) -> None:
+        if self._end < count:
+            raise ConfigurationError(
+                f"lane {self._number} of {self._stream.name} ends after {self._end:,} samples, and had more when it "
+                f"was read before: give every worker, and a resumed job, the same data in the same order"
+            )
+
+    def _read_until(self, position: int) -> None:
+        if self._ended or self._end >= position:
+            return
+        with self._source.surroundings():
+            if not self._end:
+                self._read_opening()
+            while self._end < position and not self._ended:
+                self._read(min(position, self._next_mark) - self._end)
+                if self._end == self._next_mark:
+                    self._mark()
+
+    def _read_opening(self) -> None:
+        self._read(1)
+        after_first = Generators.now()
+        if not self._ended:
+            self._read(OPENING - 1)
+        for doubt in self._source.doubts(after_first):
+            self._remark(doubt)
+
+    def _read(self, count: int) -> None:
+        samples, checksums, wanted = self._samples, self._checksums, self._end + count
+        try:
+            for sample in islice(self._source.samples, count):
+                checksums.append(checksum(sample, checksums[-1]))
+                samples.append(sample)
+        except Exception as error:
+            error.add_note(f"(sample {self._end} in lane {self._number} of {self._stream.lanes} of the stream)")
+            raise
+        self._ended = self._end < wanted
+
+    def _mark(self) -> None:
+        if state := self._source.state():
+            self._marks.append(Mark(self._end, self._checksums[-1], state))
+        elif why := self._source.why_no_state:
+            self._remark(
+                f"{self._stream.name}'s {why}: after a failure or a stop its lanes are read from the beginning to find "
+                f"the place; see docs/streams.md"
+            )
+        self._next_mark += max(MARK_EVERY, len(state) // MARK_BYTES)
+
+    def _remark(self, text: str) -> None:
+        if text not in self._remarks:
+            self._remarks.append(text)
+
+
+def collate(stream: Stream, samples: list[Any], lane: int, start: int) -> Any:
+    """Samples that begin there. They may be needed again, and functions of the script's own take things out of them."""
+    if stream.collate is None:
+        return default_collate(samples)
+    generators = Generators.now()
+    try:
+        seed_sample(seed_of("collate", stream.seed, lane, start))
+        return stream.collate([_own(sample) for sample in samples])
+    finally:
+        generators.put_back()
+
+
+def _own(sample: Any) -> Any:
+    if type(sample) is dict:
+        return {key: copy.copy(value) if type(value) is list else value for key, value in sample.items()}
+    return copy.copy(sample) if type(sample) is list else sample

@@ -1,0 +1,100 @@
+"""The lanes that this worker has open: in the script's process, or each in a loader process that works ahead."""
+
+import socket
+import time
+from collections.abc import Iterable
+from functools import partial
+
+from orch_core.protocol.lanes import Lane, Mark, Progress
+from orch_core.worker.loops import processes
+from orch_core.worker.loops.processes import ENDS_WITHIN_S, Failed
+from orch_core.worker.streams.reader import Answer, Reader, Request
+from orch_core.worker.streams.source import Stream
+
+KEPT_OPEN = 1000  # batches without a use: a shard that comes back soon has less to read again
+
+
+class Readers:
+    """Of one loop."""
+
+    def __init__(self, stream: Stream) -> None:
+        self.stream = stream
+        self._open: dict[int, _Here | _Apart] = {}
+        self._used: dict[int, tuple[int, int]] = {}  # last in this batch, at this position
+
+    def open(self, progress: Progress, numbers: Iterable[int]) -> None:
+        """Processes look for their places side by side."""
+        for number in numbers:
+            lane = progress.lanes[number]
+            if number in self._open and self._used[number][1] > lane.read:
+                self._close(number)
+            if number not in self._open:
+                self._open[number] = (_Apart if self.stream.processes else _Here)(self.stream, number, lane)
+            self._used[number] = progress.batches, lane.read
+        for number in [one for one, (batch, _) in self._used.items() if batch + KEPT_OPEN < progress.batches]:
+            self._close(number)
+
+    def ask(self, progress: Progress, number: int, request: Request, then: Request | None = None) -> None:
+        """Of a lane that is open. `then`: what will probably be asked of it next."""
+        self._open[number].ask(progress.lanes[number], request, then)
+
+    def take(self, number: int) -> Answer:
+        """Waits for it. Raises what the data set has raised, or LoaderDied."""
+        return self._open[number].take()
+
+    def close(self) -> None:
+        for number in list(self._open):
+            self._close(number)
+
+    def _close(self, number: int) -> None:
+        del self._used[number]
+        if isinstance(reader := self._open.pop(number), _Apart):
+            reader.close()
+
+
+class _Here:
+    def __init__(self, stream: Stream, number: int, lane: Lane) -> None:
+        self._reader = Reader(stream, number, lane)
+
+    def ask(self, lane: Lane, request: Request, then: Request | None) -> None:
+        self._reader.move_to(lane)
+        self._request = request
+
+    def take(self) -> Answer:
+        return self._reader.answer(self._request)
+
+
+class _Apart:
+    def __init__(self, stream: Stream, number: int, lane: Lane) -> None:
+        self._process = processes.start(number, partial(_serve, stream, number, lane))
+        self._process.doing = f"read a lane of {stream.name}"
+
+    def ask(self, lane: Lane, request: Request, then: Request | None) -> None:
+        self._process.send((lane._replace(mark=Mark()), request, then))
+
+    def take(self) -> Answer:
+        answer: Answer | Failed = self._process.receive()
+        if isinstance(answer, Failed):
+            answer.reraise()
+        return answer
+
+    def close(self) -> None:
+        self._process.sock.close()
+        self._process.reap(time.monotonic() + ENDS_WITHIN_S)
+
+
+def _serve(stream: Stream, number: int, lane: Lane, sock: socket.socket) -> None:
+    requests = processes.requests(sock)
+    is_asked = False
+    try:
+        reader, ready = Reader(stream, number, lane), dict[Request, Answer]()
+        for lane, request, then in requests:
+            is_asked = True
+            reader.move_to(lane)
+            answer = ready.get(request) or reader.answer(request)
+            processes.reply(sock, answer, number)
+            is_asked = False
+            ready = {then: reader.answer(then)} if then and then.moves_to <= answer.report.seen else {}
+    except Exception as error:  # noqa: BLE001 - it is raised again in the parent
+        if is_asked or next(requests, None):
+            processes.reply(sock, Failed.of(error, number), number)

@@ -1,0 +1,171 @@
+"""One lane's copy of a data set, in the surroundings that a process of a DataLoader gives it: `get_worker_info()`, and
+global random generators of its own. So what it yields depends neither on the process nor on what else that reads."""
+
+import base64
+import pickle
+import random
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import ChainDataset
+from torch.utils.data._utils import worker as torch_worker
+
+from orch_core.dataplane.tcp import bytes_of
+from orch_core.worker.loops.seeds import Generators, seed_of, seed_sample
+from orch_core.worker.state.carried import decode, encode
+from orch_core.worker.streams import libraries
+from orch_core.worker.streams.copies import check_apart, copy_of, parts_of
+
+STATES_LIMIT = 16 << 20  # characters, of all lanes together: they travel in a barrier
+
+_SURROUNDINGS = threading.RLock()  # a process has them once
+
+
+@dataclass(frozen=True, slots=True)
+class Stream:
+    """A data set, and how one loop reads it."""
+
+    dataset: Any
+    collate: Callable[[list[Any]], Any] | None
+    begin_lane: Callable[[int], None] | None  # the script's `worker_init_fn`
+    processes: int  # for each shard
+    seed: int = 0  # of this loop
+    epoch: int = 0
+    lanes: int = 1
+
+    @property
+    def name(self) -> str:
+        return type(self.dataset).__name__
+
+
+class LaneInfo:
+    """What `get_worker_info()` returns. It notes whether it is asked something by which a stream can be split."""
+
+    def __init__(self, info: torch_worker.WorkerInfo) -> None:
+        self._info = info
+        self.asked = False
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        self.asked |= name in ("id", "num_workers", "dataset")
+        return getattr(self._info, name)
+
+
+class Source:
+    """Its methods are called within :meth:`surroundings`."""
+
+    samples: Iterator[Any]  # once it is opened
+
+    def __init__(self, stream: Stream, lane: int) -> None:
+        self._stream, self._lane = stream, lane
+        self._dataset = copy_of(stream.dataset)
+        parts = parts_of(self._dataset)
+        libraries.make_repeatable(parts, stream.seed, stream.epoch)
+        libraries.fit_to_lane(parts, lane, stream.lanes, stream.processes or 1)
+        self.why_no_state = libraries.why_no_state(parts)
+        self._seed = (seed_of("lanes", stream.seed) >> 2) + lane  # some data sets subtract the id, for a common seed
+        info = torch_worker.WorkerInfo(id=lane, num_workers=stream.lanes, seed=self._seed, dataset=self._dataset)
+        self._info = LaneInfo(info) if stream.processes or stream.lanes > 1 else None
+        self._generators: Generators | None = None
+
+    @contextmanager
+    def surroundings(self) -> Iterator[None]:
+        with _SURROUNDINGS:
+            generators, info = Generators.now(), torch_worker._worker_info
+            torch_worker._worker_info = self._info  # type: ignore[assignment]  # it has the same attributes
+            if self._generators is None:
+                seed_sample(seed_of("lane", self._seed))
+                torch.default_generator.manual_seed(self._seed)
+                self._seeded = Generators.now()
+            else:
+                self._generators.put_back()
+            try:
+                yield
+            finally:
+                self._generators, torch_worker._worker_info = Generators.now(), info
+                generators.put_back()
+
+    def open(self, state: str) -> None:
+        """Where :meth:`state` has returned this, or at the beginning."""
+        if self._stream.begin_lane is not None and self._stream.processes:
+            self._stream.begin_lane(self._lane)
+        saved = decode(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8)) if state else {}
+        if "dataset" in saved:
+            self._dataset.load_state_dict(saved["dataset"])
+        self.samples = iter(self._dataset)
+        if "iterator" in saved:
+            self.samples.load_state_dict(saved["iterator"])  # type: ignore[attr-defined]
+        if "generators" in saved:
+            own, *others = saved["generators"]
+            Generators(own.clone(), *others).put_back()
+
+    def state(self) -> str:
+        """After the newest sample, as text; "" if it has none that can be used."""
+        holders = {"dataset": self._dataset, "iterator": self.samples}
+        if self.why_no_state or not any(map(has_state, holders.values())):
+            return ""
+        try:
+            saved = {name: one.state_dict() for name, one in holders.items() if has_state(one)}
+            if (generators := Generators.now()).moved(self._seeded):
+                saved["generators"] = tuple(generators)
+            text = base64.b64encode(bytes_of(encode(saved, "its state"))).decode()
+        except Exception as error:  # noqa: BLE001 - plain PyTorch never calls it, so it must not end the job
+            self.why_no_state = f"state_dict() cannot be used ({error})"
+            return ""
+        if len(text) * self._stream.lanes > STATES_LIMIT:
+            self.why_no_state = f"state_dict() of all lanes together is larger than {STATES_LIMIT >> 20} MiB"
+            return ""
+        return text
+
+    @cached_property
+    def knows_its_lane(self) -> bool:
+        """After its first sample. Streams that it is made of may not have begun, so each of them is tried."""
+        if self._info is None or self._stream.lanes == 1 or not self._info.asked:
+            return False
+        chains = [part for part in parts_of(self._stream.dataset) if isinstance(part, ChainDataset)]
+        return all(self._splits(inner) for chain in chains for inner in chain.datasets)
+
+    def _splits(self, dataset: Any) -> bool:
+        source = Source(replace(self._stream, dataset=dataset, begin_lane=None), self._lane)
+        with source.surroundings():
+            source.open("")
+            return not list(islice(source.samples, 1)) or source.knows_its_lane
+
+    def doubts(self, after_first: Generators) -> Iterator[str]:
+        """Where the data set may do something else than in plain PyTorch, when it has given a few samples.
+        `after_first`: of these. Raises ConfigurationError."""
+        stream = self._stream
+        check_apart(stream.dataset, self._dataset)
+        if not (stream.processes or has_state(self._dataset) or libraries.is_webdataset(self._dataset)):
+            now = vars(self._dataset)
+            for name in [name for name, was in vars(stream.dataset).items() if _has_moved(was, now.get(name))][:1]:
+                yield (
+                    f"reading {stream.name} changes its `{name}`, but each loop reads a copy of it, as a DataLoader's "
+                    f"processes do: if the next epoch should see that, change it in your loop over epochs"
+                )
+        drawn_once = after_first.moved(self._seeded) - after_first.moved(Generators.now())
+        if drawn_once and stream.processes <= 1 and self.knows_its_lane:
+            yield (
+                f"{stream.name} draws random numbers before its first sample, and each of its lanes has other ones: "
+                f"if it shuffles before it splits itself, use one seed for all, such as info.seed - info.id"
+            )
+
+
+def _has_moved(was: Any, now: Any) -> bool:
+    """A counter or a random generator."""
+    if isinstance(was, torch.Generator) and isinstance(now, torch.Generator):
+        return not torch.equal(was.get_state(), now.get_state())
+    is_watched = type(was) in (int, random.Random, np.random.Generator, np.random.RandomState)
+    return is_watched and (type(now) is not type(was) or pickle.dumps(was) != pickle.dumps(now))
+
+
+def has_state(value: Any) -> bool:
+    return callable(getattr(value, "state_dict", None)) and callable(getattr(value, "load_state_dict", None))
