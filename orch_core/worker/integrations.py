@@ -40,20 +40,18 @@ class Imports:
         acts = self._waiting.pop(name, None)
         if acts is None:
             return None
-        spec = importlib.util.find_spec(name)  # comes back to this method, which has forgotten the name
+        try:
+            spec = importlib.util.find_spec(name)  # comes back to this method, which has forgotten the name
+        finally:
+            self._waiting[name] = acts  # the import may fail, or a library only asks whether the module is installed
         if spec is None or spec.loader is None:
-            self._waiting[name] = acts
             return spec
         execute = spec.loader.exec_module
 
         @functools.wraps(execute)
         def tell(module: ModuleType) -> None:
-            try:
-                execute(module)
-            except BaseException:
-                self._waiting[name] = acts  # the script may try again
-                raise
-            for act in acts:
+            execute(module)
+            for act in self._waiting.pop(name, ()):
                 act()
 
         spec.loader.exec_module = tell  # type: ignore[method-assign]  # each module has a loader of its own

@@ -50,6 +50,13 @@ class TestImports:
         importlib.import_module("frame.work")
         assert seen == ["then"]
 
+    def test_a_library_may_ask_first_whether_it_is_installed(self, imports):
+        seen = []
+        imports.after("frame", lambda: seen.append("made"))
+        assert importlib.util.find_spec("frame") is not None
+        importlib.import_module("frame")
+        assert seen == ["made"]
+
     def test_a_failed_import_may_be_tried_again(self, imports, tmp_path):
         seen = []
         imports.after("frame.late", lambda: seen.append("made"))
