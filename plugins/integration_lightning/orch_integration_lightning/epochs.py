@@ -20,15 +20,17 @@ class JobEpochs:
     def __init__(self, run: Run, trainer: Any, batches: TrainBatches, *, continues_other: bool) -> None:
         fit = trainer.fit_loop
         in_steps(fit.epoch_loop.batch_progress, batches.accumulate)
-        epoch, length = fit.epoch_progress.current, batches.longest
+        epoch, progress, length = fit.epoch_progress.current, fit.epoch_loop.batch_progress, batches.longest
+        is_open = epoch.ready > epoch.processed
+        if not hasattr(fit.epoch_loop, "restarted_on_train_batch_end"):  # 2.4 forgets what was begun when it has saved
+            progress.current.completed = progress.current.ready
+            is_open = fit.epoch_progress.total.ready > fit.epoch_progress.total.processed
         most = fit.max_epochs if fit.max_epochs >= 0 else MOST
         if trainer.max_steps >= 0 and not continues_other:
             found = run.epochs(steps=min(trainer.max_steps, most * length))
         else:
             if trainer.max_steps >= 0 and not isinstance(batches, StreamBatches):
                 most = min(most, -(-trainer.max_steps // length))
-            is_open = epoch.ready > epoch.processed
-            progress = fit.epoch_loop.batch_progress
             ready = length if progress.is_last_batch else progress.current.ready
             whole, done = divmod(ready if is_open else 0, length)
             found = run.epochs(most, start=epoch.processed + whole, samples_read=done * batches.batch_size)
