@@ -31,6 +31,7 @@ class Piece:
 
     inputs: Any
     share: float  # of that micro-batch
+    number: int = 0  # of that micro-batch in its batch
 
 
 class Order(Sampler[int]):
@@ -105,7 +106,7 @@ class TrainBatches:
         for start in range(part.start - part.start % size, part.stop, size):
             first, last = max(start, part.start), min(start + size, part.stop)
             samples = data[first - part.start : last - part.start]
-            found.append(Piece(self._collate(samples), (last - first) / min(size, batch.size - start)))
+            found.append(Piece(self._collate(samples), (last - first) / min(size, batch.size - start), start // size))
         return found
 
 

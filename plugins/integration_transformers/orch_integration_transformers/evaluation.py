@@ -89,18 +89,17 @@ class Evaluates(Trainer):
     @contextlib.contextmanager
     def _without_metrics(self) -> Iterator[dict[str, list[float]]]:
         """Yields what is collected meanwhile, which the trainer does not keep."""
-        found: dict[str, list[float]] = {}
+        found: dict[str, list[float]] = defaultdict(list)
         kept = getattr(self, "_metrics", None)
         if kept is None:
             yield found
             return
-        mode = "train" if self.model.training else "eval"
-        before, kept[mode] = kept[mode], defaultdict(list)
+        tokens = getattr(self, "_total_train_tokens", 0)
+        self._metrics = dict.fromkeys(kept, found)  # the model may change between train() and eval() meanwhile
         try:
             yield found
         finally:
-            found.update(kept[mode])
-            kept[mode] = before
+            self._metrics, self._total_train_tokens = kept, tokens
 
     def _add_metrics(self, metrics: Mapping[str, list[float]]) -> None:
         for name, values in metrics.items():

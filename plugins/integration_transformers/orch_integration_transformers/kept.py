@@ -72,15 +72,12 @@ class History:
     def state_dict(self) -> dict[str, Any]:
         state = self._trainer.state
         counted = {name: getattr(state, name) for name in COUNTED}
-        return {"log": state.log_history, "counted": counted, "tokens": self._trainer.tokens_logged}
+        return {"log": state.log_history, "counted": counted}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         trainer = self._trainer
         trainer.state.log_history[:] = saved["log"]
         vars(trainer.state).update(saved["counted"])
-        trainer.tokens_logged = saved["tokens"]
-        if hasattr(trainer, "_total_train_tokens"):  # one of TRL's
-            trainer._total_train_tokens = trainer.tokens_logged
 
 
 def forgetful(callbacks: list[TrainerCallback]) -> list[str]:

@@ -12,6 +12,7 @@ import math
 import os
 import sys
 from collections.abc import Generator, Iterator
+from contextlib import nullcontext
 from operator import length_hint
 from typing import Any
 
@@ -22,6 +23,7 @@ import orch_core as orch
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_transformers import processes, refused
 from orch_integration_transformers.batches import GlobalBatch, TrainBatches
+from orch_integration_transformers.collected import Collected
 from orch_integration_transformers.evaluation import Evaluates, is_clocked
 from orch_integration_transformers.job import begin, say
 from orch_integration_transformers.kept import Callbacks, Counters, History, forgetful
@@ -58,6 +60,8 @@ class Loop(TrainerCallback):
         if trainer.accelerator.scaler is not None:
             run.prepare(trainer.accelerator.scaler)
         run.keep(trainer=Counters(trainer), callbacks=Callbacks(trainer), log_history=History(trainer))
+        if "train" in getattr(trainer, "_metrics", ()):
+            trainer.collected = Collected(trainer, run)
         steps, batches = trainer.steps_per_epoch, trainer.batches
         start, done = divmod(state.global_step, steps)
         read = 0 if args.ignore_data_skip else min(done * batches.batch_size, batches.samples or sys.maxsize)
@@ -113,11 +117,10 @@ class OnOrch(Evaluates):
     micro_batches: int  # in a global batch
     batches: TrainBatches
     current_flos: float
-    _total_train_tokens: int  # of TRL's trainers
+    collected: Collected | None = None  # by TRL's trainers
     _loop: Loop
     _scale = 1.0  # of the present piece's loss
     _writes = False  # this worker writes what one writes for all
-    tokens_logged = 0  # by all workers, since training began
     _over_items: bool | None = None  # the loss is divided by the number of items; None: not known
 
     # ---------------------------------------------------------------- the whole training
@@ -188,6 +191,8 @@ class OnOrch(Evaluates):
         batch, tokens = inputs.batch, self.state.num_input_tokens_seen
         for data in batch:
             self._pass(model, batch, data)
+        if self.collected is not None:
+            self.collected.add()
         if self.args.include_num_input_tokens_seen not in ("no", False):
             self.state.num_input_tokens_seen = tokens + int(self._sum(self.state.num_input_tokens_seen - tokens))
         return torch.tensor(batch.means["loss"], device=self.args.device)
@@ -200,15 +205,16 @@ class OnOrch(Evaluates):
             self._over_items = self._depends_on_items(model, pieces[0].inputs, items)
         over_items = adds_up and bool(self._over_items)
         found = scales(pieces, items, micro_batches, over_items=over_items, adds_up=adds_up)
+        self.run.weigh(found.weight)  # before the backward pass, in which gradients may be sent
         self.current_gradient_accumulation_steps, loss = 1, 0.0
         try:
             for piece, self._scale in zip(pieces, found.pieces, strict=True):
                 self.current_flos += float(super().floating_point_ops(piece.inputs))
                 super()._track_num_input_tokens(piece.inputs)
-                loss += float(super().training_step(model, piece.inputs, found.items))
+                with nullcontext() if self.collected is None else self.collected.of(piece):
+                    loss += float(super().training_step(model, piece.inputs, found.items))
         finally:
             self._scale = 1.0
-        self.run.weigh(found.weight)
         self.run.log(loss=loss)
 
     def compute_loss(self, model: Any, inputs: Any, *args: Any, **options: Any) -> Any:
@@ -287,23 +293,7 @@ class OnOrch(Evaluates):
     # ---------------------------------------------------------------- what is logged
 
     def log(self, logs: dict[str, float], *args: Any, **options: Any) -> None:
-        if self.is_shared and self.model.training:
-            self._share_metrics()
         super().log(logs, *args, **options)
         evaluated = {name: value for name, value in logs.items() if name.startswith("eval_") and not is_clocked(name)}
         if evaluated and self.is_shared:
             self.run.log(**evaluated)
-
-    def _share_metrics(self) -> None:
-        """TRL's trainers collect some for each pass: the means over those of all workers."""
-        metrics = getattr(self, "_metrics", {}).get("train")
-        if not metrics:
-            return
-        if hasattr(self, "_total_train_tokens"):
-            self.tokens_logged += int(self._sum(self._total_train_tokens - self.tokens_logged))
-            self._total_train_tokens = self.tokens_logged
-            metrics["num_tokens"] = [self.tokens_logged]
-        parts = self.run.gather({name: [sum(values), len(values)] for name, values in metrics.items()})
-        for name in sorted({name for part in parts for name in part}):
-            rows = [part[name] for part in parts if name in part]
-            metrics[name][:] = [sum(total for total, _ in rows) / sum(count for _, count in rows)]

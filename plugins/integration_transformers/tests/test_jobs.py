@@ -92,8 +92,10 @@ def test_an_unchanged_script_survives_the_death_of_all_its_workers_and_a_stop(tm
     with job(tmp_path / "undisturbed", kind, "--max_steps", steps, workers=1) as other:
         expected = finished(other)
     assert resumed.summary["weights_sha256"] == expected.summary["weights_sha256"]
-    log = logged(tmp_path / "live-out")
-    assert log[:-1] == logged(tmp_path / "undisturbed" / "live-out")[:-1]
+    log, disturbed = logged(tmp_path / "undisturbed" / "live-out"), logged(tmp_path / "live-out")
+    if kind == "stream":  # the Trainer takes max_steps for the length of its epochs, and the first job had another one
+        disturbed = [row | {"epoch": other["epoch"]} for row, other in zip(disturbed, log, strict=True)]
+    assert disturbed[:-1] == log[:-1]
     for ours, theirs in zip(log[:-1], plain(tmp_path, kind, "--max_steps", steps)[:-1], strict=True):
         assert ours == pytest.approx(theirs, abs=1e-3)
     assert (
