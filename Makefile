@@ -26,7 +26,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv run test check oldest frameworks transformers lightning upgrades platforms sim chaos engines judge bench gpu protos wheels format clean
+.PHONY: help venv run test check oldest frameworks transformers lightning upgrades platforms sim chaos daemons engines judge bench gpu protos wheels format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -38,7 +38,7 @@ run: $(RUNS) ## Train EXAMPLE=digits (bytegpt, diloco) on WORKERS=3 workers of t
 
 # Four at a time, of which some wait; three jobs of real processes at a time; then two of those that judge by the clock.
 # Exit code 5: none chosen.
-test: $(STAMP) ## Run the tests, the longest ones left out (ARGS="-k name" for some)
+test: $(STAMP) daemons ## Run the tests, the longest ones left out (ARGS="-k name" for some)
 	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
 	$(PY) -m pytest -m "not live and not clock" -n 4 --dist worksteal $(ARGS) || [ $$? = 5 ]
 	$(PY) -m pytest -m "live and not clock" -n 3 --dist worksteal --durations 25 $(ARGS) || [ $$? = 5 ]
@@ -114,9 +114,11 @@ chaos: $(STAMP) ## Test real jobs with cold starts, and with more kills, power c
 	ORCH_CHAOS=full $(PY) -m pytest $(CHAOS) -m "not clock" -n 2 --dist worksteal $(ARGS) || [ $$? = 5 ]
 	ORCH_CHAOS=full $(PY) -m pytest $(CHAOS) -m clock $(ARGS) || [ $$? = 5 ]
 
-engines: $(STAMP) ## Train on fake hosts with a real sshd, a real Slurm, a real Kubernetes and a real Ray
+daemons:
 	@$(STARTS_SERVICES) || { $(call debian,sshd,openssh-server,jobs on hosts with ssh are tested with it); }
 	@$(STARTS_SERVICES) || { $(call debian,slurmctld,slurm-wlm munge,jobs on a cluster are tested with it); }
+
+engines: $(STAMP) daemons ## Train on fake hosts with a real sshd, a real Slurm, a real Kubernetes and a real Ray
 	@$(call conda,$(K8S),kubernetes-server=1.34 kubernetes-client=1.34 etcd,jobs on Kubernetes are tested with it)
 	@$(PY) -c 'import ray' 2>/dev/null || \
 		$(PIP) install --quiet --constraint constraints.txt --no-build-isolation --editable 'plugins/launch_ray[ray]' || \

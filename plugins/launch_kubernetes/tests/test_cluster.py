@@ -59,6 +59,7 @@ def test_a_job_on_a_cluster(hosts: Hosts, cluster: ControlPlane, job: Launched, 
     job.start("--workers", "2", *on)
     begun = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
 
+    job.wait_for(lambda _: job.output().count("| hello") == 2)  # what was not fetched is lost with its node
     lost = cluster.host_of(begun["workers"][1]["host"])
     hosts.isolate({lost})
     job.wait_for(lambda status: len(members(status)) == 1)

@@ -14,7 +14,6 @@ from orch_core.testing.netns import Hosts, why_not
 
 pytestmark = [
     pytest.mark.live,
-    pytest.mark.thorough,
     pytest.mark.timeout(300),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(
@@ -42,8 +41,15 @@ def test_a_job_on_a_cluster(job: Launched) -> None:
     assert {worker["host"] for worker in both["workers"]} == {"slurm-2", "slurm-3"}
     assert both["step"] >= 100, "from a checkpoint, because nobody had the state any more"
 
+    job.orch("scale", "1")
+    job.wait_for(lambda status: len(members(status)) == 1)
     assert job.signal(signal.SIGINT) == 130
     assert not job.run("squeue", "--noheader").strip()
+
+    job.start("--on", "slurm", "--workers", "1", "--resume")
+    assert job.wait_for(lambda status: status["status"] == "running" and status["step"])["step"] >= both["step"]
+    job.orch("stop")
+    assert job.end() == 0
 
 
 def test_a_job_outlives_the_time_limit_of_its_hosts(job: Launched) -> None:

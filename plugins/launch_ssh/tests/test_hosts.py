@@ -23,7 +23,6 @@ SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
 
 pytestmark = [
     pytest.mark.live,
-    pytest.mark.thorough,
     pytest.mark.timeout(300),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(SSHD is None, reason="sshd is not installed (Debian: openssh-server)"),
@@ -89,6 +88,7 @@ def test_a_job_on_hosts_with_ssh(hosts: Hosts, on: list[str], tmp_path: Path) ->
         assert job.signal(signal.SIGINT) == 130
 
 
+@pytest.mark.thorough
 def test_a_dashboard_here_shows_what_workers_there_measure_and_nobody_waits_for_it(
     hosts: Hosts, on: list[str], tmp_path: Path
 ) -> None:
