@@ -134,8 +134,7 @@ class Body:
         if self.counted and not _pair(self.loop.target):
             item = (known[self.loop.target.id][0], data)  # type: ignore[attr-defined]  # the only other kind of target
         shared, is_module = self.frame.f_globals, isinstance(self.scope, ast.Module)
-        changed = _stored([self.loop]) if is_module else self._declared_global
-        changed = changed | self._changed_inside if is_module else changed
+        changed = self._changed_globals
         before = {name: shared[name] for name in changed if name in shared}
         begins_with = {**{name: self._copied(name, value) for name, value in self._before.items()}, **values}
         for name in self._handed_on - begins_with.keys():  # it had no value
@@ -177,6 +176,12 @@ class Body:
     def _declared_global(self) -> set[str]:
         """In the function."""
         return {name for node in _own(self.scope.body) if isinstance(node, ast.Global) for name in node.names}
+
+    @cached_property
+    def _changed_globals(self) -> set[str]:
+        return (
+            _stored([self.loop]) | self._changed_inside if isinstance(self.scope, ast.Module) else self._declared_global
+        )
 
     @cached_property
     def _not_passed(self) -> set[str]:
