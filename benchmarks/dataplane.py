@@ -1,147 +1,179 @@
-"""All-reduce over loopback: orch's canonical rounds beside gloo, in the same processes and the same run.
+"""One all-reduce: orch's canonical round beside torch.distributed's, in the same processes and the same run.
 
-    python benchmarks/dataplane.py [--members 2 3] [--sizes 4KiB 1MiB 16MiB 64MiB] [--json]
+    python benchmarks/dataplane.py [--members 2 3] [--hosts 1] [--sizes 4KiB 1MiB 16MiB 64MiB] [--gpus] [--json]
 
-Payload GB/s: bytes of the value divided by the median time of one all-reduce. Trust the ratio, not the figures: each
-member times orch and gloo in turn.
+`--hosts 2` puts the members into two network namespaces, for which it needs root, and counts the bytes between them:
+`crossing` is their share of what crosses if the members of a host do not add among themselves first. Nothing is
+encrypted. `--gpus` gives each member a GPU, and compares with NCCL instead of gloo.
+
+Each member has one shard. Trust the ratio, not the times: each member times both in turn.
 """
 
 import argparse
+import contextlib
 import json
 import multiprocessing
 import os
 import socket
 import statistics
+import sys
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed
+import torch.distributed as dist
 
+from orch_core.contracts.address import joined
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.group import Group, Link
-from orch_core.dataplane.rounds import Call, Carriers, Operation, Round
-from orch_core.protocol.tree import maximal
+from orch_core.dataplane.rounds import Call, Carriers, Operation
+from orch_core.dataplane.transport import Transport, Wishes
+from orch_core.local.neighbours import Window, reach
+from orch_core.protocol.tree import leaf
+from orch_core.testing import netns
+from orch_core.testing.parent import end_with_parent
 
-SHARDS = 12
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20}
+NOT_HERE = 77
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--members", type=int, nargs="+", default=[2, 3])
-    parser.add_argument("--sizes", type=_bytes, nargs="+", default=["4KiB", "1MiB", "16MiB", "64MiB"])
+    parser.add_argument("--members", type=int, nargs="+", default=[2, 3], help="on all hosts together")
+    parser.add_argument("--hosts", type=int, default=1)
+    parser.add_argument("--sizes", type=_bytes, nargs="+", default=[4 << 10, 1 << 20, 16 << 20, 64 << 20])
     parser.add_argument("--seconds", type=float, default=1.0, help="for each figure")
+    parser.add_argument("--gpus", action="store_true")
     parser.add_argument("--json", action="store_true", help="print it instead of the table")
-    arguments = parser.parse_args()
-    sizes = [size if isinstance(size, int) else _bytes(size) for size in arguments.sizes]
-    rows = [row for members in arguments.members for row in measure(members, sizes, arguments.seconds)]
-    print(json.dumps({"version": 1, "rows": rows}, indent=2) if arguments.json else table(rows))
+    options = parser.parse_args()
+    if options.hosts > 1 and (why := netns.why_not()):
+        print(why, file=sys.stderr)
+        return NOT_HERE
+    rows = [row for members in options.members for row in measure(members, options)]
+    print(json.dumps({"version": 2, "hosts": options.hosts, "rows": rows}, indent=2) if options.json else table(rows))
+    return 0
 
 
 def table(rows: Sequence[Mapping[str, Any]]) -> str:
-    lines = [
-        f"{'members':>7} {'bytes':>10} {'orch ms':>9} {'gloo ms':>9} {'orch GB/s':>10} {'gloo GB/s':>10} {'ratio':>6}"
-    ]
-    lines += [
-        f"{row['members']:>7} {row['bytes']:>10} {row['orch_ms']:>9.3f} {row['gloo_ms']:>9.3f} "
-        f"{row['orch_gb_s']:>10.3f} {row['gloo_gb_s']:>10.3f} {row['ratio']:>6.2f}"
-        for row in rows
-    ]
-    return "\n".join(lines)
+    return "\n".join("".join(f"{cell:>11}" for cell in line) for line in [rows[0], *(row.values() for row in rows)])
 
 
-def measure(members: int, sizes: list[int], seconds: float) -> list[dict[str, Any]]:
+def measure(members: int, options: argparse.Namespace) -> list[dict[str, Any]]:
     """Rows of the first member."""
-    context = multiprocessing.get_context("spawn")
-    listeners = [socket.create_server(("127.0.0.1", 0), backlog=members) for _ in range(members + 1)]
-    port = listeners.pop().getsockname()[1]  # gloo's store; free again when the last reference goes
-    results: Any = context.SimpleQueue()
-    processes = [
-        context.Process(target=_member, args=(me, members, listeners, port, sizes, seconds, results))
-        for me in range(members)
-    ]
-    for process in processes:
-        process.start()
-    rows: list[dict[str, Any]] = results.get()
-    for process in processes:
-        process.join()
+    print(f"{members} members", file=sys.stderr)
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        hosts: list[netns.Host | None] = [None]
+        if options.hosts > 1:
+            hosts = list(stack.enter_context(netns.Hosts([str(number) for number in range(options.hosts)])))
+        start = partial(multiprocessing.get_context("fork").Process, target=_member)
+        processes = [
+            start(args=(me, members, hosts[me * len(hosts) // members], folder, options)) for me in range(members)
+        ]
+        for process in processes:
+            process.start()
+        for process in processes:
+            process.join()
+        rows: list[dict[str, Any]] = json.loads((folder / "rows").read_text())
     return rows
 
 
-def _member(
-    me: int, members: int, listeners: list[socket.socket], port: int, sizes: list[int], seconds: float, results: Any
-) -> None:
+def _member(me: int, members: int, host: netns.Host | None, folder: Path, options: argparse.Namespace) -> None:
+    end_with_parent()
     torch.set_num_threads(1)
-    group = _connect(me, listeners)
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    torch.distributed.init_process_group(
-        "gloo", f"tcp://127.0.0.1:{port}", rank=me, world_size=members, timeout=timedelta(seconds=60)
-    )
-    rows = [_compare(me, members, group, size, seconds) for size in sizes]
+    if host is not None:
+        netns.enter(host.path)
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo" if host is None else "eth0"
+    device = torch.device("cuda", me) if options.gpus else torch.device("cpu")
+    if options.gpus:
+        torch.cuda.set_device(device)
+    backend = "cpu:gloo,cuda:nccl" if options.gpus else "gloo"
+    dist.init_process_group(backend, f"file://{folder}/store", timedelta(seconds=120), members, me)
+    group, addresses = _connect(me, "127.0.0.1" if host is None else host.address)
+    transport = Transport(group, device, Wishes(), addresses)
+    transport.hear([])
+    while any(said := _of_all(transport.say())):
+        transport.hear(said)
+    rows = [_compare(transport, torch.randn(size // 4, device=device), options.seconds) for size in options.sizes]
     if me == 0:
-        results.put(rows)
-    torch.distributed.barrier()
-    torch.distributed.destroy_process_group()
-    group.close()
+        (folder / "rows").write_text(json.dumps(rows))
+    dist.barrier()
 
 
-def _compare(me: int, members: int, group: Group, size: int, seconds: float) -> dict[str, Any]:
-    cuts = [SHARDS * member // members for member in range(members + 1)]
-    deal = [[Shard(shard) for shard in range(cuts[member], cuts[member + 1])] for member in range(members)]
-    operation = Operation("mean", torch.float32, (size // 4,))
-    partials = {place: torch.randn(size // 4) for place in maximal(deal[me], SHARDS)}
-    call = Call("benchmark", 0, 0, operation, partials)
-    value = torch.randn(size // 4)
+def _compare(transport: Transport, value: torch.Tensor, seconds: float) -> dict[str, Any]:
+    group, theirs = transport.group, value.clone()
+    assert group is not None
+    deal = [[Shard(member)] for member in range(group.members)]
+    call = Call("benchmark", 0, 0, Operation("mean", value.dtype, (len(value),)), {leaf(group.me): value})
 
-    def orch() -> None:
-        Round(call, Carriers(0, deal, me, group, SHARDS), ended=lambda result: None).start()
-        group.run()
+    def orch(hosts: Any = transport.hosts) -> object:
+        carriers = Carriers(0, deal, group.me, group, group.members, hosts=hosts)
+        transport.begin(carriers, [0])
+        (one := transport.round(call, carriers, ended=lambda result: None)).start()
+        group.run(to_come=lambda key: True)
+        return one
 
-    def gloo() -> None:
-        torch.distributed.all_reduce(value)
-        value.mul_(1 / members)
+    def other() -> None:
+        dist.all_reduce(theirs)
+        theirs.mul_(1 / group.members)[0].item()
 
-    times: dict[str, list[float]] = {"orch": [], "gloo": []}
-    _timed(orch), _timed(gloo)
-    rounds = torch.tensor(max(3, int(seconds / max(_timed(orch), _timed(gloo)))))
-    torch.distributed.broadcast(rounds, 0)
-    for _ in range(int(rounds)):
-        times["orch"].append(_timed(orch))
-        times["gloo"].append(_timed(gloo))
-    orch_s, gloo_s = statistics.median(times["orch"]), statistics.median(times["gloo"])
-    return {
-        "members": members,
-        "bytes": size,
-        "orch_ms": orch_s * 1e3,
-        "gloo_ms": gloo_s * 1e3,
-        "orch_gb_s": size / orch_s / 1e9,
-        "gloo_gb_s": size / gloo_s / 1e9,
-        "ratio": gloo_s / orch_s,
-    }
+    _timed(orch), _timed(other)
+    pairs = [(_timed(orch), _timed(other)) for _ in range(max(5, int(seconds / (_timed(orch) + _timed(other)))))]
+    ours, others = (statistics.median(times) for times in zip(*pairs, strict=True))
+    row = {"members": group.members, "bytes": value.nbytes, "orch_ms": 1e3 * ours, "other_ms": 1e3 * others}
+    row["ratio"] = others / ours
+    if len(transport.hosts) > 1:
+        nothing = _crossing(lambda: None)
+        row["crossing"] = (_crossing(orch) - nothing) / (_crossing(partial(orch, ())) - nothing)
+    return {name: round(figure, 3) for name, figure in row.items()}
 
 
-def _timed(act: Callable[[], None]) -> float:
-    torch.distributed.barrier()
-    start = time.perf_counter()
-    act()
-    return time.perf_counter() - start
+def _timed(act: Callable[[], object]) -> float:
+    """From when the first member begins until the last one is through."""
+    dist.barrier()
+    began = time.perf_counter()
+    _kept = act()  # peers may still read its memory
+    times = torch.tensor([-began, time.perf_counter()], dtype=torch.float64)
+    dist.all_reduce(times, dist.ReduceOp.MAX)
+    return float(times.sum())
 
 
-def _connect(me: int, listeners: list[socket.socket]) -> Group:
-    """Dial everybody; the first byte on a connection says who dialled."""
-    senders: dict[int, socket.socket] = {}
-    for peer, listener in enumerate(listeners):
-        if peer != me:
-            senders[peer] = socket.create_connection(listener.getsockname())
-            senders[peer].sendall(bytes([me]))
-    receivers: dict[int, socket.socket] = {}
+def _crossing(act: Callable[[], object]) -> int:
+    """Bytes into this host and out of it, as its kernel counts them."""
+
+    def so_far() -> int:
+        dist.barrier()
+        counts = Path("/proc/thread-self/net/dev").read_text().partition("eth0:")[2].split()
+        return int(counts[0]) + int(counts[8])
+
+    before = so_far()
+    _timed(act)
+    return so_far() - before
+
+
+def _connect(me: int, host: str) -> tuple[Group, list[str]]:
+    """Dial everybody; the first byte on a connection says who dialled. Memory is read within a host only."""
+    listener = socket.create_server((host, 0))
+    addresses, windows = _of_all(listener.getsockname()), _of_all(Window.open())
+    senders = {peer: socket.create_connection(address) for peer, address in enumerate(addresses) if peer != me}
+    for sender in senders.values():
+        sender.sendall(bytes([me]))
+    links = {}
     for _ in senders:
-        connection, _ = listeners[me].accept()
-        receivers[connection.recv(1)[0]] = connection
-    return Group(me, {peer: Link(senders[peer], receivers[peer]) for peer in senders})
+        peer = (receiver := listener.accept()[0]).recv(1)[0]
+        links[peer] = Link(senders[peer], receiver, reach(windows[peer]) if addresses[peer][0] == host else None)
+    return Group(me, links), [joined(*address) for address in addresses]
+
+
+def _of_all(value: object) -> list[Any]:
+    found = [None] * dist.get_world_size()
+    dist.all_gather_object(found, value)
+    return found
 
 
 def _bytes(text: str) -> int:
@@ -152,4 +184,4 @@ def _bytes(text: str) -> int:
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

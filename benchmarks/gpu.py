@@ -4,7 +4,8 @@
 
 First the tests of `tests/accelerator`. Then real jobs in float32, in bfloat16 and in float16 with a GradScaler, each
 with one, two and four workers, which share the accelerator if there is only one: the weights of a precision must have
-the same bits. Then `throughput.py`, beside DistributedDataParallel and a plain loop.
+the same bits. Then `throughput.py`, beside DistributedDataParallel and a plain loop, and with several GPUs
+`dataplane.py` beside NCCL.
 
 `--fake`: on a device without hardware, to see whether this program works. Nothing is measured then.
 """
@@ -46,8 +47,8 @@ def main() -> int:
         return 2
     passed, tests = test()
     equal, weights = compare_weights()
-    speeds = "Nothing is measured without a GPU." if options.fake else throughput()
-    parts = [f"# orch on {name_of_device()}", versions(), "## Tests", tests, "## Weights", weights, "## Speed", speeds]
+    speed = "Nothing is measured without a GPU." if options.fake else speeds()
+    parts = [f"# orch on {name_of_device()}", versions(), "## Tests", tests, "## Weights", weights, "## Speed", speed]
     options.output.write_text("\n\n".join(parts) + "\n")
     print(
         f"{options.output} has the report: the tests {'passed' if passed else 'FAILED'}, the weights of each precision "
@@ -88,14 +89,20 @@ def weights(precision: str, workers: int) -> str:
     return str(ended.summary["weights_sha256"])[:12]
 
 
-def throughput() -> str:
-    workers = max(1, torch.accelerator.device_count())
-    command = [sys.executable, str(ROOT / "benchmarks" / "throughput.py"), "--workers", str(workers), "--pairs", "3"]
-    code, output = run(
-        [*command, "--only", "orch", "alone", "mlp-1m", "mlp-25m", "bytegpt", "--batch", str(960 * workers)]
-    )
-    what = f"{workers} workers. A speed of 1.25 means 1.25 times as many steps per second as the other one.\n\n"
-    return (what if code == 0 else "It failed.\n\n") + f"```\n{output.strip()[-4000:]}\n```"
+def speeds() -> str:
+    count, models = torch.accelerator.device_count(), "mlp-1m mlp-25m bytegpt --pairs 3"
+    wanted = {
+        "One worker beside the plain loop": f"throughput.py --workers 1 --batch 960 --only alone {models}",
+        "Two workers on each GPU": f"throughput.py --workers {2 * count} --batch {960 * count} --only orch {models}",
+    }
+    if count > 1:
+        wanted["One worker on each GPU"] = f"throughput.py --workers {count} --batch {960 * count} --only orch {models}"
+        wanted["The exchange beside NCCL"] = f"dataplane.py --gpus --members {count} --sizes 1MiB 25MiB 256MiB"
+    parts = ["A speed or a ratio of 1.25 means 1.25 times as fast as the other one."]
+    for title, command in wanted.items():
+        code, output = run([sys.executable, *f"benchmarks/{command}".split()])
+        parts += [f"### {title}{': it failed' if code else ''}", f"```\n{output.strip()[-4000:]}\n```"]
+    return "\n\n".join(parts)
 
 
 def name_of_device() -> str:

@@ -1,6 +1,6 @@
 """What a SIGKILL costs: the gap it tears into the survivors' steps, beside the longest gap of a calm run.
 
-    python benchmarks/recovery.py [--kills 30] [--workers 3] [--loaders 0] [--json]
+    python benchmarks/recovery.py [--kills 30] [--workers 3] [--loaders 0] [--transport auto] [--json]
 
 Kills a random member at a random instant, the next one when the replacement is a member, over as many jobs as it
 takes. Every survivor writes down when it had applied each step; the gap of a kill is the longest pause between two of
@@ -52,11 +52,11 @@ def calm(folder: Path, workers: int, env: dict[str, str]) -> tuple[float, float,
 
 
 def disturbed(
-    folder: Path, workers: int, kills: int, env: dict[str, str], rng: random.Random
+    folder: Path, workers: int, kills: int, env: dict[str, str], rng: random.Random, transport: str
 ) -> tuple[list[float], Any]:
     (folder / "t").mkdir(parents=True)
     gaps: list[tuple[float, list[int]]] = []
-    options = ["--max-restarts", "1000"]
+    options = ["--max-restarts", "1000", "--transport", transport]
     with LiveJob(
         folder,
         HERE / "workloads" / "timeline.py",
@@ -92,6 +92,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--epochs", type=int, default=400, help="of 5 steps each, in a disturbed job")
     parser.add_argument("--loaders", type=int, default=0, help="data-loader processes of each worker")
+    parser.add_argument("--transport", default="auto", help="of the disturbed jobs, as `orch run` takes it")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     rng = random.Random(options.seed)
@@ -104,7 +105,9 @@ def main() -> int:
         while len(gaps) < options.kills:
             kills = min(KILLS_PER_JOB, options.kills - len(gaps))
             number += 1
-            measured, summary = disturbed(Path(name) / f"job{number}", options.workers, kills, env, rng)
+            measured, summary = disturbed(
+                Path(name) / f"job{number}", options.workers, kills, env, rng, options.transport
+            )
             print(
                 f"job {number}: {len(measured)} kills, lost steps {summary['lost_steps']}", file=sys.stderr, flush=True
             )

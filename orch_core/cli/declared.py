@@ -83,6 +83,20 @@ def declared() -> list[click.Parameter]:
             "on it.",
             type=click.Choice(["fluid", "equal"]),
         ),
+        _stored(
+            "--transport",
+            "auto|links|collective",
+            "How gradients travel. links: through the host's memory and TCP. collective: by NCCL, or gloo on CPUs. "
+            "auto: collective on GPUs. The weights do not depend on it.",
+            type=click.Choice(["auto", "links", "collective"]),
+        ),
+        _stored(
+            "--overlap",
+            "auto|on|off",
+            "Exchange gradients during the backward pass. auto: on GPUs and over slow networks. The weights do not "
+            "depend on it.",
+            type=click.Choice(["auto", "on", "off"]),
+        ),
         _option(
             "--checkpoint",
             "URL|off",

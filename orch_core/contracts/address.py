@@ -15,6 +15,11 @@ def split(address: str) -> tuple[str, int]:
     return bare, int(port)
 
 
+def host_of(address: str) -> str:
+    """Members for which it is the same are on one host."""
+    return address.rpartition(":")[0].strip("[]")
+
+
 def joined(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 

@@ -9,6 +9,7 @@ from enum import StrEnum
 from functools import cached_property
 from typing import Literal, TypeVar
 
+from orch_core.contracts.address import host_of
 from orch_core.contracts.cursor import Cursor, Cut, Cuts
 from orch_core.contracts.ids import (
     AgentId,
@@ -119,6 +120,11 @@ class View:
     @cached_property
     def workers(self) -> tuple[WorkerId, ...]:
         return tuple(member.worker for member in self.members)
+
+    @property
+    def hosts(self) -> tuple[str, ...]:
+        """By member."""
+        return tuple(host_of(member.address) for member in self.members)
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,6 +65,8 @@ class JobSpec:
     bucket_bytes: int = DEFAULT_BUCKET_BYTES
     threads: int = 1  # torch's intra-op threads: some kernels' bits depend on them
     deal: str = "fluid"  # a slow worker gets fewer shards; or "equal". The weights are the same
+    transport: str = "auto"  # of gradients: "links" or "collective". The weights are the same
+    overlap: str = "auto"  # rounds begin inside the backward pass: "on" or "off". The weights are the same
     sync: str = "allreduce"
     sync_options: Mapping[str, str] = field(default_factory=dict)
     consensus: str = "raft"

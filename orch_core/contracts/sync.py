@@ -114,6 +114,7 @@ class GradientSync(ABC, Generic[T]):
     reads_grad_later: ClassVar[bool] = True  # after the first await; False saves a copy of bucket.grad per shard,
     # unless there is shard state: when that is lost, the step's coroutines run again
     is_mean: ClassVar[bool] = False  # reduce() returns comm.mean(bucket.grad) and does nothing else: it may be left out
+    adds_bfloat16: bool = False  # with `is_mean`: each shard's gradient, and each sum of two, is rounded to bfloat16
 
     @abstractmethod
     async def reduce(self, bucket: Bucket[T], comm: Comm[T]) -> T:

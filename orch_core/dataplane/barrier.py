@@ -40,6 +40,8 @@ class BarrierPart:
     learnt: int = 0  # the same of shard 0's gradient, while a worker is awaited
     inexact: str = ""  # why the weights depend on the workers, as far as it knows
     said: str = ""  # what its script says to all others
+    forms: str = ""  # how far it is with a collective: see `transport.py`
+    misled: bool = False  # it has once sent a gradient too early: see `overlap.py`
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +57,11 @@ Parts = Sequence[BarrierPart]
 
 def means(parts: Parts, shards: int) -> dict[str, float]:
     """Per name the canonical mean, in float64, over the samples of the shards that logged it. NaN and inf pass."""
-    return {
-        name: total * (1.0 / count) if count else math.nan for name, (total, count) in totals(parts, shards).items()
-    }
+    return means_of(totals(parts, shards))
+
+
+def means_of(totals: Mapping[str, tuple[float, float]]) -> dict[str, float]:
+    return {name: total * (1.0 / count) if count else math.nan for name, (total, count) in totals.items()}
 
 
 def totals(parts: Parts, shards: int) -> dict[str, tuple[float, float]]:
@@ -166,6 +170,8 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         "inexact": part.inexact,
         "cursor": None if part.cursor is None else part.cursor.row,
         **({"said": part.said} if part.said else {}),
+        **({"forms": part.forms} if part.forms else {}),
+        **({"misled": True} if part.misled else {}),
     }
 
 
@@ -191,6 +197,8 @@ def decode(raw: Any) -> BarrierPart:
             taste=int(raw["taste"]),
             learnt=int(raw.get("learnt", 0)),  # older checkpoints have none of these
             inexact=str(raw.get("inexact", "")),
+            misled=bool(raw.get("misled")),
+            forms=str(raw.get("forms", "")),
             said=str(raw.get("said", "")),
             cursor=None if raw["cursor"] is None else Cursor.of(raw["cursor"]),
         )

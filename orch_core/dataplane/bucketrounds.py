@@ -26,7 +26,6 @@ from orch_core.dataplane.gathers import Gather, GatherRound, Pieces
 from orch_core.dataplane.layout import BucketLayout
 from orch_core.dataplane.partials import Partials
 from orch_core.dataplane.rounds import Call, Carriers, Operation, Round
-from orch_core.dataplane.scattered import Scattered
 from orch_core.dataplane.strategystate import StateKey
 
 PHANTOM = Shard(0)
@@ -127,7 +126,9 @@ class BucketRounds:
             self._rounds.append(GatherRound(gather, self._carriers, self._end_round))
         else:
             call = Call(*where, asked.operation, asked.partials.sums)
-            self._rounds.append(Round(call, self._carriers, self._end_round))
+            self._rounds.append(
+                Round(call, self._carriers, lambda flat: self._end_round(call.operation.shape_result(flat)))
+            )
         self._rounds[-1].start()
 
     def take_result(self) -> None:
@@ -237,9 +238,6 @@ class BucketRounds:
         asked = self._ask(run, request.operation)
         if self._stands_in:
             return
-        if isinstance(request.value, Scattered):
-            asked.partials.add(run.comm.shard, request.value, given=True)
-            return
         value = request.operation.flatten(request.value)
         if self._is_scratch(value):
             if asked.partials.add(run.comm.shard, value, given=True):
@@ -247,7 +245,6 @@ class BucketRounds:
             return
         given = value.untyped_storage().data_ptr() != request.value.untyped_storage().data_ptr()
         asked.partials.add(run.comm.shard, value, given=given)
-        assert isinstance(request.given, Tensor)
         run.protect(request.given)
 
     def _ask(self, run: Run, operation: Operation | Gather) -> _Asked:

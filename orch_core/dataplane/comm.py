@@ -13,7 +13,6 @@ from orch_core.contracts.ids import Made, Shard
 from orch_core.contracts.sync import Comm
 from orch_core.dataplane.gathers import Gather
 from orch_core.dataplane.rounds import Operation
-from orch_core.dataplane.scattered import Value
 
 Scope = Literal["shard", "job"]
 Result: TypeAlias = Tensor | tuple[Tensor, ...]  # of a round: a sum, or what was gathered
@@ -22,10 +21,10 @@ Result: TypeAlias = Tensor | tuple[Tensor, ...]  # of a round: a sum, or what wa
 class Request:
     """What a coroutine waits for: one round."""
 
-    def __init__(self, operation: Operation | Gather, given: Value) -> None:
+    def __init__(self, operation: Operation | Gather, given: Tensor) -> None:
         self.operation = operation
         self.given = given
-        self.value = given.detach() if isinstance(given, Tensor) else given
+        self.value = given.detach()
 
     def __await__(self) -> Generator["Request", Any, Any]:
         return (yield self)
@@ -86,10 +85,8 @@ class ShardComm(Comm[Tensor]):
             raise StrategyError(f"comm.{name} takes a dense tensor, not {type(value).__name__}")
 
 
-async def mean_of(value: Value, dtype: torch.dtype, size: int, comm: ShardComm) -> Tensor:
-    """What a strategy does whose gradient is the mean, without a copy."""
-    mean: Tensor = await Request(Operation("mean", dtype, (size,)), value)
-    return mean
+async def mean_of(value: Tensor, comm: ShardComm) -> Tensor:
+    return await comm.mean(value)
 
 
 async def hand_on(value: Tensor, comm: ShardComm) -> Tensor:

@@ -36,14 +36,15 @@
 **Members without shards run a phantom shard** with zero gradients that counts nowhere. By the strategies' contract it
 issues the same rounds as every other shard, so nobody has to announce what a strategy will do.
 
-**Gradients are copied as seldom as possible.** Where the strategy is a plain mean, large ones are summed where backward
-has left them, and a job of one with one shard does nothing at all. The script's `.grad` is the memory in which the last
-round's result has arrived, unless a follower or the strategy needs it, too.
+**Gradients are copied as seldom as possible.** Where the strategy is a plain mean, they stay on their device, large
+ones of the CPU are summed where backward has left them, and a job of one with one shard does nothing at all. The
+script's `.grad` is the memory in which the last round's result has arrived, unless a follower or the strategy needs it.
 
 **One mechanism compares states.** Digests travel in the barrier of step 0 and of every 100th step (`--check-every`). So
 the code that finds states that have drifted apart also finds workers that have built different models.
 """
 
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -64,12 +65,14 @@ from orch_core.dataplane.comm import Reducer, ShardComm, hand_on, mean_of
 from orch_core.dataplane.group import Blob, Group
 from orch_core.dataplane.kept import Decision, Results
 from orch_core.dataplane.layout import Layout, add_up
+from orch_core.dataplane.meanround import MeanRound
 from orch_core.dataplane.modes import in_plain_mode
 from orch_core.dataplane.openstep import Contribution, OpenStep
+from orch_core.dataplane.overlap import LastPass, Overlap
 from orch_core.dataplane.rounds import Astray, Carriers, Deal
-from orch_core.dataplane.scattered import Scattered
 from orch_core.dataplane.strategystate import StateKey, StrategyState
 from orch_core.dataplane.tcp import Kind, UnexpectedFrame
+from orch_core.dataplane.transport import Transport, Wishes
 from orch_core.protocol.tree import maximal
 
 BARRIER_LIMIT = 0  # bytes of tensors in a barrier part: it is all JSON
@@ -88,6 +91,7 @@ class Engine:
         seed: int,
         shards: int,
         carries: bool = False,
+        wishes: Wishes | None = None,
     ) -> None:
         """`carries`: passes have something for the next ones, as bytes."""
         self.layout = layout
@@ -103,6 +107,15 @@ class Engine:
         self._open = OpenStep(BEFORE_FIRST_STEP)
         self._flats: list[Tensor | None] = []  # by bucket: memory for the gradient of the present or the next pass
         self._waiting: Callable[[], None] | None = None  # brings in the only shard, if a round is needed after all
+        self._wishes = wishes or Wishes()
+        self.transport = Transport(None, layout.device, self._wishes)
+        self.overlap = Overlap(layout, self._wishes.overlap)
+
+    def enter_view(self, group: Group | None, addresses: Sequence[str] = ()) -> None:
+        """`addresses`: of its members, by which it is known who shares a host."""
+        wishes = self._wishes if self.strategy.is_mean else replace(self._wishes, transport="links")
+        self.transport.close()
+        self.transport = Transport(group, self.layout.device, wishes, addresses, self.transport)
 
     # The open step
 
@@ -133,6 +146,26 @@ class Engine:
         """Before a pass: buffers as they were at the step's start."""
         buffers.restore(self._open.start, present_buffers)
 
+    def begin_last_pass(
+        self,
+        shard: Shard,
+        deal: Deal,
+        me: int,
+        cursor: Cursor,
+        parameters: Sequence[Tensor],
+        weight: Callable[[], float],
+    ) -> Callable[[int], None] | None:
+        """Rounds may begin inside it, but not in a view's first step. Returns what to tell the position of each
+        parameter that gets a gradient. `weight`: how much the shard counts, as far as the script has said."""
+        if not (self._open.means and self.shards > 1 and self.transport.barriers and self.transport.group):
+            return None
+
+        def take(mean: MeanRound) -> Tensor:
+            return self.layout.weighted_copy(mean.layout, [one.grad for one in parameters], weight(), mean.dtype)
+
+        self.overlap.begin(LastPass(self._open, shard, self._carriers(deal, me, cursor), self.transport, take))
+        return self.overlap.arrived
+
     @in_plain_mode
     def contribute(
         self,
@@ -161,9 +194,13 @@ class Engine:
         def bring_in() -> None:
             changes = buffers.changes(self._open.start, present_buffers)
             self._contribute(shard, contribution, self._reduces(grads, changes, share, counts, carried))
+            for mean in self._open.means:
+                value = self.layout.weighted(mean.layout, grads, counts, mean.dtype)
+                mean.partials.add(shard, self.overlap.checked(mean.layout.index, value), given=True)
+            self.overlap.end()
 
-        dense = all(grad is None or grad.layout == torch.strided for grad in grads)
-        if self.shards == 1 and self.strategy.is_mean and counts == 1.0 and dense:
+        is_result = self.shards == 1 and self.strategy.is_mean and not self.strategy.adds_bfloat16 and counts == 1.0
+        if is_result and all(grad is None or grad.layout == torch.strided for grad in grads):
             self._waiting = bring_in
             self._open.contributions[shard] = contribution
         else:
@@ -191,7 +228,7 @@ class Engine:
             return
         self._state.lose(lost)
         contributions = self._open.contributions
-        if not self._open.buckets:
+        if not self._open.buckets or self.strategy.is_mean:
             return
         self._begin(self._open.step, self._open.start, self._open.made)
         for shard, contribution in contributions.items():
@@ -232,16 +269,33 @@ class Engine:
             raise StrategyError(f"shards {sorted(missing)} have not contributed to step {self._open.made} yet")
         if self._waiting is not None and (group is not None or keep):
             self._bring_in()
+        if group is not self.transport.group:
+            self.enter_view(group)
         self._open.keep(deal[me])
         try:
             if self._waiting is None:
-                self._open.stand_in(self._reduces(None, {}))
-                mark = 0 if cursor is None else cursor.mark
-                self._open.run(Carriers(self.step, deal, me, group, self.shards, mark, self._open.made))
+                self._run_rounds(self._carriers(deal, me, cursor))
             summed()
-            part = self._open.part(me, self.state_shards, stop=stop, digests=digests)
-            part = replace(part, cursor=cursor, cut=cut, cost=cost, taste=taste, saves=saves)
-            parts = self._run_barrier(replace(part, learnt=learnt, inexact=inexact, said=said), group)
+            part = self._open.part(
+                me,
+                self.state_shards,
+                stop=stop,
+                digests=None if digests is None else tuple(digests),
+                cursor=cursor,
+                cut=cut,
+                cost=cost,
+                taste=taste,
+                saves=saves,
+                learnt=learnt,
+                inexact=inexact,
+                said=said,
+                forms=self.transport.say(),
+                misled=self.overlap.has_misled,
+            )
+            parts = self._run_barrier(part, group)
+            self.transport.hear([one.forms for one in parts])
+            if any(one.misled for one in parts):
+                self.overlap.give_up()
         except UnexpectedFrame as error:
             if not {Kind.EVALUATION, Kind.UPDATE}.isdisjoint((error.got.kind, *(key.kind for key in error.expected))):
                 raise Astray(error.peer) from error
@@ -251,6 +305,17 @@ class Engine:
             ) from error
         decision = Decision(self.step, self.shards, parts, ended_in)
         return decision if self._waiting is not None else self.finish_by(decision)
+
+    def _carriers(self, deal: Deal, me: int, cursor: Cursor | None) -> Carriers:
+        transport, mark = self.transport, 0 if cursor is None else cursor.mark
+        return Carriers(self.step, deal, me, transport.group, self.shards, mark, self._open.made, transport.hosts)
+
+    def _run_rounds(self, carriers: Carriers) -> None:
+        self._open.stand_in(self._reduces(None, {}))
+        began = (time.perf_counter(), time.thread_time()) if len(carriers.hosts) > 1 and self._open.means else None
+        self._open.run(carriers, self.transport)
+        if began is not None:
+            self.overlap.measured(time.perf_counter() - began[0], time.thread_time() - began[1])
 
     @in_plain_mode
     def finish_by(self, decision: Decision) -> Results:
@@ -392,8 +457,12 @@ class Engine:
         self._flats = [None] * len(self.layout.buckets)
         names = [self.name] * len(self.layout.buckets) + ["buffers"] * len(self.buffer_layout.groups)
         names += ["carried"] * self._carries
-        rounds = [BucketRounds(i, name, self._comm, shards=self.shards) for i, name in enumerate(names) if sums]
-        self._open = OpenStep(step, start, rounds, made)
+        self._open = OpenStep(step, start, [self._rounds(i, name) for i, name in enumerate(names) if sums], made)
+
+    def _rounds(self, index: int, name: str) -> BucketRounds | MeanRound:
+        if self.strategy.is_mean and index < len(self.layout.buckets) and (bucket := self.layout.buckets[index]).size:
+            return MeanRound(bucket, name, torch.bfloat16 if self.strategy.adds_bfloat16 else bucket.dtype, self.shards)
+        return BucketRounds(index, name, self._comm, shards=self.shards)
 
     def _flat(self, bucket: int) -> Tensor:
         """Memory for the gradient of the present pass."""
@@ -415,14 +484,10 @@ class Engine:
             return
         lasting = self.strategy.reads_grad_later or self.has_shard_state  # `start_again` needs all gradients
         for bucket, rounds in zip(self.layout.buckets, self._open.buckets, strict=False):
-            if not bucket.size:  # of parameters without elements: no strategy has to know that there are such
-                yield partial(mean_of, torch.empty(0, dtype=bucket.dtype), bucket.dtype, 0)
+            if isinstance(rounds, MeanRound):
                 continue
-            if grads is not None and bucket.in_place and self.strategy.is_mean:
-                pieces = self.layout.pieces(bucket, grads)
-                if weight != 1.0:
-                    torch._foreach_mul_(pieces, weight)
-                yield partial(mean_of, Scattered(pieces), bucket.dtype, bucket.size)
+            if not bucket.size:  # of parameters without elements: no strategy has to know that there are such
+                yield partial(mean_of, torch.empty(0, dtype=bucket.dtype))
                 continue
             flat = self._flat(bucket.index)
             rounds.scratch = None if lasting else flat

@@ -21,12 +21,13 @@ import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeAlias
 
 from torch import Tensor
 
 from orch_core.contracts.errors import MalformedMessage, ViewBroken
 from orch_core.dataplane.dtypes import DTYPES, name_of
+from orch_core.dataplane.errands import Errands
 from orch_core.dataplane.memory import empty, empty_once
 from orch_core.dataplane.tcp import (
     CAN_READ,
@@ -56,6 +57,8 @@ OFFERED = (
 )  # they stay as they are until all members have taken part in the step's barrier
 OFFERED_FROM = 64 * 1024  # bytes
 BLOB_LIMIT = 1 << 40  # bytes of a blob's tensors, where the caller sets no lower limit
+
+End: TypeAlias = Sender | Receiver | Errands
 
 
 class LinkLost(ViewBroken):
@@ -107,11 +110,13 @@ class Group:
         }
         self._receivers = {peer: Receiver(peer, link.receiver, link.neighbour) for peer, link in links.items()}
         self._seal = Seal()
-        self._ends: list[Sender | Receiver] = [self._senders[peer] for peer in self.peers]
+        self._ends: list[End] = [self._senders[peer] for peer in self.peers]
         self._ends += [self._receivers[peer] for peer in self.peers]
         self._lock = threading.Lock()  # abort must not shut down a descriptor that close has freed
         self._aborted = False
         self._closed = False
+        self._errands: Errands | None = None
+        self._at_abort: list[Callable[[], None]] = []
         self._waits: list[tuple[int, int]] = []
         for sock in self._sockets():
             configure(sock)
@@ -123,6 +128,21 @@ class Group:
     @property
     def aborted(self) -> bool:
         return self._aborted
+
+    @property
+    def errands(self) -> Errands:
+        """Ask for them first while nobody is in :meth:`run`."""
+        if self._errands is None:
+            self._errands = Errands()
+            self._ends.append(self._errands)
+            self.at_abort(self._errands.ring)
+        return self._errands
+
+    def at_abort(self, act: Callable[[], None]) -> None:
+        """Have it called when the view ends, in any thread, and perhaps several times."""
+        self._at_abort.append(act)
+        if self._aborted:
+            act()
 
     @property
     def last_heard(self) -> dict[int, float]:
@@ -158,14 +178,16 @@ class Group:
         sent: Callable[[], None] | None = None,
         go_on: Callable[[], None] = lambda: None,
         to_come: Callable[[Key], bool] = lambda key: False,
+        is_enough: Callable[[], bool] = lambda: False,
     ) -> None:
         """Drive all links at once until all that was queued is out and all that was expected is in.
 
         `sent` is called once, when all is out and before anything more is read; `go_on` each time that all links have
         moved what they could: it may send and expect more. A frame that nobody expects raises UnexpectedFrame, unless
-        `to_come(key)` says that it will be expected: its link is not read until then.
+        `to_come(key)` says that it will be expected: its link is not read until then. When it `is_enough`, the rest is
+        left to the next call.
         """
-        ready: Collection[Sender | Receiver] = [end for end in self._ends if end.pending]
+        ready: Collection[End] = [end for end in self._ends if end.pending]
         self._check()
         while True:
             for end in ready:
@@ -175,7 +197,7 @@ class Group:
                 self._pump(end)
             go_on()
             pending = [end for end in self._ends if end.pending]
-            if not pending:
+            if not pending or is_enough():
                 return
             ready = [end for end in pending if not end.blocked]
             if not ready:
@@ -215,6 +237,8 @@ class Group:
         idempotent."""
         self._aborted = True
         self._seal.break_()
+        for act in self._at_abort:
+            act()
         with self._lock:
             if not self._closed:
                 for sock in self._sockets():
@@ -230,6 +254,9 @@ class Group:
             self._closed = True
             for sock in self._sockets():
                 sock.close()
+        self._at_abort = []
+        for end in self._ends:
+            end.drop()
 
     def _sockets(self) -> list[socket.socket]:
         return [sock for link in self._links.values() for sock in (link.sender, link.receiver)]
@@ -238,7 +265,10 @@ class Group:
         if self._aborted:
             raise ViewBroken("the group of this view is closed")
 
-    def _pump(self, end: Sender | Receiver) -> None:
+    def _pump(self, end: End) -> None:
+        if isinstance(end, Errands):
+            end.pump()
+            return
         try:
             end.pump()
         except (OSError, EOFError) as error:
@@ -247,16 +277,16 @@ class Group:
         except MalformedMessage as error:
             raise MalformedMessage(f"member {end.peer}: {error}") from error
 
-    def _moving(self, blocked: list[Sender | Receiver], to_come: Callable[[Key], bool]) -> list[Sender | Receiver]:
+    def _moving(self, blocked: list[End], to_come: Callable[[Key], bool]) -> list[End]:
         """The ends that can go on: a link is not read while its peer is ahead of this member."""
-        moving = [end for end in blocked if isinstance(end, Sender) or end.early is None]
+        moving = [end for end in blocked if not isinstance(end, Receiver) or end.early is None]
         for end in blocked:
             if isinstance(end, Receiver) and end.early is not None and not (moving and to_come(end.early)):
                 self._check()
                 raise UnexpectedFrame(end.early, end.expected, end.peer)
         return moving
 
-    def _wait(self, blocked: Sequence[Sender | Receiver]) -> list[Sender | Receiver]:
+    def _wait(self, blocked: Sequence[End]) -> list[End]:
         poll = select.poll()
         by_fd = {end.sock.fileno(): end for end in blocked}
         for fd, end in by_fd.items():
@@ -264,7 +294,9 @@ class Group:
         began = time.perf_counter_ns()
         while not (ready := poll.poll(LOOK_AFTER_MS)):
             for end in blocked:
-                if isinstance(end, Sender) and (why := unreachable(end.sock)):
+                if isinstance(end, Errands):
+                    end.check()
+                elif isinstance(end, Sender) and (why := unreachable(end.sock)):
                     raise LinkLost(end.peer, why, silent=True)
         ended = time.perf_counter_ns()
         if ended - began >= WAIT_NS and len(self._waits) < WAITS_LIMIT:

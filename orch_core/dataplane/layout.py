@@ -19,9 +19,12 @@ from torch import Tensor
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.sync import Bucket, BucketParameter
 from orch_core.dataplane.memory import empty
+from orch_core.dataplane.scattered import Scattered, Value
+from orch_core.dataplane.sidestream import pinned
 
 ALIGNED = 64  # bytes
 LARGE = 1 << 14  # reals, on average
+CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +55,7 @@ class Layout:
 
     buckets: tuple[BucketLayout, ...]
     names: tuple[str, ...]
-    pinned: bool = False  # some parameter is on a CUDA device: flat tensors are page-locked
+    device: torch.device = CPU  # of all parameters; the CPU if they are on several
 
     @classmethod
     def of(cls, parameters: Iterable[tuple[str, Tensor]], bucket_bytes: int, *, aligned: bool = False) -> "Layout":
@@ -80,19 +83,38 @@ class Layout:
                 slots, offset = open_.setdefault(dtype, []), 0
             slots.append(Slot(name, position, tuple(parameter.shape), parameter.dtype, offset, size))
         closed.extend(open_.values())
-        on_cpu = all(parameter.device.type == "cpu" for _, parameter in named)
+        devices = {parameter.device for _, parameter in named}
+        on_cpu = devices <= {CPU}
         buckets = tuple(_bucket(index, slots, in_place=aligned and on_cpu) for index, slots in enumerate(closed))
-        return cls(buckets, tuple(name for name, _ in named), any(parameter.is_cuda for _, parameter in named))
+        return cls(buckets, tuple(name for name, _ in named), devices.pop() if len(devices) == 1 else CPU)
 
     def presence(self, grads: Sequence[Tensor | None]) -> int:
         """Bit i: parameter i has a gradient."""
         return sum(1 << position for position, grad in enumerate(grads) if grad is not None)
 
     def flat(self, bucket: BucketLayout) -> Tensor:
-        """Uninitialised memory for one shard's gradient of `bucket`."""
-        if self.pinned and torch.cuda.is_available():
-            return torch.empty(bucket.size, dtype=bucket.dtype, pin_memory=True)
-        return empty(bucket.size, bucket.dtype)
+        """Uninitialised memory of the host for one shard's gradient of `bucket`."""
+        return pinned(bucket.size, bucket.dtype, self.device)
+
+    def weighted(
+        self, bucket: BucketLayout, grads: Sequence[Tensor | None], weight: float, dtype: torch.dtype
+    ) -> Value:
+        """A bucket's gradients times `weight`, on their device, and in their own memory if that saves a large copy."""
+        if not (bucket.in_place and dtype == bucket.dtype):
+            return self.weighted_copy(bucket, grads, weight, dtype)
+        pieces = self.pieces(bucket, grads)
+        if weight != 1.0:
+            torch._foreach_mul_(pieces, weight)
+        return Scattered(pieces)
+
+    def weighted_copy(
+        self, bucket: BucketLayout, grads: Sequence[Tensor | None], weight: float, dtype: torch.dtype
+    ) -> Tensor:
+        """The same, always in new memory."""
+        size, device = bucket.size, self.device
+        flat = empty(size, bucket.dtype) if device == CPU else torch.empty(size, dtype=bucket.dtype, device=device)
+        self.gather(bucket, grads if weight else [None] * len(grads), flat)
+        return (flat if weight == 1.0 else flat.mul_(weight)).to(dtype)
 
     def gather(self, bucket: BucketLayout, grads: Sequence[Tensor | None], flat: Tensor) -> None:
         """Copy one bucket's gradients into `flat`; None counts as zeros. Raises ConfigurationError for sparse ones."""
@@ -102,7 +124,7 @@ class Layout:
             flat.zero_()
             return
         device = present[0].device
-        target = flat if device.type == "cpu" else torch.empty(bucket.size, dtype=bucket.dtype, device=device)
+        target = flat if device == flat.device else torch.empty(bucket.size, dtype=bucket.dtype, device=device)
         if len(present) == len(parts) and all(part.dtype == bucket.dtype and part.device == device for part in present):
             torch.cat(_padded(bucket, present, device), out=target)
         else:

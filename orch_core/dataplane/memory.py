@@ -11,6 +11,7 @@ import math
 import mmap
 import weakref
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -66,18 +67,14 @@ def empty_once(shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
 
 
 def room_for(tensors: Sequence[Tensor]) -> int:
-    """Bytes that :func:`copied` needs."""
+    """Bytes that :func:`laid_out` needs."""
     return sum(_aligned(tensor) for tensor in tensors)
 
 
-def copied(tensors: Sequence[Tensor], room: Tensor) -> list[Tensor]:
-    """The tensors as they are now, in `room`, which is of uint8."""
-    copies, at = [], 0
-    for tensor in tensors:
-        copy = room[at : at + tensor.nbytes].view(tensor.dtype).view(tensor.shape)
-        copies.append(copy.copy_(tensor.detach()))
-        at += _aligned(tensor)
-    return copies
+def laid_out(tensors: Sequence[Tensor], room: Tensor) -> list[Tensor]:
+    """Memory for a copy of each, in `room`, which is of uint8."""
+    starts = zip(tensors, accumulate(map(_aligned, tensors), initial=0), strict=False)
+    return [room[at : at + tensor.nbytes].view(tensor.dtype).view(tensor.shape) for tensor, at in starts]
 
 
 def _aligned(tensor: Tensor) -> int:

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from torch import Tensor
 
@@ -10,8 +11,10 @@ from orch_core.contracts.ids import Made, Shard, Step
 from orch_core.dataplane.barrier import BarrierPart
 from orch_core.dataplane.bucketrounds import BucketRounds
 from orch_core.dataplane.comm import Reducer
+from orch_core.dataplane.meanround import MeanRound
 from orch_core.dataplane.rounds import Carriers
 from orch_core.dataplane.tcp import Key, Kind
+from orch_core.dataplane.transport import Transport
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +36,7 @@ class OpenStep:
         self,
         step: Step,
         start: Sequence[Tensor] = (),
-        buckets: Sequence[BucketRounds] = (),
+        buckets: Sequence[BucketRounds | MeanRound] = (),
         made: Made | None = None,
     ) -> None:
         """`made`: the steps of the script before it."""
@@ -41,21 +44,25 @@ class OpenStep:
         self.made = Made(step) if made is None else made
         self.start = start  # buffers
         self.buckets = buckets  # of gradients, then one per group of buffers
+        self.means = [bucket for bucket in buckets if isinstance(bucket, MeanRound)]
+        self._coroutines = [bucket for bucket in buckets if isinstance(bucket, BucketRounds)]
+        self.failures: list[Exception] = []  # of rounds that have begun inside the last pass
+        self._begun: Carriers | None = None
         self.contributions: dict[Shard, Contribution] = {}
         self._ended: list[BucketRounds] = []  # their round has a result that the coroutines have not seen
 
     def contribute(self, shard: Shard, contribution: Contribution, reduces: Iterable[Reducer]) -> None:
-        """Begin what the shard does in each bucket. Raises StrategyError."""
+        """Begin what the shard does in each bucket that is no plain mean. Raises StrategyError."""
         if shard in self.contributions:
             raise StrategyError(f"shard {shard} has contributed to step {self.made} already")
-        for bucket, reduce in zip(self.buckets, reduces, strict=True):
+        for bucket, reduce in zip(self._coroutines, reduces, strict=True):
             bucket.contribute(shard, reduce)
         self.contributions[shard] = contribution
 
     def stand_in(self, reduces: Iterable[Reducer]) -> None:
         """A member without shards runs every bucket for a phantom shard, which counts nowhere."""
         if not self.contributions:
-            for bucket, reduce in zip(self.buckets, reduces, strict=True):
+            for bucket, reduce in zip(self._coroutines, reduces, strict=True):
                 bucket.stand_in(reduce)
 
     def keep(self, shards: Collection[Shard]) -> None:
@@ -65,17 +72,32 @@ class OpenStep:
         for bucket in self.buckets:
             bucket.keep(shards)
 
-    def run(self, carriers: Carriers) -> None:
-        """All rounds of all buckets. Raises ViewBroken, UnexpectedFrame, StrategyError."""
+    def begin(self, carriers: Carriers, transport: Transport) -> None:
+        """Before the first round in a view."""
+        self._begun = carriers
+        self.failures.clear()
+        transport.begin(carriers, [bucket.layout.index for bucket in self.means])
+
+    def run(self, carriers: Carriers, transport: Transport) -> None:
+        """All rounds of all buckets, or what is left of them. Raises ViewBroken, UnexpectedFrame, StrategyError."""
+        begun = self._begun
+        if begun is None or begun.group is None or begun.group is not carriers.group:
+            self.begin(begun := carriers, transport)
+        if self.failures:
+            raise self.failures.pop()
+        for mean in self.means:
+            if not mean.has_begun(begun):
+                mean.prepare(begun, transport, mean.partials.sums)()
         self._ended.clear()
-        for bucket in self.buckets:
+        for bucket in self._coroutines:
             bucket.begin(carriers, self._ended.append)
         self._go_on()
         if carriers.group is not None:
             carriers.group.run(go_on=self._go_on, to_come=self._to_come)
 
-    def part(self, member: int, state: Collection[Shard], *, stop: bool, digests: Sequence[int] | None) -> BarrierPart:
-        """What this member reports in the barrier. `state`: shards whose strategy state it has."""
+    def part(self, member: int, state: Collection[Shard], **more: Any) -> BarrierPart:
+        """What this member reports in the barrier. `state`: shards whose strategy state it has. `more`: the
+        fields that do not follow from its contributions."""
         contributions = sorted(self.contributions.items())
         bits = 0
         for _, contribution in contributions:
@@ -88,12 +110,12 @@ class OpenStep:
             counts={shard: one.counts for shard, one in contributions if one.counts is not None},
             weighed=any(contribution.weighed for _, contribution in contributions),
             presence=bits,
-            stop=stop,
-            digests=None if digests is None else tuple(digests),
             reset=tuple(sorted(set(self.contributions) - set(state))),
+            **more,
         )
 
     def close(self) -> None:
+        self.failures.clear()
         for bucket in self.buckets:
             bucket.close()
 

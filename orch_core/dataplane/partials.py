@@ -12,12 +12,12 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.memory import empty
-from orch_core.dataplane.scattered import Scattered, Value
-from orch_core.protocol.tree import Subtree, leaf, parent
+from orch_core.dataplane.scattered import Scattered, Value, whole
+from orch_core.protocol.tree import Subtree, joined, leaf, parent
 
 
 class Partials:
-    """Sums by subtree. Values are flat, contiguous, on the CPU, and all of one kind, size and dtype."""
+    """Sums by subtree. Values are flat, contiguous, and all of one kind, size, dtype and device."""
 
     def __init__(self, shards: int) -> None:
         self._shards = shards
@@ -54,6 +54,13 @@ class Partials:
         if mine:
             self._own.add(subtree)
         return value is contribution
+
+    def with_(self, shard: Shard, value: Tensor) -> dict[Subtree, Value]:
+        """What they would be with this contribution. Nothing changes here."""
+        sums = {**self._sums, leaf(shard): value}
+        for left, right, subtree in joined(sums, self._shards)[0]:
+            sums[subtree] = whole(sums.pop(left)) + whole(sums.pop(right))
+        return sums
 
     def keep(self, shards: Collection[Shard]) -> None:
         """Forget the partials of other shards. They are indivisible: raises StrategyError for a part of one."""

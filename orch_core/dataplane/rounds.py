@@ -1,11 +1,8 @@
 """Rounds over the group: partials in, canonical sums out.
 
-A big value is cut into chunks, and each chunk has an owner among the members that carry shards. All members send their
-partials' slices of a chunk to its owner, which adds them up along the tree and sends the sum to all: a reduce-scatter
-and an all-gather that overlap. A chunk's sum is on its way while the next chunk comes in, and it fits the processor's
-cache. A small value takes one trip: all partials go to all members, and each of them adds. The order of additions is
-the same in both ways, and so is every bit. Members without shards own no chunks and contribute nothing, but receive the
-sums.
+A big value is cut into chunks, each of which takes a way of :mod:`orch_core.protocol.routes`: a reduce-scatter and an
+all-gather that overlap. A chunk's sum is on its way while the next chunk comes in, and it fits the processor's cache.
+Members without shards contribute nothing, but receive the sums.
 """
 
 import functools
@@ -23,7 +20,9 @@ from orch_core.dataplane.group import Group
 from orch_core.dataplane.memory import empty
 from orch_core.dataplane.scattered import Value, add, within
 from orch_core.dataplane.tcp import Fill, Header, Key, Kind, bytes_of
-from orch_core.protocol.tree import Subtree, additions, maximal, root
+from orch_core.protocol import routes
+from orch_core.protocol.routes import Chunk
+from orch_core.protocol.tree import Subtree, maximal
 
 SMALL_BYTES = 1024 * 1024  # to all other members together: up to here one trip is faster than two
 CHUNK_BYTES = 2 * 1024 * 1024
@@ -42,10 +41,13 @@ class Operation:
     name: Literal["sum", "mean"]
     dtype: torch.dtype
     shape: tuple[int, ...]
+    widens: bool = True  # numbers of 16 bits are added as float32
 
     @property
     def added_in(self) -> torch.dtype:
         """The dtype on the wire. Raises StrategyError for one that cannot be summed."""
+        if not self.widens:
+            return self.dtype
         dtype = self.dtype.to_real() if self.dtype.is_complex else self.dtype
         dtype = _ADDED_IN.get(dtype, dtype)
         if dtype not in _SUMMED or (self.name == "mean" and not dtype.is_floating_point):
@@ -97,6 +99,7 @@ class Carriers:
         shards: int,
         mark: int = 0,
         made: int | None = None,
+        hosts: routes.Sets = (),
     ) -> None:
         """`mark`: a checksum of where the script is. `made`: the steps that it has made before, for messages."""
         self.step = step
@@ -108,9 +111,7 @@ class Carriers:
         self.peers = group.peers if group is not None else ()
         self.deal = tuple(tuple(sorted(carried)) for carried in deal)
         self.subtrees = tuple(maximal(carried, shards) for carried in deal)  # by member: its partials
-        self.members = tuple(member for member, held in enumerate(self.subtrees) if held)
-        self.additions = additions([subtree for held in self.subtrees for subtree in held], shards)
-        self.root = root(shards)
+        self.hosts = hosts or (tuple(range(len(deal))),)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,126 +128,113 @@ class Call(Generic[Asked]):
 class Round:
     """One call while its frames are under way.
 
-    `ended(result)` is called when the last frame is in, from within the group's run; or at once, if there is nobody to
-    wait for. Raises StrategyError if another member does something else.
+    `ended(sum)` is called when the last frame is in, from within the group's run; or at once, if there is nobody to
+    wait for. The sum is flat, and in `out` if that is given. `chunks`: if this member has only a slice of the value.
+    Raises StrategyError if another member does something else.
     """
 
-    def __init__(self, call: Call[Operation], carriers: Carriers, ended: Callable[[Tensor], None]) -> None:
+    def __init__(
+        self,
+        call: Call[Operation],
+        carriers: Carriers,
+        ended: Callable[[Tensor], None],
+        out: Tensor | None = None,
+        chunks: Sequence[Chunk] | None = None,
+    ) -> None:
         operation = call.operation
         self._call = call
         self._carriers = carriers
         self._ended = ended
         self._dtype = operation.added_in
-        self._scale = 1.0 / carriers.shards if operation.name == "mean" else None
         self._signature = operation.signature
-        self._sum = empty(operation.size, self._dtype)
-        self._chunks = 0  # that are not summed yet
-        self._waiting: dict[int, int] = {}  # chunk -> carriers that have not sent their partials of it
-        self._arrived: dict[int, dict[Subtree, Tensor]] = {}
+        self._sum = empty(operation.size, self._dtype) if out is None else out
+        self._chunks = self._all_chunks() if chunks is None else chunks
+        self._waiting: dict[int, int] = {}  # by chunk that is not summed yet: members that have not sent their partials
+        self._arrived: dict[int, dict[Subtree, Tensor]] = {}  # and what is made of them, which a peer may be reading
+
+    def _all_chunks(self) -> Sequence[Chunk]:
+        size, width, where = len(self._sum), self._dtype.itemsize, self._carriers
+        if size * width * (len(where.subtrees) - 1) <= SMALL_BYTES:
+            return routes.at_once(size, where.subtrees, where.me, where.shards)
+        return routes.by_hosts(size, CHUNK_BYTES // width, where.subtrees, where.hosts, where.me, where.shards)
 
     def start(self) -> None:
         """Queue this member's frames, and say which ones are expected."""
-        size, width = self._sum.numel(), self._dtype.itemsize
-        if size * width * (len(self._carriers.subtrees) - 1) <= SMALL_BYTES:
-            self._chunks = 1
-            self._collect(0, slice(0, size), self._carriers.peers, then=None)
-        else:
-            self._start_chunks(size, CHUNK_BYTES // width)
+        self._waiting = {chunk.number: len(chunk.route.inputs) for chunk in self._chunks}
+        if not self._chunks:
+            self._ended(self._sum)
+        for chunk in self._chunks:
+            route, self._arrived[chunk.number] = chunk.route, {}
+            if route.beside:
+                self._send_partials(chunk, self._own(chunk), route.beside)
+            for member, held in route.inputs:
+                self._expect(member, Kind.PARTIALS, chunk, functools.partial(self._fill_partials, member, held, chunk))
+            if route.up is not None:
+                self._expect(route.up, Kind.SUM, chunk, functools.partial(self._fill_sum, route.up, chunk))
+            if not route.inputs:
+                self._add_up(chunk)
 
-    def _start_chunks(self, size: int, step: int) -> None:
-        members = self._carriers.members
-        cuts = range(0, size, step)
-        self._chunks = len(cuts)
-        for chunk, lo in enumerate(cuts):
-            owner, part = members[chunk % len(members)], slice(lo, min(lo + step, size))
-            if owner == self._carriers.me:
-                self._collect(chunk, part, (), then=self._publish)
-            else:
-                self._send_partials(chunk, part, (owner,))
-                self._expect(owner, Kind.SUM, chunk, lambda header, part=part: self._fill_sum(header, part))  # type: ignore[misc]
+    def _own(self, chunk: Chunk) -> dict[Subtree, list[Tensor]]:
+        part = slice(chunk.start, chunk.stop)
+        return {subtree: within(value, part) for subtree, value in self._call.partials.items()}
 
-    def _collect(self, chunk: int, part: slice, to: Sequence[int], then: Callable[[int, slice], None] | None) -> None:
-        """Add up a chunk here once all carriers' partials are in, and send ours to the members that do the same."""
-        self._send_partials(chunk, part, to)
-        self._arrived[chunk] = {}
-        others = [member for member in self._carriers.members if member != self._carriers.me]
-        self._waiting[chunk] = len(others)
-        for member in others:
-            fill = functools.partial(self._fill_partials, member=member, chunk=chunk, part=part, then=then)
-            self._expect(member, Kind.PARTIALS, chunk, fill)
-        if not others:
-            self._add_up(chunk, part, then)
+    def _send_partials(self, chunk: Chunk, values: Mapping[Subtree, Sequence[Tensor]], to: Sequence[int]) -> None:
+        if values:
+            self._send(Kind.PARTIALS, chunk, [piece for subtree in sorted(values) for piece in values[subtree]], to)
 
-    def _send_partials(self, chunk: int, part: slice, to: Sequence[int]) -> None:
-        group, mine = self._carriers.group, self._carriers.subtrees[self._carriers.me]
-        if group is None or not mine or not to:
-            return
-        views = [bytes_of(tensor) for subtree in mine for tensor in within(self._call.partials[subtree], part)]
-        header = self._header(Kind.PARTIALS, chunk, sum(len(view) for view in views))
-        for member in to:
-            group.send(member, header, views)
-
-    def _fill_partials(
-        self, header: Header, *, member: int, chunk: int, part: slice, then: Callable[[int, slice], None] | None
-    ) -> Fill:
-        count = part.stop - part.start
-        held = self._carriers.subtrees[member]
+    def _fill_partials(self, member: int, held: Sequence[Subtree], chunk: Chunk, header: Header) -> Fill:
+        count = chunk.stop - chunk.start
         self._check(member, header, count * len(held))
         scratch = empty(count * len(held), self._dtype)
         yield [bytes_of(scratch)]
-        self._arrived[chunk].update(zip(held, torch.split_with_sizes(scratch, [count] * len(held)), strict=True))
-        self._waiting[chunk] -= 1
-        if not self._waiting[chunk]:
-            self._add_up(chunk, part, then)
+        parts = [scratch] if len(held) == 1 else torch.split_with_sizes(scratch, [count] * len(held))
+        self._arrived[chunk.number].update(zip(held, parts, strict=True))
+        self._waiting[chunk.number] -= 1
+        if not self._waiting[chunk.number]:
+            self._add_up(chunk)
 
-    def _add_up(self, chunk: int, part: slice, then: Callable[[int, slice], None] | None) -> None:
-        scratch = self._arrived.pop(chunk)
-        carriers = self._carriers
-        values = {subtree: within(self._call.partials[subtree], part) for subtree in carriers.subtrees[carriers.me]}
-        values |= {subtree: [value] for subtree, value in scratch.items()}
-        out = self._sum[part]
-        for left, right, subtree in carriers.additions:
-            received = next((scratch[half] for half in (left, right) if half in scratch), out)
-            target = out if subtree == carriers.root else received
+    def _add_up(self, chunk: Chunk) -> None:
+        """One half of each addition has arrived, and can take its result: this member's own partials are maximal."""
+        route, scratch, out = chunk.route, self._arrived[chunk.number], self._sum[chunk.start : chunk.stop]
+        values = self._own(chunk) | {subtree: [value] for subtree, value in scratch.items()}
+        for left, right, subtree in route.additions:
+            target = out if route.up is None and subtree in route.sums else scratch[left if left in scratch else right]
             add(values.pop(left), values.pop(right), target)
             scratch[subtree], values[subtree] = target, [target]
-        [total, *rest] = values[carriers.root]
+        if route.up is not None:
+            self._send_partials(chunk, values, (route.up,))
+            return
+        [[total, *rest]] = values.values()
         if rest:  # nobody else has a part in it
             total = torch.cat([total, *rest], out=out)
-        if self._scale is not None:
-            torch.mul(total, self._scale, out=out)
-        elif total is not out:
-            out.copy_(total)
-        if then is not None:
-            then(chunk, part)
-        self._end_chunk()
+        conclude(total, self._call.operation, self._carriers.shards, out)
+        self._end_chunk(chunk, out)
 
-    def _publish(self, chunk: int, part: slice) -> None:
-        view = self._bytes(self._sum, part)
-        for member in self._carriers.peers:
-            assert self._carriers.group is not None
-            self._carriers.group.send(member, self._header(Kind.SUM, chunk, len(view)), [view])
+    def _fill_sum(self, member: int, chunk: Chunk, header: Header) -> Fill:
+        out = self._sum[chunk.start : chunk.stop]
+        self._check(member, header, len(out))
+        yield [bytes_of(out)]
+        self._end_chunk(chunk, out)
 
-    def _fill_sum(self, header: Header, part: slice) -> Fill:
-        members = self._carriers.members
-        self._check(members[header.part % len(members)], header, part.stop - part.start)
-        yield [self._bytes(self._sum, part)]
-        self._end_chunk()
+    def _end_chunk(self, chunk: Chunk, out: Tensor) -> None:
+        if chunk.route.down:
+            self._send(Kind.SUM, chunk, [out], chunk.route.down)
+        del self._waiting[chunk.number], self._arrived[chunk.number]
+        if not self._waiting:
+            self._ended(self._sum)
 
-    def _end_chunk(self) -> None:
-        self._chunks -= 1
-        if not self._chunks:
-            self._ended(self._call.operation.shape_result(self._sum))
+    def _send(self, kind: Kind, chunk: Chunk, pieces: Sequence[Tensor], to: Sequence[int]) -> None:
+        call, where, views = self._call, self._carriers, [bytes_of(piece) for piece in pieces]
+        assert where.group is not None
+        key = kind, where.step, call.bucket, call.round, chunk.number
+        header = Header(*key, self._signature, sum(map(len, views)), mark=where.mark)
+        for member in to:
+            where.group.send(member, header, views)
 
-    def _expect(self, member: int, kind: Kind, chunk: int, fill: Callable[[Header], Fill]) -> None:
+    def _expect(self, member: int, kind: Kind, chunk: Chunk, fill: Callable[[Header], Fill]) -> None:
         assert self._carriers.group is not None
-        key = Key(kind, self._carriers.step, self._call.bucket, self._call.round, chunk)
+        key = Key(kind, self._carriers.step, self._call.bucket, self._call.round, chunk.number)
         self._carriers.group.expect(member, key, fill)
-
-    def _header(self, kind: Kind, chunk: int, length: int) -> Header:
-        call = self._call
-        where = self._carriers
-        return Header(kind, where.step, call.bucket, call.round, chunk, self._signature, length, mark=where.mark)
 
     def _check(self, member: int, header: Header, count: int) -> None:
         """Before anything is added up."""
@@ -260,6 +248,10 @@ class Round:
                 f"shard must issue the same rounds with the same shapes"
             )
 
-    def _bytes(self, tensor: Tensor, part: slice) -> memoryview:
-        width = self._dtype.itemsize
-        return bytes_of(tensor)[part.start * width : part.stop * width]
+
+def conclude(total: Tensor, operation: Operation, shards: int, out: Tensor) -> None:
+    """Make the operation's result of the sum over all shards."""
+    if operation.name == "mean":
+        torch.mul(total, 1.0 / shards, out=out)
+    elif total is not out:
+        out.copy_(total)

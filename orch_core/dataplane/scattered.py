@@ -39,6 +39,11 @@ class Scattered:
 Value: TypeAlias = Tensor | Scattered
 
 
+def whole(value: Value) -> Tensor:
+    """In one piece: a copy, if it is in several."""
+    return torch.cat(value._pieces) if isinstance(value, Scattered) else value
+
+
 def within(value: Value, part: slice) -> list[Tensor]:
     return value.within(part) if isinstance(value, Scattered) else [value[part]]
 

@@ -49,6 +49,7 @@ class Kind(enum.IntEnum):
     EVALUATION = 10  # a barrier without any rounds before it
     UPDATE = 11  # new values of parameters, from one of their owners
     OWNED = 12  # optimizer state, to a new owner
+    ROLL_CALL = 13  # the sender is about to call its collective
 
 
 OFFER = 0x80  # in place of bytes: where they are
@@ -180,6 +181,10 @@ class Sender:
     def pending(self) -> bool:
         return bool(self._queue)
 
+    def drop(self) -> None:
+        """The link is closed: let go of the memory of its frames."""
+        self._queue.clear()
+
     def put(self, header: Header, buffers: Sequence[memoryview]) -> None:
         self._queue.append(memoryview(header._replace(flags=self._flags).pack() if self._flags else header.pack()))
         self.add(buffers)
@@ -234,6 +239,10 @@ class Receiver:
     @property
     def expected(self) -> tuple[Key, ...]:
         return tuple(self._expected)
+
+    def drop(self) -> None:
+        """The link is closed: let go of the rounds that wait for it, and of their memory."""
+        self._expected, self._fill = {}, None
 
     def expect(self, key: Key, fill: Callable[[Header], Fill]) -> None:
         self._expected[key] = fill

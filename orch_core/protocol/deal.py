@@ -49,10 +49,12 @@ class Move:
     target: WorkerId
 
 
-def carriers(workers: Sequence[WorkerId], leaving: Collection[WorkerId] = ()) -> list[int]:
+def carriers(workers: Sequence[WorkerId], leaving: Collection[WorkerId] = (), hosts: Sequence[str] = ()) -> list[int]:
     """The members that carry shards: neither servers nor those that hand over what they have before they leave, unless
-    nobody else is left."""
+    nobody else is left. They come host by host, so that the shards of a host add up to few partials."""
     able = [member for member, worker in enumerate(workers) if not is_server(worker)] or list(range(len(workers)))
+    if hosts:
+        able.sort(key=lambda member: hosts.index(hosts[member]))
     return [member for member in able if workers[member] not in leaving] or able
 
 
@@ -211,8 +213,9 @@ class Deals:
         later: Deal,
         moves: Sequence[Move],
         leaving: Collection[WorkerId] = (),
+        hosts: Sequence[str] = (),
     ) -> None:
-        self._workers, self._able = tuple(workers), carriers(workers, leaving)
+        self._workers, self._able = tuple(workers), carriers(workers, leaving, hosts)
         self._first = step
         self._deals = {step: first}
         self._later = later
@@ -246,6 +249,8 @@ class Deals:
         if step < self._first:
             return False  # of the view before: it was fed to this member, which was behind
         self._deals = {step: self.dealt(step)}
+        if len(self._able) == 1:
+            return False
         known = frozenset(i for i, cost in enumerate(costs) if cost)
         self._met_anew = self._met_anew or not known <= self._known
         self._known, before = known, self._later

@@ -114,7 +114,9 @@ class Plan:
 
     def deals(self) -> Deals:
         view = self.view
-        return Deals(view.workers, self.step, self.first_deal, self.next_deal, self.first_moves, view.leaving)
+        return Deals(
+            view.workers, self.step, self.first_deal, self.next_deal, self.first_moves, view.leaving, view.hosts
+        )
 
     @property
     def paused(self) -> bool:
@@ -632,7 +634,7 @@ def make_plan(
     holders = [w for w in view.workers if positions[w].applied == applied]
     ordered = [positions[w] for w in view.workers]
     shards = next((positions[w].shards for w in holders if positions[w].shards), view.shards or shards)
-    able = carriers(view.workers, view.leaving)
+    able = carriers(view.workers, view.leaving, view.hosts)
     busy = [member for member, p in enumerate(ordered) if p.applied == applied and p.has_begun]
     now = sorted({*able, *busy})  # servers that were alone finish what they have begun
     first = among(now, redeal([ordered[member] for member in now], step, shards), len(ordered))

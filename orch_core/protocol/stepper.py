@@ -398,6 +398,13 @@ class Stepper:
             return ()
         return self._deals.dealt(step)[self.plan.index]
 
+    def reduce_after(self, shard: Shard) -> Reduce | None:
+        """What follows the pass over this shard if it is this member's last one, and the view lasts."""
+        step = self.next_step
+        if self.plan is None or self._deals is None or self.missing(step) != (shard,):
+            return None
+        return Reduce(step, self._deals.dealt(step), self.plan.index)
+
     def missing(self, step: Step) -> tuple[Shard, ...]:
         """What of that it has not computed yet."""
         mine = self.dealt(step)

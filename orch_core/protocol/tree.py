@@ -71,7 +71,13 @@ def additions(held: Collection[Subtree], leaves: int) -> tuple[Addition, ...]:
 
     Raises ValueError if a leaf is covered by none of them.
     """
-    return _additions(frozenset(held), leaves)
+    return _additions(frozenset(held), root(leaves))
+
+
+def joined(held: Collection[Subtree], leaves: int) -> tuple[tuple[Addition, ...], tuple[Subtree, ...]]:
+    """The same where some leaves are missing: all that can be added of these subtrees, and what is left then."""
+    left = maximal((index for subtree in held for index in range(*subtree)), leaves)
+    return tuple(addition for top in left for addition in _additions(frozenset(held), top)), left
 
 
 def combine(values: Mapping[Subtree, V], leaves: int, add: Callable[[V, V], V]) -> V | None:
@@ -108,7 +114,7 @@ def _maximal(held: frozenset[int], leaves: int) -> tuple[Subtree, ...]:
 
 
 @functools.lru_cache(maxsize=4096)
-def _additions(held: frozenset[Subtree], leaves: int) -> tuple[Addition, ...]:
+def _additions(held: frozenset[Subtree], top: Subtree) -> tuple[Addition, ...]:
     found: list[Addition] = []
 
     def reach(subtree: Subtree) -> None:
@@ -119,5 +125,5 @@ def _additions(held: frozenset[Subtree], leaves: int) -> tuple[Addition, ...]:
         reach(right)
         found.append(Addition(left, right, subtree))
 
-    reach(root(leaves))
+    reach(top)
     return tuple(found)

@@ -26,6 +26,8 @@ import torch
 from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
+from orch_core.dataplane.collective import gloo
+
 NAME = "fake"
 DEVICE = "fake:0"
 
@@ -42,9 +44,16 @@ class Queue:
         self.done = 0
         self.seen: dict[Queue, int] = {}
 
+    def record_event(self) -> "dict[Queue, int]":
+        return {**self.seen, self: self.done}
+
+    def wait_event(self, event: "dict[Queue, int]") -> None:
+        with _module.lock:
+            for queue, done in event.items():
+                self.seen[queue] = max(done, self.seen.get(queue, 0))
+
     def wait_stream(self, other: "Queue") -> None:
-        for queue, done in (*other.seen.items(), (other, other.done)):
-            self.seen[queue] = max(done, self.seen.get(queue, 0))
+        self.wait_event(other.record_event())
 
     def synchronize(self) -> None:
         """The host waits. It is another queue in that."""
@@ -72,7 +81,9 @@ class Module:
         self.generator = torch.Generator()
         self.lock = threading.RLock()  # autograd has a thread for each device
         self.host = Queue()
-        self._stream = Queue()
+        self.free = 1 << 34  # bytes
+        self._stream = Queue()  # of the script, and so of autograd
+        self._own = threading.local()  # of threads that have set one
 
     def is_available(self) -> bool:
         return self.available
@@ -105,7 +116,13 @@ class Module:
         return [torch.float16, torch.bfloat16]
 
     def current_stream(self, device: object = None) -> Queue:
-        return self._stream
+        return getattr(self._own, "stream", self._stream)
+
+    def set_stream(self, stream: Queue) -> None:
+        self._own.stream = stream
+
+    def mem_get_info(self, device: object = None) -> tuple[int, int]:
+        return self.free, self.free
 
     @contextlib.contextmanager
     def stream(self, stream: Queue) -> Iterator[None]:
@@ -157,10 +174,32 @@ class FakeTensor(Tensor):
             return _run(func, args, kwargs or {})
 
 
+class Backend:
+    """Of ``torch.distributed``. As NCCL it moves memory of the device, which is no transfer to the host."""
+
+    def __init__(self, *args: Any) -> None:
+        self._gloo = gloo(*args)
+
+    def alltoall_base(self, into: FakeTensor, value: FakeTensor, *args: Any) -> Any:
+        return self._gloo.alltoall_base(*self._memory(into, value), *args)
+
+    def _allgather_base(self, into: FakeTensor, value: FakeTensor) -> Any:
+        return self._gloo._allgather_base(*self._memory(into, value))
+
+    def abort(self) -> None:
+        self._gloo.abort()
+
+    def _memory(self, into: FakeTensor, value: FakeTensor) -> tuple[Tensor, Tensor]:
+        _module.current_stream().check(value)
+        _module.current_stream().write(into)
+        return into.memory, value.memory
+
+
 def install() -> None:
     """Make it the accelerator of this process."""
     if not hasattr(torch, NAME):
         _setup_privateuseone_for_python_backend(NAME, backend_module=_module)
+        torch.distributed.Backend.register_backend("orch_fake", Backend, devices=[NAME])
         for name, kernel in _KERNELS.items():
             torch.library.impl(f"aten::{name}", "PrivateUse1")(kernel)
         _libraries.append(every := torch.library.Library("_", "IMPL", "AutocastPrivateUse1"))

@@ -23,6 +23,7 @@ from orch_core.contracts.status import Note
 from orch_core.dataplane.buffers import BufferLayout
 from orch_core.dataplane.engine import Engine
 from orch_core.dataplane.layout import Layout
+from orch_core.dataplane.transport import Wishes
 from orch_core.local.note import NoteWriter
 from orch_core.protocol.keeping import Rule
 from orch_core.worker import accelerator, script_errors
@@ -245,7 +246,14 @@ class Session:
         layout = Layout.of(parameters, spec.bucket_bytes, aligned=strategy.is_mean)
         buffers = BufferLayout.of((buffer.name, buffer.tensor) for buffer in self.prepared.buffers)
         return Engine(
-            strategy, spec.sync, layout, buffers, seed=spec.seed, shards=spec.shards, carries=bool(self.carried.names)
+            strategy,
+            spec.sync,
+            layout,
+            buffers,
+            seed=spec.seed,
+            shards=spec.shards,
+            carries=bool(self.carried.names),
+            wishes=Wishes(spec.transport, spec.overlap, self.setting.insecure),
         )
 
     # ---------------------------------------------------------------- the end of the process

@@ -38,6 +38,11 @@ class Setting:
         return self.folder is None
 
     @property
+    def insecure(self) -> bool:
+        """The user accepts that connections between hosts are not encrypted."""
+        return bool(self.token) and not self.tls_token
+
+    @property
     def on_one_host(self) -> bool:
         """All of the job is. Otherwise each agent has a folder of its own."""
         return self.folder is None or self.folder.name == self.spec.name

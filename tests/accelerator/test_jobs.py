@@ -130,7 +130,7 @@ def test_transfers_and_waits_of_a_step(device):
     spent = [(before[0], now[0], now[1] - before[1]) for before, now in itertools.pairwise(seen)]
     between = [dict(counts) for before, now, counts in spent if before == now == "pass"]
     ends = [dict(counts) for before, now, counts in spent if now == "outer"]
-    # Up: two tensors of data. Down: gradients, and twice which buffers have changed, after a pass and before the next.
-    assert all(counts == {"to_device": 2, "to_host": 3, "waits": 5} for counts in between)
-    # Up: gradients, running averages, counters. Down: as above, the averages of all shards, and the counters of one.
-    assert all(counts == {"to_device": 3, "to_host": 3 + SHARDS + 1, "waits": 3 + 3 + SHARDS + 1} for counts in ends)
+    # Up: two tensors of data. Down: twice which buffers have changed, after a pass and before the next. No gradient.
+    assert all(counts == {"to_device": 2, "to_host": 2, "waits": 4} for counts in between)
+    # Up: running averages, counters. Down: as above, the averages of all shards, and the counters of one.
+    assert all(counts == {"to_device": 2, "to_host": 2 + SHARDS + 1, "waits": 2 + 2 + SHARDS + 1} for counts in ends)

@@ -47,6 +47,7 @@ class Gradients:
         self._in_pass = False
         self._watching = False
         self._backward: Callable[[], None] | None = None  # called at the pass's first gradient
+        self._each: Callable[[int], None] | None = None
         self._streams = Streams({parameter.device for parameter in self._parameters})
         self._versions: list[int] = []
         self._hooked: list[bool] = [False] * len(self._parameters)
@@ -66,15 +67,15 @@ class Gradients:
         self._anything_left = any(grad is not None for grad in self.left)
         self._versions = [parameter._version for parameter in self._parameters]
         self._watching = True
-        if [p.requires_grad for p in self._parameters] != self._hooked:
+        if not all(self._hooked):
             self._hook()
 
-    def begin_pass(self, backward: Callable[[], None]) -> None:
+    def begin_pass(self, backward: Callable[[], None], each: Callable[[int], None] | None = None) -> None:
         """`backward` is called at the pass's first gradient, in the thread that computes it: autograd's, for a
-        device."""
+        device. `each` is called there with the position of every parameter that has got one."""
         for parameter in self._parameters:
             parameter.grad = None
-        self._backward = backward
+        self._backward, self._each = backward, each
         self._in_pass = True
 
     def end_pass(self) -> list[Tensor | None]:
@@ -117,15 +118,17 @@ class Gradients:
     def _hook(self) -> None:
         for index, parameter in enumerate(self._parameters):
             if parameter.requires_grad and not self._hooked[index]:
-                parameter.register_post_accumulate_grad_hook(self._after_backward)
-        self._hooked = [parameter.requires_grad for parameter in self._parameters]
+                parameter.register_post_accumulate_grad_hook(functools.partial(self._after_backward, index))
+                self._hooked[index] = True
 
-    def _after_backward(self, parameter: Tensor) -> None:
+    def _after_backward(self, index: int, parameter: Tensor) -> None:
         if self._in_pass or not self._watching:
             backward, self._backward = self._backward, None
             if backward is not None:
                 backward()
             self._streams.follow()
+            if self._each is not None and self._in_pass:
+                self._each(index)
             return
         name = self._prepared.name_of.get(id(parameter), "?")
         if self.is_ordinary:

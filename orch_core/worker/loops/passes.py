@@ -124,7 +124,13 @@ class Passes:
         """The pass is this worker's: from here on gradients are its own. `began`: if that was before it was known."""
         self._steps.work.began = began or self._steps.work.began
         self._steps.work.has_read(self._taste)
-        self._steps.gradients.begin_pass(self._watch.enter_backward)
+        self._steps.gradients.begin_pass(self._watch.enter_backward, self._steps.early(self._weight))
+
+    def _weight(self) -> float:
+        """Of the present pass in the mean over the shards."""
+        said = self._said
+        assert said is not None
+        return self._share(said.shard) if said.weight is None else said.weight * self._shards / self._cuts[-1]
 
     def watched(self, data: Any) -> AbstractContextManager[object]:
         """While the script computes."""
@@ -137,7 +143,7 @@ class Passes:
         assert said is not None
         shard = task.shard
         self._loops.check()
-        weight = None if said.weight is None else said.weight * self._shards / self._cuts[-1]
+        weight = None if said.weight is None else self._weight()
         gradients = steps.gradients.end_pass()
         steps.carried.end_pass(shard)
         steps.exactness.end_pass(shard, gradients)

@@ -14,6 +14,7 @@ from orch_core.contracts.cursor import EVALUATION, GATHERING, SURVEY, UPDATE, Cu
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobSpec
+from orch_core.dataplane.barrier import means_of
 from orch_core.dataplane.kept import Decision, Results
 from orch_core.protocol.stepper import Fetch, Reduce, Stepper
 from orch_core.worker.loops import transfers
@@ -197,12 +198,13 @@ class StepEnd:
 
     def _hand_over(self, results: Decision, *, keep: bool) -> None:
         """Gradients, buffers and means are there for the outer body."""
-        state, engine, before, means = self._state, self._state.engine, self._state.cursor, results.means
+        state, engine, before, totals = self._state, self._state.engine, self._state.cursor, results.totals
+        means = means_of(totals)
         state.history.cursor = replace(before, trip=before.trip + 1, samples=before.samples + before.size)
         self._handover.applied(means, state.cursor)
         state.history.means, state.history.outer = means, {}
         self._checkpoints.measures.step(state.made - 1, means)
-        state.epoch.totals.add(results.totals, before.size / results.shards)
+        state.epoch.totals.add(totals, before.size / results.shards)
         self._gradients.leave_pass()
         state.carried.apply(engine.carried(results))
         engine.write(results, self._prepared.parameters, self._gradients.left, keep=keep)

@@ -55,6 +55,7 @@ from orch_core.protocol.stepper import (
     Task,
 )
 from orch_core.worker import accelerator
+from orch_core.worker.loops.exactness import is_watched
 from orch_core.worker.loops.gradients import Gradients
 from orch_core.worker.loops.held_state import HeldState
 from orch_core.worker.loops.links import Links
@@ -407,6 +408,15 @@ class Steps:
         self.work.passes += 1
         return task.shard
 
+    def early(self, weight: Callable[[], float]) -> Callable[[int], None] | None:
+        """Who wants to hear of each gradient of the pass that begins, to start rounds inside it."""
+        engine, task = self._state.engine, self.work.task
+        if not engine.overlap.is_wanted or task is None or task.rehearsal or is_watched(self.made):
+            return None
+        if (then := self._stepper.reduce_after(task.shard)) is None:
+            return None
+        return engine.begin_last_pass(task.shard, then.deal, then.index, self.cursor, self._prepared.parameters, weight)
+
     def end_pass(
         self,
         shard: Shard,
@@ -477,6 +487,7 @@ class Steps:
         match task:
             case EnterView(plan, group, lost):
                 links.enter_view(plan, group)
+                state.engine.enter_view(group, [member.address for member in plan.view.members])
                 state.enter_view(plan, lost)
             case Give():
                 state.give(task, links.to_others)

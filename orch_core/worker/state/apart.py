@@ -14,7 +14,8 @@ from torch import Tensor
 
 from orch_core.checkpoints.manifests import WEIGHTS
 from orch_core.dataplane.group import Blob
-from orch_core.worker.state.capture import beside, raw
+from orch_core.worker.state.capture import beside
+from orch_core.worker.state.digests import digests_of
 from orch_core.worker.state.plain import Packer, shifted, unpack
 from orch_core.worker.state.prepared import Prepared
 
@@ -42,9 +43,7 @@ def take(prepared: Prepared, blob: Blob) -> None:
 def digest(blob: Blob) -> int:
     """A crc32."""
     crc = zlib.crc32(json.dumps(blob.header, sort_keys=True).encode())
-    for tensor in blob.tensors:
-        crc = zlib.crc32(raw(tensor), crc)
-    return crc
+    return zlib.crc32(str(digests_of(blob.tensors)).encode(), crc)
 
 
 def counts_on_device(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.dataplane.group import Blob
-from orch_core.dataplane.tcp import bytes_of
 from orch_core.worker.accelerator import present
+from orch_core.worker.state.digests import digests_of, raw
 from orch_core.worker.state.plain import Frozen, Packer, copied, shifted, tensors_in, unpack
 from orch_core.worker.state.prepared import Prepared, state_dicts
 
@@ -51,11 +51,11 @@ class Captured:
         return {name: value for name, value in self.header.items() if name != "eval"} | {"others": self._others}
 
     def digests(self) -> list[int]:
-        """A crc32 per tensor, per other object, and one for the rest, which are mostly options of optimizers:
+        """A checksum per tensor, per other object, and one for the rest, which are mostly options of optimizers:
         :meth:`entries` has their names."""
         values = [*self._others.values(), {**self._compared, "others": None}]
         digests = (zlib.crc32(json.dumps(value, sort_keys=True).encode()) for value in values)
-        return [*(zlib.crc32(raw(tensor)) for tensor in self.tensors), *digests]
+        return [*digests_of(self.tensors), *digests]
 
     def entries(self) -> list[str]:
         return [*self.names, *self._others, "an optimizer's options, such as a learning rate"]
@@ -191,14 +191,6 @@ def weights_sha256(models: Sequence[nn.Module]) -> str:
         digest.update(f"{name} {str(value.dtype).removeprefix('torch.')} {list(value.shape)}\n".encode())
         digest.update(raw(value))
     return digest.hexdigest()
-
-
-def raw(tensor: Tensor) -> memoryview:
-    """Its bytes."""
-    plain = tensor.detach()
-    if plain.is_complex():
-        plain = torch.view_as_real(plain.resolve_conj())
-    return bytes_of(plain.cpu().contiguous())
 
 
 def _check_shapes(prepared: Prepared, tensors: Sequence[Tensor]) -> None:

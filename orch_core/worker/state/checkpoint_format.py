@@ -26,6 +26,7 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane.group import Blob
 from orch_core.dataplane.memory import empty_once
+from orch_core.dataplane.sidestream import HostCopy
 from orch_core.protocol.checkpoint_parts import Writers
 from orch_core.worker.state import finite
 from orch_core.worker.state.apart import put_together
@@ -50,6 +51,12 @@ class Part:
     names: Sequence[str] = ()  # of the models' tensors: parameters, then buffers
     requires_grad: Sequence[bool] = ()  # of the parameters
     last: bool = False  # no other one follows it
+    copy: HostCopy | None = None  # `tensors` are its, and some may not have come from the device yet
+
+    def copied(self, room: Tensor) -> "Part":
+        """With tensors of its own."""
+        copy = HostCopy(list(self.tensors.values()), room)
+        return replace(self, tensors=dict(zip(self.tensors, copy.tensors, strict=True)), copy=copy)
 
     @property
     def size(self) -> int:
@@ -126,6 +133,8 @@ def share(sizes: Sequence[int], index: int, count: int) -> range:
 def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None:
     """`check` is called whenever the store has taken a piece, and raises if the rest need not be written."""
     crc, size = 0, 0
+    if part.copy is not None:
+        part.copy.complete()
 
     def measured() -> Iterator[bytes]:
         nonlocal crc, size

@@ -29,7 +29,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Made, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST
 from orch_core.dataplane.kept import Results
-from orch_core.dataplane.memory import copied, empty_once, room_for
+from orch_core.dataplane.memory import empty_once, room_for
 from orch_core.local.priority import carry_data
 from orch_core.protocol.checkpoint_parts import News, SaveAgreement, Writers, are_gone, left_to, why_given_up
 from orch_core.protocol.keeping import Rule
@@ -261,7 +261,7 @@ class Checkpoints:
             part, size = self._last_part_of(writers, snapshot())
             tensors = list(part.tensors.values())
             room = empty_once(room_for(tensors), torch.uint8)  # an earlier part may still be in the other one
-            part = replace(part, tensors=dict(zip(part.tensors, copied(tensors, room), strict=True)))
+            part = part.copied(room)
             self._add(part, size, 0.0)
         else:
             self._inherit(ended_in, snapshot)
@@ -354,7 +354,7 @@ class Checkpoints:
         tensors = list(part.tensors.values())
         if self._room is None or len(self._room) < room_for(tensors):
             self._room = empty_once(room_for(tensors), torch.uint8)
-        part = replace(part, tensors=dict(zip(part.tensors, copied(tensors, self._room), strict=True)))
+        part = part.copied(self._room)
         took = time.monotonic() - began
         self._next_at = began + took / SHARE
         logger.info("event=checkpoint-copied name=%s ms=%.1f tensors=%d", part.name, 1000 * took, len(tensors))

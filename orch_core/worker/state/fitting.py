@@ -24,8 +24,9 @@ from torch import Tensor
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.dataplane.group import Blob
 from orch_core.worker.state.before import Before, Options, Saved
-from orch_core.worker.state.capture import Start, capture, raw, value_of, without_params
+from orch_core.worker.state.capture import Start, capture, value_of, without_params
 from orch_core.worker.state.checkpoint_format import Stored, described
+from orch_core.worker.state.digests import raw
 from orch_core.worker.state.options import changed, goes_on, is_adaptive
 from orch_core.worker.state.plain import Frozen
 from orch_core.worker.state.prepared import EXTRA_STATE, Prepared

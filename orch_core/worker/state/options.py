@@ -11,7 +11,8 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from orch_core.worker.state.capture import raw, without_params
+from orch_core.worker.state.capture import without_params
+from orch_core.worker.state.digests import raw
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.state.schedules import counts_steps, made_with, plain, schedulers_of
 

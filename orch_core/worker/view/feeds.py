@@ -11,6 +11,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import torch
@@ -20,7 +21,8 @@ from orch_core import failpoints
 from orch_core.contracts.ids import Step, WorkerId
 from orch_core.dataplane.group import LOOK_AFTER_MS, Blob, pack_blob
 from orch_core.dataplane.kept import Results
-from orch_core.dataplane.memory import copied, empty_once, room_for
+from orch_core.dataplane.memory import empty, empty_once, room_for
+from orch_core.dataplane.sidestream import HostCopy
 from orch_core.dataplane.tcp import Header, Kind, Sender, unreachable
 from orch_core.local.priority import carry_data
 from orch_core.protocol.feeding import Backlog, Drops, Item, Need, need
@@ -144,7 +146,7 @@ class _Feed:
                 return None
             self._room = empty_once(size, torch.uint8)
         room, self._room = self._room, None
-        blob = Blob(packed.header, copied(packed.tensors, room))
+        blob = _Copied.of(packed, room)
         took = 1000 * (time.perf_counter() - began)
         logger.info("event=captured follower=%s step=%d bytes=%d ms=%.1f", self.follower, step, size, took)
         return Item(step, blob, size, is_state=True)
@@ -200,6 +202,8 @@ class _Feed:
 
     def _send(self, item: Item) -> None:
         kind = Kind.FOLLOWED_STATE if item.is_state else Kind.FOLLOWED_RESULTS
+        if isinstance(item.payload, _Copied):
+            item.payload.copy.complete()
         text, views = pack_blob(item.payload)
         half = len(views) // 2
         self._sender.put(
@@ -223,6 +227,20 @@ class _Feed:
                     raise OSError(why)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Copied(Blob):
+    """The sending thread fetches what is still on the device."""
+
+    copy: HostCopy
+
+    @classmethod
+    def of(cls, blob: Blob, room: Tensor) -> Blob:
+        copy = HostCopy(blob.tensors, room)
+        return cls(blob.header, copy.tensors, copy=copy)
+
+
 def _item(results: Results) -> Item:
     blob = results.encode()
+    if not all(tensor.is_cpu for tensor in blob.tensors):
+        blob = _Copied.of(blob, empty(room_for(blob.tensors), torch.uint8))
     return Item(results.step, blob, sum(tensor.nbytes for tensor in blob.tensors))

@@ -286,6 +286,7 @@ class OnOrch:
         pieces, module, total = self.batches.pieces(batch, data), self.lightning_module, 0.0
         weight, factor = sum(piece.share for piece in pieces), self.batches.fullness(batch)
         learns = False
+        self.run.weigh(weight)  # before the backward pass, in which gradients may be sent
         with self.logs.of_pass() as logged:
             for piece in pieces:
                 scale, recorder = piece.share / weight, Recorder(module)
@@ -299,7 +300,8 @@ class OnOrch:
                 logged.append((piece.size, recorder.found))
         if learns:
             self.run.log(**{LOSS: total})
-        self.run.weigh(weight if learns else 0)
+        else:
+            self.run.weigh(0)
 
     def _learn(self, loss: torch.Tensor) -> None:
         """The hooks around it are for the step, and not for a pass."""

@@ -1,7 +1,9 @@
 """The entry point ``orch.sync:allreduce``. Light on purpose: torch is imported when a strategy is made."""
 
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from orch_core.contracts.options import Option, OptionValue
 from orch_core.hookspecs import hookimpl
 
 if TYPE_CHECKING:
@@ -9,8 +11,15 @@ if TYPE_CHECKING:
 
 
 @hookimpl
-def orch_make_sync() -> "GradientSync":
-    """The mean over all shards. It has no options."""
+def orch_add_options() -> Sequence[Option]:
+    return [Option("dtype", str, "float32", "in which gradients are sent and added", ("float32", "bfloat16"))]
+
+
+@hookimpl
+def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
+    """The mean over all shards."""
     from orch_sync_allreduce.strategy import AllReduce
 
-    return AllReduce()
+    strategy = AllReduce()
+    strategy.adds_bfloat16 = options["dtype"] == "bfloat16"
+    return strategy

@@ -1,0 +1,82 @@
+"""The one round of a bucket whose strategy is a plain mean. No coroutine runs, and its sum is made where the gradients
+are. To the open step it is what :class:`BucketRounds` is for other strategies.
+
+Its result is never carried into another view: it may be of partials that were sent too early, or of a collective that
+was aborted. Neither happens in a view's first step, and a member to which it has happened takes no part in the barrier.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.ids import Shard
+from orch_core.dataplane.comm import Result
+from orch_core.dataplane.devicerounds import DeviceRound
+from orch_core.dataplane.layout import BucketLayout
+from orch_core.dataplane.partials import Partials
+from orch_core.dataplane.rounds import Call, Carriers, Operation, Round
+from orch_core.dataplane.scattered import Value
+from orch_core.dataplane.strategystate import StateKey
+from orch_core.dataplane.transport import Transport
+from orch_core.protocol.tree import Subtree
+
+
+class MeanRound:
+    """`dtype`: in which it is added."""
+
+    stages_shard_state = False
+
+    def __init__(self, layout: BucketLayout, strategy: str, dtype: torch.dtype, shards: int) -> None:
+        self.layout, self.dtype, self._strategy, self._shards = layout, dtype, strategy, shards
+        self.partials = Partials(shards)
+        self._round: Round | DeviceRound | None = None  # peers may read its sum until the barrier is through
+        self._carriers: Carriers | None = None  # of that
+        self._through = False
+        self._result: Tensor | None = None
+
+    def keep(self, shards: Collection[Shard]) -> None:
+        self.partials.keep(shards)
+
+    def close(self) -> None:
+        self._round = self._result = None
+        self.partials = Partials(self._shards)
+
+    def has_begun(self, carriers: Carriers) -> bool:
+        return self._carriers is carriers
+
+    def prepare(
+        self, carriers: Carriers, transport: Transport, partials: Mapping[Subtree, Value]
+    ) -> Callable[[], None]:
+        """What starts its round."""
+        is_narrow = self.dtype != self.layout.dtype
+        operation = Operation("sum" if is_narrow else "mean", self.dtype, (self.layout.size,), widens=False)
+        call = Call(self._strategy, self.layout.index, 0, operation, dict(partials))
+        self._round, self._carriers, self._through = transport.round(call, carriers, self._end), carriers, False
+        return self._round.start
+
+    def _end(self, result: Tensor) -> None:
+        self._result, self._through = result, True
+
+    def may_expect(self, index: int) -> bool:
+        return not index and not self._through
+
+    def finish_from(self, results: Mapping[tuple[int, int], Result]) -> None:
+        if not isinstance(result := results.get((self.layout.index, 0)), Tensor):
+            raise StrategyError(f"strategy {self._strategy}: the results that were fed lack bucket {self.layout.index}")
+        self._result = result
+
+    @property
+    def results(self) -> dict[tuple[int, int], Result]:
+        return {} if self._result is None else {(self.layout.index, 0): self._result}
+
+    def staged(self) -> Iterator[tuple[StateKey, Tensor]]:
+        return iter(())
+
+    def gradient(self, layout: BucketLayout) -> Tensor:
+        assert self._result is not None
+        return self._result if self.dtype == layout.dtype else self._result.to(layout.dtype).mul_(1.0 / self._shards)
+
+    def is_sum(self, gradient: Tensor) -> bool:
+        return True

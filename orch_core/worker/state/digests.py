@@ -1,0 +1,45 @@
+"""Checksums by which members compare their tensors. A device computes those of its own, and the host waits once."""
+
+import zlib
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from orch_core.dataplane.tcp import bytes_of
+
+PIECE = 1 << 20  # words at a time
+SPREAD = -0x61C8864680B583EB  # 2**64 divided by the golden ratio: its multiples are far apart
+
+
+def digests_of(tensors: Sequence[Tensor]) -> list[int]:
+    """32 bits for each. If any is on a device, they do not depend on which ones are."""
+    if all(tensor.is_cpu for tensor in tensors):
+        return [zlib.crc32(raw(tensor)) for tensor in tensors]
+    found: dict[int, int] = {}
+    for device in {tensor.device for tensor in tensors}:
+        there = {index: tensor for index, tensor in enumerate(tensors) if tensor.device == device}
+        places = torch.arange(1, min(PIECE, max(one.nbytes for one in there.values())) + 1, device=device) * SPREAD
+        weights = (places ^ (places >> 29)) | 1
+        sums = torch.stack([_weighted_sum(tensor, weights) for tensor in there.values()]).cpu().tolist()
+        found.update(zip(there, sums, strict=True))
+    return [zlib.crc32(found[index].to_bytes(8, signed=True)) for index in range(len(tensors))]
+
+
+def raw(tensor: Tensor) -> memoryview:
+    """Its bytes."""
+    return bytes_of(_real(tensor).cpu().contiguous())
+
+
+def _weighted_sum(tensor: Tensor, weights: Tensor) -> Tensor:
+    """Modulo 2**64, so the order of additions does not matter. Weights are odd: a change of one word always shows."""
+    flat, total = _real(tensor).reshape(-1), weights.new_zeros(())
+    words = flat.contiguous().view({1: torch.uint8, 2: torch.int16}.get(flat.itemsize, torch.int32))
+    for piece in words.split(PIECE):
+        total = total * SPREAD + (piece * weights[: len(piece)]).sum()
+    return total
+
+
+def _real(tensor: Tensor) -> Tensor:
+    plain = tensor.detach()
+    return torch.view_as_real(plain.resolve_conj()) if plain.is_complex() else plain

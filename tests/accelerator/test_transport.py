@@ -1,0 +1,70 @@
+"""What is copied between a device and its host, and who waits for that."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+from orch_core.dataplane.memory import room_for
+from orch_core.dataplane.sidestream import HostCopy
+from orch_core.testing import fake_device
+from orch_core.worker.state.digests import digests_of
+from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
+
+
+@pytest.fixture
+def counted(device):
+    if device != torch.device(fake_device.DEVICE):
+        pytest.skip("only the fake device counts transfers, and has collectives within one process")
+    return device
+
+
+@pytest.mark.parametrize("narrow", [False, True])
+def test_a_device_adds_as_the_host_does(device, narrow):
+    with Hosted("12", [[0, 1, 2], [3, 4, 5, 6]], device, narrow=narrow) as job:
+        job.train(5)
+        assert job.engines[0].overlap.begun
+
+
+@pytest.mark.parametrize(
+    ("hosts", "options", "each"),
+    [("1111", {}, 0), ("1122", {}, 1), ("1122", {"insecure": True}, 0), ("1122", {"transport": "links"}, 1)],
+)
+def test_a_bucket_is_copied_once_each_way_and_only_if_it_takes_the_links(counted, hosts, options, each):
+    with Hosted(hosts, [[0], [1, 2], [3, 4], [5]], counted, **options) as job:
+        if "transport" not in options:
+            job.form_collective()
+        job.train(3)
+        before = fake_device.counts()
+        job.compute()
+        outcomes = job.finish()
+        spent = fake_device.counts() - before
+        job.apply(outcomes)
+    given = 6 * len(SIZES)  # by this test
+    assert (spent["to_host"], spent["to_device"] - given) == (4 * BUCKETS * each,) * 2
+
+
+@pytest.mark.parametrize(("free", "waits"), [(1 << 30, 0), (100, 1)])
+def test_the_script_waits_for_a_copy_of_its_state_only_if_the_device_is_full(counted, monkeypatch, free, waits):
+    monkeypatch.setattr(torch.fake, "free", free)
+    tensors = [torch.ones(5, 7, device=counted).T, torch.ones(3)]
+    before = fake_device.counts()
+    copy = HostCopy(tensors, torch.zeros(room_for(tensors), dtype=torch.uint8))
+    assert (fake_device.counts() - before)["waits"] == waits
+    for tensor in tensors:
+        tensor.add_(1)
+    with ThreadPoolExecutor() as threads:
+        threads.submit(copy.complete).result()
+    assert [one.unique().tolist() for one in copy.tensors] == [[1.0], [1.0]]
+
+
+def test_digests_tell_tensors_apart_wherever_they_are(device):
+    values = torch.arange(1.0, 7.0)
+    kinds = [values, values.flip(0), -values, values.nextafter(2 * values), values.bfloat16(), values > 2, values[:0]]
+    kinds += [values.double(), -values.double(), values[0]]
+    there = [one.to(device) for one in kinds]
+    before = fake_device.counts()
+    found = digests_of([*there, *kinds])
+    assert (fake_device.counts() - before)["to_host"] <= 1
+    assert found[: len(kinds)] == found[len(kinds) :]
+    assert len(set(found)) == len(kinds)

@@ -1,0 +1,39 @@
+"""Workers are killed at random points of rounds that go by a collective, and begin inside the backward pass."""
+
+import os
+import random
+import re
+from pathlib import Path
+
+import pytest
+
+from orch_core.local.atomic import write_atomically
+from orch_core.testing.live import LiveJob, run_plain
+
+pytestmark = [pytest.mark.live, pytest.mark.chaos, pytest.mark.timeout(600)]
+
+SCRIPT = Path(__file__).parents[1] / "scripts" / "buckets.py"
+OPTIONS = ["--coordinators", "1", "--transport", "collective", "--overlap", "on", "--max-restarts", "99"]
+FULL = [(2, "cpu", 16), (3, "cpu", 17), (4, "cpu", 17), (3, "accelerator", 4)]
+
+
+@pytest.mark.parametrize(
+    ("workers", "device", "kills"), FULL if os.environ.get("ORCH_CHAOS") == "full" else [(3, "cpu", 4)]
+)
+def test_nobody_hangs_and_no_bit_changes(tmp_path, workers, device, kills):
+    chance = random.Random(workers)
+    with LiveJob(tmp_path, SCRIPT, str(10**9), device, workers=workers, shards=5, options=OPTIONS) as job:
+        for _ in range(kills):
+            victim = chance.choice(sorted(job.wait_settled(workers)))
+            write_atomically(tmp_path / f"{victim}.dies", f"{chance.randrange(30)} {chance.random() / 500}".encode())
+            job.wait_out(victim)
+        job.wait_settled(workers)
+        job.wait_step(job.wait_step(1)["step"] + 10)
+        job.orch("stop")
+        ended = job.finish()
+    assert (ended.code, ended.leftovers) == (0, ()), ended.output[-4000:]
+    summary = ended.summary
+    assert (summary["restarts"], summary["lost_steps"]) == (kills, 0)
+    assert re.search("rounds begun early: [1-9]", ended.output)
+    expected = run_plain(tmp_path / "plain", SCRIPT, str(summary["steps"]), device, shards=5).summary
+    assert summary["weights_sha256"] == expected["weights_sha256"]

@@ -1,0 +1,106 @@
+"""Engines with a model each, in threads, which take themselves for members on several hosts."""
+
+import time
+from functools import partial
+
+import torch
+
+from orch_core.contracts.cursor import Cursor
+from orch_core.dataplane.engine import Engine
+from orch_core.dataplane.layout import Layout
+from orch_core.dataplane.transport import Wishes
+from orch_core.testing.sync import connect, side_by_side
+from orch_sync_allreduce.strategy import AllReduce
+
+SIZES = (20_000, 1, 333, 17_000, 9_000, 9_001)  # in five buckets
+BUCKETS = 5
+
+
+class Hosted:
+    """`hosts`: a digit for each member."""
+
+    def __init__(self, hosts, deal, device="cpu", *, narrow=False, **wishes):
+        self.deal, self.device, self.step = deal, device, 0
+        self.shards, self.narrow = sum(map(len, deal)), narrow
+        strategy = AllReduce()
+        strategy.adds_bfloat16 = narrow
+        self.models = [[torch.nn.Parameter(torch.zeros(size, device=device)) for size in SIZES] for _ in hosts]
+        layout = Layout.of(((str(at), one) for at, one in enumerate(self.models[0])), 68_000, aligned=True)
+        assert len(layout.buckets) == BUCKETS
+        self.engines = [
+            Engine(strategy, "", layout, seed=0, shards=self.shards, wishes=Wishes(**wishes)) for _ in hosts
+        ]
+        self.hosts, self.groups = hosts, []
+        self.enter_view()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for group in self.groups:
+            group.close()
+
+    def enter_view(self):
+        self.__exit__()
+        self.groups = connect(len(self.hosts))
+        for engine, group in zip(self.engines, self.groups, strict=True):
+            engine.enter_view(group, [f"127.0.0.{host}:{port}" for port, host in enumerate(self.hosts)])
+
+    def gradients(self, shard):
+        source = torch.Generator().manual_seed(100 * self.step + shard)
+        return [torch.randn(size, generator=source).to(self.device) for size in SIZES]
+
+    def compute(self, late=lambda me, model: None):
+        """`late`: what a script does after its backward pass."""
+        for me, (engine, model, mine) in enumerate(zip(self.engines, self.models, self.deal, strict=True)):
+            engine.open(self.step)
+            for shard in mine:
+                tell = None
+                if shard == mine[-1] and engine.overlap.is_wanted:
+                    tell = engine.begin_last_pass(shard, self.deal, me, Cursor(self.shards), model, lambda: 0.75)
+                for position, gradient in reversed(list(enumerate(self.gradients(shard)))):
+                    model[position].grad = gradient
+                    if tell:
+                        tell(position)
+                late(me, model)
+                engine.contribute(shard, [one.grad for one in model], share=0.75)
+
+    def finish(self):
+        def finish(me):
+            try:
+                return self.engines[me].finish(self.deal, me, self.groups[me], cursor=Cursor(self.shards))
+            except Exception:
+                self.groups[me].abort()
+                raise
+
+        return side_by_side([partial(finish, me) for me in range(len(self.hosts))])
+
+    def apply(self, outcomes, late=lambda shard, gradients: None):
+        """They must have the bits of the canonical sum."""
+        values = [[one.cpu() for one in self.gradients(shard)] for shard in range(self.shards)]
+        for shard, gradients in enumerate(values):
+            late(shard, gradients)
+        values = [(0.75 * torch.cat(one)).to(torch.bfloat16 if self.narrow else torch.float32) for one in values]
+        while len(values) > 1:
+            values = [sum(values[at + 1 : at + 2], values[at]) for at in range(0, len(values), 2)]
+        assert not [outcome for outcome in outcomes if isinstance(outcome, Exception)]
+        for engine, model, results in zip(self.engines, self.models, outcomes, strict=True):
+            engine.write(results, model, [None] * len(model))
+            assert torch.equal(torch.cat([one.grad.cpu() for one in model]), values[0].float() * (1 / self.shards))
+            engine.apply(results)
+        assert len({engine.transport.uses_collective for engine in self.engines}) == 1
+        self.step += 1
+
+    def train(self, steps=1):
+        for _ in range(steps):
+            self.compute()
+            self.apply(self.finish())
+
+    def train_until(self, truth):
+        deadline = time.monotonic() + 60
+        while not truth():
+            assert time.monotonic() < deadline
+            self.train()
+
+    def form_collective(self):
+        self.train_until(lambda: self.engines[0].transport.uses_collective)

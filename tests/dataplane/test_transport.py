@@ -1,0 +1,156 @@
+"""Hosts, collectives and rounds inside the backward pass change no bit."""
+
+import gc
+import threading
+import weakref
+
+import pytest
+
+from orch_core.contracts.errors import ViewBroken
+from orch_core.dataplane import rounds
+from orch_core.dataplane.collective import Collective
+from orch_core.dataplane.rounds import Astray
+from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
+
+VIEWS = [
+    ("111", [[0], [1], [2]]),
+    ("1122", [[0], [1], [2], [3]]),
+    ("121321", [[0, 3], [1, 2, 6], [], [5], [4], [7, 8]]),
+    ("1122", [[], [], [0, 1], [2]]),
+]
+
+
+@pytest.fixture(autouse=True)
+def small_chunks(monkeypatch):
+    monkeypatch.setattr(rounds, "SMALL_BYTES", 8000)
+    monkeypatch.setattr(rounds, "CHUNK_BYTES", 16_000)
+
+
+@pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"narrow": True}, {"transport": "collective"}, {"transport": "collective", "insecure": True, "narrow": True}],
+    ids=str,
+)
+def test_every_way_gives_the_canonical_sum(view, options):
+    with Hosted(*view, overlap="on", **options) as job:
+        job.train(3)
+        if "transport" in options:
+            job.form_collective()
+        before = job.engines[-1].overlap.begun
+        job.train()
+        assert job.engines[-1].overlap.begun == before + BUCKETS
+
+
+@pytest.mark.parametrize(("narrow", "width"), [(False, 4), (True, 2)])
+def test_a_host_sends_its_gradients_once(narrow, width):
+    with Hosted("11112222", [[shard] for shard in range(8)], narrow=narrow) as job:
+        job.train()
+        sent = sum(end.sent for one in job.groups for peer, end in one._senders.items() if peer // 4 != one.me // 4)
+    assert sent == pytest.approx(2 * width * sum(SIZES), rel=0.2)
+
+
+def test_on_one_host_of_cpus_nothing_begins_early_but_over_slow_links():
+    with Hosted("11", [[0], [1]]) as job:
+        job.train(5)
+        overlap = job.engines[0].overlap
+        assert not overlap.begun
+        for _ in range(3):
+            overlap.measured(0.3, 0.01)
+        job.train(3)
+        assert overlap.begun == BUCKETS
+
+
+def clip_here(me, model):
+    if me == 1:
+        model[-1].grad.data.clamp_(-1, 1)  # no counter of PyTorch's sees that
+
+
+def clip_there(shard, gradients):
+    if shard == 1:
+        gradients[-1].clamp_(-1, 1)
+
+
+def test_a_script_that_always_changes_its_gradients_never_sends_them_early():
+    with Hosted("11", [[0], [1]], overlap="on") as job:
+        for _ in range(5):
+            job.compute(clip_here)
+            job.apply(job.finish(), clip_there)
+        assert [bool(engine.overlap.begun) for engine in job.engines] == [True, False]
+
+
+def test_a_gradient_that_changes_after_it_was_sent_ends_the_view_and_is_sent_again():
+    with Hosted("11", [[0], [1]], overlap="on") as job:
+        job.train(4)
+        job.compute(clip_here)
+        step = job.engines[1]._open
+        failure = step.failures.pop()
+
+        def finish_rounds(*_, **__):
+            """The worst case: the other member has the wrong sums, and waits in the barrier."""
+            step.run(step._begun, job.engines[1].transport)
+            raise failure
+
+        job.engines[1].finish = finish_rounds
+        assert all(isinstance(outcome, ViewBroken) for outcome in job.finish())
+        del job.engines[1].finish
+        job.enter_view()
+        job.apply(job.finish(), clip_there)
+        assert not any(engine.overlap.is_wanted for engine in job.engines)
+
+
+def test_nobody_waits_for_a_collective_that_hangs(monkeypatch):
+    freed = threading.Event()
+    with Hosted(*VIEWS[0], transport="collective") as job:
+        job.form_collective()
+        groups = job.groups
+
+        def hang(*_):
+            for group in groups:
+                group.abort()
+            freed.wait()
+
+        monkeypatch.setattr(Collective, "gather", hang)
+        job.compute()
+        assert all(isinstance(outcome, ViewBroken) for outcome in job.finish())
+        monkeypatch.undo()
+        job.enter_view()
+        job.apply(job.finish())
+        job.form_collective()
+        freed.set()
+        job.train()
+
+
+def test_the_rounds_of_a_broken_view_do_not_wait_for_the_garbage_collector(request):
+    """A GPU runs out of memory without asking it."""
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    with Hosted(*VIEWS[1], transport="collective", overlap="on") as job:
+        job.form_collective()
+        job.train(3)
+        job.compute(lambda me, _: me == 2 and [group.abort() for group in job.groups])
+        left = weakref.WeakSet(mean._round for engine in job.engines[:3] for mean in engine._open.means)
+        assert len(left) == 3 * BUCKETS
+        job.enter_view()
+        job.apply(job.finish())
+        job.train_until(lambda: not left)
+
+
+def test_a_member_that_evaluates_instead_is_found_before_the_collective_is_called():
+    with Hosted("11", [[0], [1]], transport="collective") as job:
+        job.form_collective()
+        job.compute()
+        job.engines[1].open(job.step, sums=False)
+        job.engines[1].report(1, {}, {})
+        assert any(isinstance(outcome, Astray) for outcome in job.finish())
+
+
+def test_without_a_collective_training_goes_on_and_says_why(monkeypatch, capsys):
+    def refuse(self):
+        raise RuntimeError("Duplicate GPU detected")
+
+    monkeypatch.setattr(Collective, "form", refuse)
+    with Hosted("11", [[0], [1]], transport="collective") as job:
+        job.train_until(lambda: "no collective: Duplicate GPU detected" in capsys.readouterr().err)
+        job.train(2)
+        assert not job.engines[0].transport.uses_collective

@@ -1,0 +1,66 @@
+"""Whatever way partials take, every member gets the canonical sum."""
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from orch_core.contracts.ids import WorkerId
+from orch_core.protocol import routes
+from orch_core.protocol.deal import among, carriers, deal
+from orch_core.protocol.tree import maximal, root
+
+seeded = settings(derandomize=True, max_examples=100)
+
+
+@st.composite
+def views(draw):
+    names = draw(st.lists(st.sampled_from("abc"), min_size=1, max_size=7))
+    carried_by = draw(st.lists(st.integers(0, len(names) - 1), min_size=1, max_size=11))
+    shards = [[shard for shard, its in enumerate(carried_by) if its == member] for member in range(len(names))]
+    return routes.together(names), shards, len(carried_by)
+
+
+def check(ways, own, shards):
+    """`ways`: of one chunk, by member."""
+    for member, route in ways.items():
+        below = {other: its for other, its in ways.items() if its.up == member}
+        assert dict(route.inputs) == {other: its.sums for other, its in below.items() if its.sums}
+        assert sorted(route.down) == sorted(below)
+        here = [*own[member], *(subtree for _, subtrees in route.inputs for subtree in subtrees)]
+        for left, right, subtree in route.additions:
+            here.remove(left)
+            here[here.index(right)] = subtree
+        assert tuple(sorted(here)) == route.sums
+    assert [route.sums for route in ways.values() if route.up is None] == [(root(shards),)]
+
+
+@seeded
+@given(views())
+def test_by_hosts(view):
+    hosts, dealt, shards = view
+    held = tuple(maximal(carried, shards) for carried in dealt)
+    for chunks in zip(*(routes.by_hosts(65, 10, held, hosts, me, shards) for me in range(len(held))), strict=True):
+        check({me: chunk.route for me, chunk in enumerate(chunks)}, held, shards)
+        for host in hosts:
+            assert sum(chunks[member].route.up not in host for member in host) == 1
+
+
+@seeded
+@given(views(), st.integers(1, 400))
+def test_by_islands(view, size):
+    islands, dealt, shards = view
+    held, own, ways = tuple(maximal(carried, shards) for carried in dealt), {}, {}
+    for island in islands:
+        edges = routes.slices(size, len(island))
+        for me, first in zip(island, edges, strict=False):
+            own[me] = maximal([shard for member in island for shard in dealt[member]], shards)
+            for number, start, stop, route in routes.by_islands(size, 50, held, islands, me, shards):
+                ways.setdefault((number, first + start, first + stop), {})[me] = route
+    assert [at for _, start, stop in sorted(ways) for at in range(start, stop)] == list(range(size))
+    for one in ways.values():
+        assert len(one) == len(islands)
+        check(one, own, shards)
+
+
+def test_a_replacement_gets_shards_beside_those_of_its_host():
+    able = carriers([WorkerId(name) for name in ("w0.1", "w2.1", "w3.1", "w1.2")], hosts="abba")
+    assert among(able, deal(4, 4), 4) == ((0,), (2,), (3,), (1,))
