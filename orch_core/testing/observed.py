@@ -33,7 +33,7 @@ from orch_core.dataplane.layout import Layout
 
 COMPARED_UP_TO = 1 << 12  # elements: of a larger tensor only the version is compared
 DEEPEST = 4  # levels of objects and collections in an attribute
-FLAGS = ("lossy", "deterministic", "reads_grad_later", "is_mean")
+FLAGS = ("lossy", "deterministic", "reads_grad_later")  # not `is_mean`, with which reduce() would not be called
 OF_A_WORKER: Mapping[object, str] = {
     os.getpid: "os.getpid()",
     os.getppid: "os.getppid()",

@@ -173,7 +173,7 @@ def test_a_strategy_that_cannot_be_made_is_one_sentence(made: Made, broken: Call
         (["allreduce"], "'allreduce' should look like sync:NAME"),
         (["consensus:raft"], "only sync plugins can be checked"),
         (["sync:allreduc"], "did you mean allreduce?"),
-        (["sync:allreduce", "--sync-opt", "ratio=1"], "has no options"),
+        (["sync:quantized", "--sync-opt", "ratio=1"], "has no options"),
         (["sync:allreduce", "--sync-opt", "ratio"], "should look like NAME=VALUE"),
     ],
 )

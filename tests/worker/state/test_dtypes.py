@@ -12,9 +12,11 @@ from orch_core.dataplane import buffers
 from orch_core.dataplane.buffers import BufferLayout
 from orch_core.dataplane.dtypes import DTYPES
 from orch_core.dataplane.group import Blob, pack_blob, read_specs
-from orch_core.dataplane.memory import copied, room_for
+from orch_core.dataplane.memory import room_for
+from orch_core.dataplane.sidestream import HostCopy
 from orch_core.dataplane.tcp import bytes_of
-from orch_core.worker.state.capture import Start, capture, install, raw
+from orch_core.worker.state.capture import Start, capture, install
+from orch_core.worker.state.digests import raw
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.state.tensorfile import parse, pieces
 
@@ -51,7 +53,7 @@ def test_a_buffer_of_any_dtype_is_sent_compared_and_stored(name: str) -> None:
     install(other, Blob(header, tensors))
     assert capture(other, Start.of(other)).digests() == first.digests()
     room = torch.empty(room_for(first.tensors), dtype=torch.uint8)
-    found = parse(b"".join(pieces(dict(zip(first.names, copied(first.tensors, room), strict=True)))))["odd"]
+    found = parse(b"".join(pieces(dict(zip(first.names, HostCopy(first.tensors, room).tensors, strict=True)))))["odd"]
     assert (found.dtype, found.shape) == (DTYPES[name], (2, 4))
     assert raw(found) == raw(values(name))
 
