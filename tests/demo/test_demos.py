@@ -22,6 +22,7 @@ def test_a_demo_keeps_its_claims(name: str, tmp_path: Path, capsys: pytest.Captu
     assert found["passed"] and found["claims"] and found["charts"]
 
 
+@pytest.mark.thorough
 def test_a_partition_needs_no_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(netns, "why_not", lambda: "network namespaces need root")
     assert play(load()["partition"], Stage(tmp_path, short=True)) == 0

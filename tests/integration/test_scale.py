@@ -85,6 +85,7 @@ def test_orders_and_deaths_cost_no_bit_of_a_run_with_the_cuts_that_the_summary_p
     assert ended.summary["weights_sha256"] == plain_weights(SMALL, shards=cuts, EPOCHS=SHORT["EPOCHS"])
 
 
+@pytest.mark.thorough
 def test_scaled_again_and_again_it_has_the_wanted_number_each_time(tmp_path: Path) -> None:
     with slow_job(tmp_path, workers=1, env=LONG) as job:
         job.wait_step(2)

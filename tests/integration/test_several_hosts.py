@@ -184,6 +184,7 @@ def test_workers_that_are_started_one_by_one_are_a_job_on_ipv6_too(tmp_path: Pat
     )
 
 
+@pytest.mark.thorough
 def test_the_same_commands_begin_a_job_go_on_with_it_and_leave_it_when_it_has_finished(tmp_path: Path) -> None:
     """As a platform repeats them: after a stop, after the loss of all coordinators' disks, and after the end."""
     summary = tmp_path / "a.json"
@@ -227,6 +228,7 @@ def test_the_same_commands_begin_a_job_go_on_with_it_and_leave_it_when_it_has_fi
         assert "job far had ended before this start (finished)" in job.output("c0")
 
 
+@pytest.mark.thorough
 def test_a_host_that_leaves_and_those_that_stay_say_how_far_the_job_is(tmp_path: Path) -> None:
     with hosts(tmp_path) as job:
         join = job.start_coordinators("127.0.0.1", 1)

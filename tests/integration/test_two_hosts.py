@@ -222,6 +222,7 @@ def test_the_pages_hosts_survive_a_death_a_cut_and_a_departure_and_end_with_the_
     )
 
 
+@pytest.mark.thorough
 def test_the_pages_commands_work_with_ipv6_addresses(tmp_path: Path) -> None:
     with Hosts(("a", "b")) as hosts, closing(Site(hosts, tmp_path)) as site:
         start(site, [(name, [in_ipv6(word, hosts) for word in words]) for name, words in commands(PAGE)])

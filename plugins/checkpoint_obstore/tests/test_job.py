@@ -67,6 +67,7 @@ def test_a_new_cluster_goes_on_from_the_bucket(tmp_path, serve, bucket, use, mon
     assert not list(store.list(f"{names[0]}/"))
 
 
+@pytest.mark.thorough
 def test_a_server_that_hangs_when_training_ends_delays_the_end_by_less_than_a_minute(tmp_path, serve, bucket, use):
     hangs, test_ends, gate = threading.Event(), threading.Event(), tmp_path / "gate"
 
