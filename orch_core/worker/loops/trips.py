@@ -200,11 +200,11 @@ class Trips:
             assert self._body is not None
             data = passes.begin(shard)
             self._stage = TripStage.AGAIN
-            self._computed = []
             with suppress(Done), passes.watched(data):
                 self._body.run(data, self._carried.give_variables())
             if self._computed:
                 self._steps.gradients.put(self._computed)
+                self._computed = []  # gradients to which anything else refers have to be copied
             passes.end()
             shard = passes.next()
         self._end(trip)
