@@ -103,7 +103,7 @@ class Chaos:
             case "terminate":
                 self._hit(act, members, lambda row: self.job.kill(row["pid"], signal.SIGTERM), self.sent)
             case "drain":
-                self._hit(act, members, lambda row: self._order("drain", row["id"]), self.sent)
+                self._hit(act, members, self._drain, self.sent)
             case "replace":
                 self._hit(act, members, lambda row: self._order("drain", row["id"], "--replace"), self.sent)
             case "scale":
@@ -148,6 +148,13 @@ class Chaos:
     def _kill(self, row: Row) -> None:
         self.kills += 1
         self.job.kill(row["pid"])
+
+    def _drain(self, row: Row) -> None:
+        """The main worker is replaced, and the one with the highest number goes instead."""
+        if row["id"].startswith("w0."):
+            rows = [one for one in self.job.wait_members(1)["workers"] if one["state"] != "gone"]
+            self.sent |= set(_beyond(max(int(place_and_life(one["id"])[0][1:]) for one in rows), rows))
+        self._order("drain", row["id"])
 
     def _freeze(self, row: Row, for_s: float) -> None:
         self.kills += 1  # its agent may have to
