@@ -66,16 +66,8 @@ def maximal(held: Iterable[int], leaves: int) -> tuple[Subtree, ...]:
     return _maximal(frozenset(held), leaves)
 
 
-def additions(held: Collection[Subtree], leaves: int) -> tuple[Addition, ...]:
-    """What to add, in order, to get from the subtrees in `held`, which cover all leaves, to the root.
-
-    Raises ValueError if a leaf is covered by none of them.
-    """
-    return _additions(frozenset(held), root(leaves))
-
-
 def joined(held: Collection[Subtree], leaves: int) -> tuple[tuple[Addition, ...], tuple[Subtree, ...]]:
-    """The same where some leaves are missing: all that can be added of these subtrees, and what is left then."""
+    """What can be added of these subtrees, in order, and which ones are left then: the root, if no leaf is missing."""
     left = maximal((index for subtree in held for index in range(*subtree)), leaves)
     return tuple(addition for top in left for addition in _additions(frozenset(held), top)), left
 
@@ -120,7 +112,7 @@ def _additions(held: frozenset[Subtree], top: Subtree) -> tuple[Addition, ...]:
     def reach(subtree: Subtree) -> None:
         if subtree in held:
             return
-        left, right = split(subtree)  # ValueError: nobody holds this leaf
+        left, right = split(subtree)
         reach(left)
         reach(right)
         found.append(Addition(left, right, subtree))

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_core.protocol.tree import Subtree, additions, combine, leaf, maximal, parent, root, split
+from orch_core.protocol.tree import Subtree, combine, joined, leaf, maximal, parent, root, split
 
 
 def written_out(values: list[str]) -> str:
@@ -62,7 +62,7 @@ def test_any_assignment_adds_up_in_the_same_order(assignment: list[list[int]]) -
         )
 
     values = {subtree: partial(subtree) for held in assignment for subtree in maximal(held, leaves)}
-    for left, right, subtree in additions(list(values), leaves):
+    for left, right, subtree in joined(list(values), leaves)[0]:
         values[subtree] = f"({values.pop(left)}+{values.pop(right)})"
     assert values == {root(leaves): written_out(names)}
 
@@ -97,4 +97,4 @@ def test_strangers_are_errors() -> None:
     with pytest.raises(ValueError, match="no subtree"):
         parent(Subtree(1, 3), 8)
     with pytest.raises(ValueError, match="cannot be split"):
-        additions([Subtree(0, 4)], 8)
+        split(leaf(4))
