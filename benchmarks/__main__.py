@@ -64,8 +64,8 @@ BENCHMARKS = (
     Benchmark(
         "throughput",
         "throughput.py",
-        "--batch 96 --only orch --pairs 2 --seconds 1",
-        "--batch 96 --only orch mlp-1m --pairs 1 --seconds 1",
+        "--batch 96 --only orch orch-loader mlp-4k mlp-1m mlp-25m --pairs 10",
+        "--batch 96 --only orch mlp-1m --pairs 5",
     ),
     Benchmark("loops", "loops.py", "", "--epochs 8 --widths 24"),
     Benchmark("streams", "streams.py", "", "--epochs 2 --widths 24 --samples 100000"),

@@ -90,7 +90,7 @@ def weights(precision: str, workers: int) -> str:
 
 
 def speeds() -> str:
-    count, models = torch.accelerator.device_count(), "mlp-1m mlp-25m bytegpt --pairs 3"
+    count, models = torch.accelerator.device_count(), "mlp-1m mlp-25m bytegpt --pairs 10"
     wanted = {
         "One worker beside the plain loop": f"throughput.py --workers 1 --batch 960 --only alone {models}",
         "Two workers on each GPU": f"throughput.py --workers {2 * count} --batch {960 * count} --only orch {models}",

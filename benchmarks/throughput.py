@@ -1,7 +1,7 @@
-"""How fast orch trains beside what people use otherwise: contestants take turns, and neighbouring runs are compared.
+"""How fast orch trains beside what people use otherwise: contestants take turns, and neighbouring turns are compared.
 
-    python benchmarks/throughput.py [--pairs 5] [--seconds 2] [--workers CORES] [--shards S] [--only NAME ...]
-                                    [--batch 96 960] [--json] [--output FILE]
+    python benchmarks/throughput.py [--pairs 20] [--seconds 0.2] [--starts 1] [--workers CORES] [--shards S]
+                                    [--only NAME ...] [--batch 96 960] [--json] [--output FILE]
 
     orch          orch run --workers N
     orch-loader   the same with an ordinary loop, as `plain` has it, over run.loader()
@@ -14,8 +14,9 @@
 
 All train the same model on the same data with the same global batch, with one thread per worker
 (`workloads/side_by_side.py`). A speed of 1.25 means 1.25 times as many steps per second as the other one. It is the
-median over the pairs, with the lowest and the highest; a run's speed is that of its median step after a warm-up. Memory
-is the most that a worker has held, as a ratio, too.
+median over the pairs, of which half lie within the `middle`; a turn's speed is that of its median step. Memory is the
+most that a worker has held, as a ratio, too. Contestants stay alive while they wait (`gate.py`), so what
+orch's agents and coordinators do meanwhile slows all of them alike.
 
 `--only` takes names of workloads and of contestants. `orch run` tunes malloc for large models (GLIBC_TUNABLES); a value
 of your own holds for all contestants.
@@ -30,13 +31,13 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from itertools import pairwise
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import torch
+from gate import Gate, Turn
 
 from orch_core.testing.live import LiveJob
 from orch_core.testing.parent import end_with_parent
@@ -69,40 +70,50 @@ TORCHRUN = (  # workers are forked from a process that has imported torch, as or
 HANG_S = 600.0
 
 
-@dataclass(frozen=True, slots=True)
-class Run:
-    step_s: float  # the median
-    mean_step_s: float
-    peak_kib: int  # of the largest worker
-
-
-def measure(contestant: str, workload: str, batch: int, folder: Path, options: argparse.Namespace) -> Run:
-    marks = folder / "marks"
-    marks.mkdir(parents=True)
-    loop = "orch" if contestant in ("orch-shards", "alone") else contestant
-    command = [str(SCRIPT), loop, workload, str(batch), str(options.seconds), str(marks)]
-    match contestant:
-        case "orch" | "orch-loader" | "orch-shards":
-            shards = options.shards if contestant == "orch-shards" else None
-            with LiveJob(folder, *command, workers=options.workers, shards=shards) as job:
-                ended = job.finish(HANG_S)
-            code, output = ended.code, ended.output
-        case "ddp" | "ddp-passes":
-            passes = max(1, (options.shards or 0) // options.workers)
-            torchrun = [*TORCHRUN, "--nproc-per-node", str(options.workers), *command]
-            code, output = run(torchrun, folder, PASSES=str(passes))
-        case _:
-            code, output = run([sys.executable, *command], folder)
-    if code != 0:
-        raise RuntimeError(f"{contestant} ended with {code} in {workload}:\n{output[-4000:]}")
-    return read(marks)
+@contextmanager
+def taking_part(name: str, workload: str, batch: int, folder: Path, options: argparse.Namespace) -> Iterator[Gate]:
+    """A contestant that has warmed up, and waits for its turns."""
+    folder.mkdir()
+    loop = "orch" if name in ("orch-shards", "alone") else name
+    command = [str(SCRIPT), loop, workload, str(batch), str(options.seconds), str(folder)]
+    processes, output = options.workers, folder / "output"
+    with ExitStack() as stack:
+        gate = Gate(folder, processes if name.startswith(("orch", "ddp")) else 1, HANG_S)
+        stack.callback(gate.close)
+        if name.startswith("orch"):
+            shards = options.shards if name == "orch-shards" else None
+            job = stack.enter_context(LiveJob(folder, *command, workers=processes, shards=shards))
+            process, output = job.process, job.output_path
+        elif name.startswith("ddp"):
+            passes = str(max(1, (options.shards or 0) // processes))
+            torchrun = [*TORCHRUN, "--nproc-per-node", str(processes), *command]
+            process = stack.enter_context(started(torchrun, folder, PASSES=passes))
+        else:
+            process = stack.enter_context(started([sys.executable, *command], folder))
+        assert process is not None
+        try:
+            gate.await_warm(lambda: process.poll() is None)
+            yield gate
+        except EOFError:  # its own, or that of a contestant that was started later
+            if process.poll() is not None:
+                print(f"{name} has ended in {workload}:\n{output.read_text(errors='replace')[-4000:]}", file=sys.stderr)
+            raise
+        gate.close()
+        if process.wait(HANG_S):
+            raise RuntimeError(f"{name} ended with {process.returncode}:\n{output.read_text(errors='replace')[-4000:]}")
 
 
 def run(command: Sequence[str], folder: Path, **more: str) -> tuple[int, str]:
     """A program and whatever it starts; its exit status and its output."""
+    with started(command, folder, **more) as process:
+        code = process.wait(HANG_S)
+    return code, (folder / "output").read_text(errors="replace")
+
+
+@contextmanager
+def started(command: Sequence[str], folder: Path, **more: str) -> Iterator[subprocess.Popen[bytes]]:
     env = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "ORCH_SEED": "7", **more}
-    output = folder / "output"
-    with output.open("wb") as file:
+    with (folder / "output").open("wb") as file:
         process = subprocess.Popen(
             command,
             cwd=folder,
@@ -113,36 +124,32 @@ def run(command: Sequence[str], folder: Path, **more: str) -> tuple[int, str]:
             start_new_session=True,
             preexec_fn=end_with_parent,
         )
-        try:
-            code = process.wait(HANG_S)
-        finally:
-            try:
-                os.killpg(process.pid, signal.SIGKILL)
-            except ProcessLookupError:
-                pass  # as it should be
-            process.wait()
-    return code, output.read_text(errors="replace")
-
-
-def read(marks: Path) -> Run:
-    told = [json.loads(path.read_text()) for path in marks.iterdir()]
-    steps = [after - before for worker in told for before, after in pairwise(worker["ended"])]
-    return Run(statistics.median(steps), statistics.fmean(steps), max(worker["peak_kib"] for worker in told))
+    try:
+        yield process
+    finally:
+        with suppress(ProcessLookupError):  # as it should be
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
 
 
 def compare(workload: str, batch: int, folder: Path, options: argparse.Namespace) -> list[dict[str, Any]]:
     """One row per pair of contestants."""
-    taking_part = [name for name in ORDER if any(name in pair for pair in options.compared)]
-    runs: dict[str, list[Run]] = {name: [] for name in taking_part}
-    for number in range(options.pairs):
-        for name in taking_part if number % 2 == 0 else reversed(taking_part):
-            runs[name].append(measure(name, workload, batch, folder / f"{workload}-{batch}-{name}-{number}", options))
-            print(f"{workload}, batch {batch}, {name}: {_ms(runs[name][-1].step_s)} ms a step", file=sys.stderr)
+    names = [name for name in ORDER if any(name in pair for pair in options.compared)]
+    runs: dict[str, list[Turn]] = {name: [] for name in names}
+    for start in range(options.starts):
+        with tempfile.TemporaryDirectory(dir=folder) as here, ExitStack() as stack:
+            gates = {n: stack.enter_context(taking_part(n, workload, batch, Path(here, n), options)) for n in names}
+            for number in range(options.pairs):
+                for name in names if (start + number) % 2 == 0 else reversed(names):
+                    runs[name].append(gates[name].let_run(options.seconds))
+                steps = ", ".join(f"{name} {_ms(runs[name][-1].step_s)}" for name in names)
+                print(f"{workload}, batch {batch}, ms a step: {steps}", file=sys.stderr)
     return [row(workload, batch, ours, runs[ours], other, runs[other]) for ours, other in options.compared]
 
 
-def row(workload: str, batch: int, name: str, runs: list[Run], against: str, others: list[Run]) -> dict[str, Any]:
+def row(workload: str, batch: int, name: str, runs: list[Turn], against: str, others: list[Turn]) -> dict[str, Any]:
     speeds = [other.step_s / mine.step_s for mine, other in zip(runs, others, strict=True)]
+    quartiles = statistics.quantiles(speeds, method="inclusive") if len(speeds) > 1 else speeds
     memory = statistics.median(other.peak_kib for other in others)
     return {
         "workload": workload,
@@ -152,6 +159,7 @@ def row(workload: str, batch: int, name: str, runs: list[Run], against: str, oth
         "speed": round(statistics.median(speeds), 3),
         "speed_lowest": round(min(speeds), 3),
         "speed_highest": round(max(speeds), 3),
+        "speed_middle": [round(quartiles[0], 3), round(quartiles[-1], 3)],
         "memory": round(statistics.median(mine.peak_kib for mine in runs) / memory, 3),
         "step_ms": _ms(statistics.median(mine.step_s for mine in runs)),
         "step_ms_against": _ms(statistics.median(other.step_s for other in others)),
@@ -165,10 +173,10 @@ def _ms(seconds: float) -> float:
 
 
 def table(rows: Iterable[dict[str, Any]]) -> str:
-    lines = [f"{'workload':10}{'batch':>5}  {'compared':20}{'speed':>7}  {'lowest to highest':19}{'memory':>6}"]
+    lines = [f"{'workload':10}{'batch':>5}  {'compared':20}{'speed':>7}  {'middle':19}{'memory':>6}"]
     for one in rows:
         compared = f"{one['contestant']} / {one['against']}"
-        spread = f"{one['speed_lowest']:.2f} to {one['speed_highest']:.2f}"
+        spread = "{:.2f} to {:.2f}".format(*one["speed_middle"])
         lines.append(
             f"{one['workload']:10}{one['batch']:5}  {compared:20}{one['speed']:7.2f}  {spread:19}{one['memory']:6.2f}"
         )
@@ -192,6 +200,7 @@ def main() -> int:
         "shards": options.shards,
         "pairs": options.pairs,
         "seconds": options.seconds,
+        "starts": options.starts,
         "ratios": rows,
     }
     text = json.dumps(result, indent=2)
@@ -204,8 +213,9 @@ def main() -> int:
 def arguments() -> argparse.Namespace:
     """With `workloads` and `compared`, which are what is left of all by `--only`."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--pairs", type=int, default=5, help="runs of each contestant")
-    parser.add_argument("--seconds", type=float, default=2.0, help="of each run, after its warm-up")
+    parser.add_argument("--pairs", type=int, default=20, help="turns of each contestant")
+    parser.add_argument("--seconds", type=float, default=0.2, help="of each turn")
+    parser.add_argument("--starts", type=int, default=1, help="of each contestant, with so many turns each time")
     parser.add_argument("--workers", type=int, help="as many as cores, or a few less that divide the batches")
     parser.add_argument("--shards", type=int, help="let `orch run --shards` take part, too")
     parser.add_argument("--only", nargs="+", choices=[*WORKLOADS, *ORDER], default=[], metavar="NAME")

@@ -3,12 +3,13 @@
     side_by_side.py {plain,whole,ddp,ddp-passes,orch,orch-loader} WORKLOAD BATCH SECONDS FOLDER
 
 Model, data, optimizer, seed and global batch are the same in all of them. Each process writes into FOLDER when its
-steps have ended, and the most memory that it has held.
+steps have ended, and the most memory that it has held. With a gate in FOLDER it takes turns instead: `../gate.py`.
 """
 
 import json
 import os
 import runpy
+import socket
 import sys
 import time
 from collections.abc import Callable
@@ -35,7 +36,7 @@ def plain(workload: "Workload", batch_size: int, seconds: float, folder: Path, *
     there = device()
     model, data = workload.model().to(there), workload.data()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    steps, seen = Steps(workload.warm_steps, seconds), 0.0
+    steps, seen = timed(workload, seconds, folder), 0.0
     loader = DataLoader(data, batch_size, shuffle=True, drop_last=True)
     if whole and isinstance(data, TensorDataset):
         loader = by_batches(data, batch_size, RandomSampler(data))
@@ -64,7 +65,7 @@ def ddp(workload: "Workload", batch_size: int, seconds: float, folder: Path, pas
     data = workload.data()
     model = DistributedDataParallel(workload.model().to(there), gradient_as_bucket_view=True, static_graph=passes == 1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    steps, seen = Steps(workload.warm_steps, seconds, agree=from_first_rank), 0.0
+    steps, seen = timed(workload, seconds, folder, from_first_rank), 0.0
     mine = batch_size // dist.get_world_size() // passes
     sampler: DistributedSampler[Any] = DistributedSampler(data, seed=SEED, drop_last=True)
     loader = DataLoader(data, mine, sampler=sampler, drop_last=True)
@@ -99,7 +100,7 @@ def orch(workload: "Workload", batch_size: int, seconds: float, folder: Path, *,
     model, data = workload.model().to(run.device), workload.data()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     run.prepare(model, optimizer)
-    steps = Steps(workload.warm_steps, seconds)
+    steps = timed(workload, seconds, folder)
 
     def trip_by_trip() -> None:
         for batch in run.loader(data, batch_size, shuffle=True):
@@ -146,10 +147,18 @@ def on(there: torch.device, batch: Any) -> Any:
 # ---------------------------------------------------------------- how they are timed
 
 
+def timed(
+    workload: "Workload", seconds: float, folder: Path, agree: Callable[[int], int] = lambda steps: steps
+) -> "Steps | Turns":
+    if (folder / "gate").exists():
+        return Turns(folder, workload.warm_steps)
+    return Steps(workload.warm_steps, seconds, agree)
+
+
 class Steps:
     """When each step has ended. How many there will be is known after the warm-up, and is what `agree` makes of it."""
 
-    def __init__(self, warm_steps: int, seconds: float, agree: Callable[[int], int] = lambda steps: steps) -> None:
+    def __init__(self, warm_steps: int, seconds: float, agree: Callable[[int], int]) -> None:
         self._warm_steps, self._seconds, self._agree = warm_steps, seconds, agree
         self._times = [time.monotonic()]
         self._last = sys.maxsize
@@ -168,9 +177,43 @@ class Steps:
         return self.over
 
     def write(self, folder: Path, **more: int) -> None:
-        status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
-        told = {"ended": self._times[self._warm_steps :], "peak_kib": int(status["VmHWM"].split()[0]), **more}
+        told = {"ended": self._times[self._warm_steps :], "peak_kib": peak_kib(), **more}
         (folder / f"{os.getpid()}.json").write_text(json.dumps(told))
+
+
+class Turns:
+    """As :class:`Steps`, whenever the gate lets it. The first turn is the warm-up, for which it does not wait."""
+
+    def __init__(self, folder: Path, warm_steps: int) -> None:
+        self._left, self._times = warm_steps, [time.monotonic()]
+        self._socket = socket.socket(socket.AF_UNIX)
+        self._socket.connect(str(folder / "gate"))
+        self._line = self._socket.makefile("rw")
+
+    @property
+    def over(self) -> bool:
+        return not self._left
+
+    def ended(self) -> bool:
+        """A step has; whether it was the last one of all."""
+        if self._left:
+            self._times.append(time.monotonic())
+            self._left -= 1
+            if not self._left:
+                print(json.dumps([self._times[1:], peak_kib()]), file=self._line, flush=True)  # the first step is cold
+                self._left, self._times = int(self._line.readline() or 0), [time.monotonic()]
+        return self.over
+
+    def write(self, folder: Path, **more: int) -> None:
+        """The gate has everything."""
+        self._line.close()
+        self._socket.close()
+
+
+def peak_kib() -> int:
+    """The most memory that this process has held."""
+    status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
+    return int(status["VmHWM"].split()[0])
 
 
 def from_first_rank(steps: int) -> int:

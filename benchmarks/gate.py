@@ -1,0 +1,69 @@
+"""Programs that run at the same time take turns on the machine, a fraction of a second each.
+
+How fast a shared machine is changes from one second to the next, and a program needs several to start. So all of them
+start once, and each waits at its gate while another one makes steps. `Turns` in `workloads/side_by_side.py` is the
+other end: it is sent a number of steps, and answers with their times.
+"""
+
+import json
+import socket
+import statistics
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import TextIO
+
+GATE = "gate"  # a socket in the folder that a program is given
+FEWEST_STEPS = 4
+LOOK_S = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    step_s: float  # the median
+    mean_step_s: float
+    peak_kib: int  # of the largest process
+
+
+class Gate:
+    """For one program. Its processes end when it is closed."""
+
+    def __init__(self, folder: Path, processes: int, patience_s: float) -> None:
+        self._processes, self._patience_s = processes, patience_s
+        self._open = ExitStack()
+        self._listener = self._open.enter_context(socket.create_server(str(folder / GATE), family=socket.AF_UNIX))
+        self._listener.settimeout(LOOK_S)
+        self._lines: list[TextIO] = []
+        self._step_s = 0.0
+
+    def await_warm(self, is_running: Callable[[], bool]) -> None:
+        """Raises EOFError if the program has ended."""
+        until = time.monotonic() + self._patience_s
+        while len(self._lines) < self._processes:
+            if not is_running() or time.monotonic() > until:
+                raise EOFError
+            with suppress(TimeoutError), self._listener.accept()[0] as connection:
+                connection.settimeout(self._patience_s)
+                self._lines.append(self._open.enter_context(connection.makefile("rw")))
+        self._collect()
+
+    def let_run(self, seconds: float) -> Turn:
+        """For about so long. Raises EOFError if the program has ended."""
+        for line in self._lines:
+            print(max(FEWEST_STEPS, round(seconds / self._step_s)), file=line, flush=True)
+        return self._collect()
+
+    def close(self) -> None:
+        self._open.close()
+
+    def _collect(self) -> Turn:
+        told: Sequence[str] = [line.readline() for line in self._lines]
+        if not all(told):
+            raise EOFError
+        times, peaks = zip(*map(json.loads, told), strict=True)
+        steps = [after - before for ended in times for before, after in pairwise(ended)]
+        self._step_s = statistics.median(steps)
+        return Turn(self._step_s, statistics.fmean(steps), max(peaks))
