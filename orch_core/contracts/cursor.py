@@ -58,6 +58,17 @@ class Cursor:
         """The beginning of that epoch, if it comes next."""
         return replace(self, epoch=epoch, batch=0, offset=0, trip=0)
 
+    def at(self, epoch: int, batch: int, trip: int, reads: int, offset: int, size: int) -> "Cursor":
+        """Another place, after the same steps. Each step asks, and `replace` would take three times as long."""
+        return Cursor(self.shards, epoch, batch, trip, self.samples, reads, self.evaluations, offset, size)
+
+    def after_trip(self) -> "Cursor":
+        """When its step is applied."""
+        trip, samples = self.trip + 1, self.samples + self.size
+        return Cursor(
+            self.shards, self.epoch, self.batch, trip, samples, self.reads, self.evaluations, self.offset, self.size
+        )
+
     @classmethod
     def of(cls, row: Iterable[int]) -> "Cursor":
         """The inverse of :attr:`row`. Rows of older checkpoints are shorter. Raises TypeError, ValueError."""

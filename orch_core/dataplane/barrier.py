@@ -4,10 +4,14 @@ Everything that a step decides is a pure function of *all* parts, so every membe
 from inside its step; so a member that has applied a step knows that every member has finished the one before.
 """
 
+import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
+
+import msgspec
+from msgspec import field
 
 from orch_core.contracts.cursor import NO_CUT, Cursor, Cut
 from orch_core.contracts.errors import MalformedMessage
@@ -18,9 +22,8 @@ NOT_HERE = -1  # in place of a digest
 STATE_LOST = "the sync strategy lost some of its state"
 
 
-@dataclass(frozen=True, slots=True)
-class BarrierPart:
-    """What one member reports."""
+class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
+    """What one member reports. Each step makes one for every member, which a dataclass is too slow for."""
 
     member: int  # its index in the view
     shards: tuple[Shard, ...]  # that it carried
@@ -148,8 +151,30 @@ def difference(parts: Parts) -> Difference | None:
     return None
 
 
+_WIRE = msgspec.msgpack.Decoder(tuple[str, BarrierPart])  # `presence` apart: MessagePack's numbers end at 64 bits
+
+
+def pack(part: BarrierPart) -> bytes:
+    """For the barrier itself."""
+    try:
+        return msgspec.msgpack.encode((f"{part.presence:x}", msgspec.structs.replace(part, presence=0)))
+    except (UnicodeEncodeError, OverflowError):  # such as a file's name that is no UTF-8
+        return json.dumps(encode(part)).encode()
+
+
+def unpack(packed: bytes | bytearray) -> BarrierPart:
+    """The inverse of :func:`pack`. Raises MalformedMessage."""
+    try:
+        if packed.startswith(b"{"):
+            return decode(json.loads(packed))
+        present, part = _WIRE.decode(packed)
+        return msgspec.structs.replace(part, presence=int(present, 16))
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise MalformedMessage(f"a barrier part cannot be read: {error!r}") from error
+
+
 def encode(part: BarrierPart) -> dict[str, Any]:
-    """As JSON for a blob's header. Python's JSON keeps every float64, NaN and infinities too."""
+    """As JSON, for results that are fed or stored. Python's JSON keeps every float64, NaN and infinities too."""
     return {
         "version": 1,
         "member": part.member,

@@ -48,6 +48,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -74,8 +75,6 @@ from orch_core.dataplane.strategystate import StateKey, StrategyState
 from orch_core.dataplane.tcp import Kind, UnexpectedFrame
 from orch_core.dataplane.transport import Transport, Wishes
 from orch_core.protocol.tree import maximal
-
-BARRIER_LIMIT = 0  # bytes of tensors in a barrier part: it is all JSON
 
 
 class Engine:
@@ -192,7 +191,7 @@ class Engine:
         contribution = Contribution(dict(logged or {}), presence, (), counts, weighed=weight is not None)
 
         def bring_in() -> None:
-            changes = buffers.changes(self._open.start, present_buffers)
+            changes = buffers.changes(self._open.start, present_buffers) if present_buffers else {}
             self._contribute(shard, contribution, self._reduces(grads, changes, share, counts, carried))
             for mean in self._open.means:
                 value = self.layout.weighted(mean.layout, grads, counts, mean.dtype)
@@ -263,9 +262,9 @@ class Engine:
         those are to be kept. `ended_in` will be in the decision. `summed` is called after the rounds; if it raises,
         this member takes no part in the barrier. Raises ViewBroken (call again in the next view), StrategyError.
         """
-        if sorted(shard for carried in deal for shard in carried) != list(range(self.shards)):
+        if sorted(chain(*deal)) != [*range(self.shards)]:
             raise StrategyError(f"the deal {[sorted(carried) for carried in deal]} is not one of {self.shards} shards")
-        if missing := set(deal[me]) - set(self._open.contributions):
+        if missing := {*deal[me]} - self._open.contributions.keys():
             raise StrategyError(f"shards {sorted(missing)} have not contributed to step {self._open.made} yet")
         if self._waiting is not None and (group is not None or keep):
             self._bring_in()
@@ -304,7 +303,7 @@ class Engine:
                 f"shard must issue the same rounds with the same shapes"
             ) from error
         decision = Decision(self.step, self.shards, parts, ended_in)
-        return decision if self._waiting is not None else self.finish_by(decision)
+        return decision if self._waiting is not None else self._with_sums(decision)
 
     def _carriers(self, deal: Deal, me: int, cursor: Cursor | None) -> Carriers:
         transport, mark = self.transport, 0 if cursor is None else cursor.mark
@@ -321,6 +320,9 @@ class Engine:
     def finish_by(self, decision: Decision) -> Results:
         """Finish the open step, of which this member has all sums, as others have decided. Raises StrategyError."""
         self._check(decision)
+        return self._with_sums(decision)
+
+    def _with_sums(self, decision: Decision) -> Results:
         buckets = self._open.buckets
         for bucket in buckets:  # a shard that came to this member since then has not seen the sums, in which it is
             bucket.finish_from(bucket.results)
@@ -376,7 +378,7 @@ class Engine:
     def write_buffers(self, results: Decision, present_buffers: Sequence[Tensor]) -> tuple[str, ...]:
         """Set the buffers to the step's results. Returns the names of those for which only shard 0's pass has
         counted."""
-        if not isinstance(results, Results):
+        if not isinstance(results, Results) or not present_buffers:
             return ()  # the only pass has left them as they are to be
         first = len(self.layout.buckets)
         groups = range(first, first + len(self.buffer_layout.groups))
@@ -512,13 +514,8 @@ class Engine:
     def _run_barrier(self, part: BarrierPart, group: Group | None) -> tuple[BarrierPart, ...]:
         parts = [part]
         if group is not None:
-            blob = Blob(barrier.encode(part))
-            sends = dict.fromkeys(group.peers, blob)
             kind = Kind.BARRIER if self._open.buckets else Kind.EVALUATION
-            got = group.exchange_blobs(
-                kind, self.step, sends, group.peers, limit=BARRIER_LIMIT, sent=self._barrier_sent
-            )
-            parts.extend(barrier.decode(blob.header) for blob in got.values())
+            parts += map(barrier.unpack, group.tell_all(kind, self.step, barrier.pack(part), self._barrier_sent))
         parts.sort(key=lambda part: part.member)
         if wrong := barrier.uncovered(parts, self.shards):
             raise StrategyError(

@@ -29,6 +29,7 @@ from orch_core.contracts.errors import MalformedMessage, ViewBroken
 from orch_core.dataplane.dtypes import DTYPES, name_of
 from orch_core.dataplane.errands import Errands
 from orch_core.dataplane.memory import empty, empty_once
+from orch_core.dataplane.spinning import Spinning, has_cores_for
 from orch_core.dataplane.tcp import (
     CAN_READ,
     Fill,
@@ -118,6 +119,8 @@ class Group:
         self._errands: Errands | None = None
         self._at_abort: list[Callable[[], None]] = []
         self._waits: list[tuple[int, int]] = []
+        is_here = all(link.neighbour for link in links.values())
+        self._spinning = Spinning() if is_here and has_cores_for(self.members) else None
         for sock in self._sockets():
             configure(sock)
 
@@ -212,11 +215,10 @@ class Group:
         receives: Collection[int],
         *,
         limit: int = BLOB_LIMIT,
-        sent: Callable[[], None] | None = None,
     ) -> dict[int, Blob]:
         """Send a blob to each peer in `sends`, receive one from each in `receives`, at the same time.
 
-        `sent`: see :meth:`run`. Raises MalformedMessage for more than `limit` bytes of tensors.
+        Raises MalformedMessage for more than `limit` bytes of tensors.
         """
         received: dict[int, Blob] = {}
         for peer in receives:
@@ -225,6 +227,21 @@ class Group:
         for peer, blob in sends.items():
             text, views = packed.get(id(blob)) or packed.setdefault(id(blob), pack_blob(blob))
             self.send(peer, Header(kind, step, length=len(text)), [memoryview(text), *views])
+        self.run()
+        return received
+
+    def tell_all(self, kind: Kind, step: int, text: bytes, sent: Callable[[], None] | None = None) -> list[bytearray]:
+        """Send a short message to every peer, and return theirs. `sent`: see :meth:`run`."""
+        received: list[bytearray] = []
+
+        def fill(header: Header) -> Fill:
+            received.append(_room_for_text(header))
+            yield [memoryview(received[-1])]
+
+        key, header, views = Key(kind, step), Header(kind, step, length=len(text)), [memoryview(text)]
+        for peer in self.peers:
+            self.expect(peer, key, fill)
+            self.send(peer, header, views)
         self.run(sent)
         return received
 
@@ -292,7 +309,9 @@ class Group:
         for fd, end in by_fd.items():
             poll.register(fd, select.POLLOUT if isinstance(end, Sender) else select.POLLIN)
         began = time.perf_counter_ns()
-        while not (ready := poll.poll(LOOK_AFTER_MS)):
+        spinning = self._spinning if self._errands is None or not self._errands.pending else None  # a thread computes
+        ready = () if spinning is None else spinning.until(lambda: poll.poll(0))
+        while not (ready := ready or poll.poll(LOOK_AFTER_MS)):
             for end in blocked:
                 if isinstance(end, Errands):
                     end.check()
@@ -314,10 +333,14 @@ def pack_blob(blob: Blob) -> tuple[bytes, list[memoryview]]:
     return text, [bytes_of(tensor) for tensor in tensors]
 
 
-def _fill_blob(header: Header, limit: int, received: dict[int, Blob], peer: int) -> Fill:
+def _room_for_text(header: Header) -> bytearray:
     if header.length > JSON_LIMIT:
         raise MalformedMessage(f"{header.key} has a header of {header.length} bytes, more than {JSON_LIMIT}")
-    text = bytearray(header.length)
+    return bytearray(header.length)
+
+
+def _fill_blob(header: Header, limit: int, received: dict[int, Blob], peer: int) -> Fill:
+    text = _room_for_text(header)
     yield [memoryview(text)]
     value, tensors = read_specs(text, limit, str(header.key), seldom=header.kind is Kind.STATE)
     yield [bytes_of(tensor) for tensor in tensors]

@@ -37,6 +37,7 @@ class Slot:
     dtype: torch.dtype
     offset: int
     size: int
+    strides: tuple[int, ...]  # of a contiguous tensor of its shape
     padding: int = 0  # reals between it and the next one
 
 
@@ -81,7 +82,8 @@ class Layout:
             if slots and (offset + size) * dtype.itemsize > bucket_bytes:
                 closed.append(open_.pop(dtype))
                 slots, offset = open_.setdefault(dtype, []), 0
-            slots.append(Slot(name, position, tuple(parameter.shape), parameter.dtype, offset, size))
+            shape, strides = tuple(parameter.shape), torch.empty(parameter.shape, device="meta").stride()
+            slots.append(Slot(name, position, shape, parameter.dtype, offset, size, strides))
         closed.extend(open_.values())
         devices = {parameter.device for _, parameter in named}
         on_cpu = devices <= {CPU}
@@ -90,7 +92,7 @@ class Layout:
 
     def presence(self, grads: Sequence[Tensor | None]) -> int:
         """Bit i: parameter i has a gradient."""
-        return sum(1 << position for position, grad in enumerate(grads) if grad is not None)
+        return sum([1 << position for position, grad in enumerate(grads) if grad is not None])
 
     def flat(self, bucket: BucketLayout) -> Tensor:
         """Uninitialised memory of the host for one shard's gradient of `bucket`."""
@@ -114,27 +116,28 @@ class Layout:
         size, device = bucket.size, self.device
         flat = empty(size, bucket.dtype) if device == CPU else torch.empty(size, dtype=bucket.dtype, device=device)
         self.gather(bucket, grads if weight else [None] * len(grads), flat)
-        return (flat if weight == 1.0 else flat.mul_(weight)).to(dtype)
+        if weight != 1.0:
+            flat.mul_(weight)
+        return flat if dtype == bucket.dtype else flat.to(dtype)
 
     def gather(self, bucket: BucketLayout, grads: Sequence[Tensor | None], flat: Tensor) -> None:
         """Copy one bucket's gradients into `flat`; None counts as zeros. Raises ConfigurationError for sparse ones."""
-        parts = [(slot, grads[slot.position]) for slot in bucket.slots]
-        present = [_real(slot, grad) for slot, grad in parts if grad is not None]
+        present = [_real(slot, grad) for slot in bucket.slots if (grad := grads[slot.position]) is not None]
         if not present:
             flat.zero_()
             return
         device = present[0].device
         target = flat if device == flat.device else torch.empty(bucket.size, dtype=bucket.dtype, device=device)
-        if len(present) == len(parts) and all(part.dtype == bucket.dtype and part.device == device for part in present):
+        if len(present) == len(bucket.slots) and {(one.dtype, one.device) for one in present} == {(flat.dtype, device)}:
             torch.cat(_padded(bucket, present, device), out=target)
         else:
             if any(slot.padding for slot in bucket.slots):
                 target.zero_()
-            views = list(zip(_pieces(bucket, target), parts, strict=True))
-            missing = [view for view, (_, grad) in views if grad is None]
+            views = [(target.narrow(0, slot.offset, slot.size), grads[slot.position]) for slot in bucket.slots]
+            missing = [view for view, grad in views if grad is None]
             if missing:
                 torch._foreach_zero_(missing)
-            torch._foreach_copy_([view for view, (_, grad) in views if grad is not None], present)
+            torch._foreach_copy_([view for view, grad in views if grad is not None], present)
         if target is not flat:
             flat.copy_(target)  # waits for the device
 
@@ -174,15 +177,15 @@ class Layout:
         for bucket, mean, free in zip(self.buckets, means, given or [False] * len(means), strict=True):
             fresh: tuple[list[Tensor], list[Tensor]] = ([], [])
             added: tuple[list[Tensor], list[Tensor]] = ([], [])
-            by_device: dict[torch.device, Sequence[Tensor]] = {}
-            for index, slot in enumerate(bucket.slots):
+            by_device = {mean.device: mean.contiguous()}
+            for slot in bucket.slots:
                 parameter, before = parameters[slot.position], left[slot.position]
                 if not presence >> slot.position & 1:
                     parameter.grad = before
                     continue
-                if parameter.device not in by_device:
-                    by_device[parameter.device] = _pieces(bucket, mean.to(parameter.device))
-                value = _shaped(slot, by_device[parameter.device][index])
+                if (flat := by_device.get(parameter.device)) is None:
+                    flat = by_device[parameter.device] = mean.to(parameter.device).contiguous()
+                value = _shaped(slot, flat)
                 fits = free and parameter.dtype == bucket.dtype and parameter.is_contiguous()
                 if before is None and fits and value.data_ptr() % ALIGNED == 0:
                     parameter.grad = value.detach()  # not a view to autograd: scripts may call detach_() on it
@@ -194,11 +197,10 @@ class Layout:
                     parameter.grad = before
                     added[0].append(before)
                     added[1].append(value.to(before.dtype))
-            with torch.no_grad():
-                if fresh[0]:
-                    torch._foreach_copy_(fresh[0], fresh[1])
-                if added[0]:
-                    torch._foreach_add_(added[0], added[1])
+            for change, (targets, values) in ((torch._foreach_copy_, fresh), (torch._foreach_add_, added)):
+                if targets:
+                    with torch.no_grad():
+                        change(targets, values)
 
 
 def add_up(parameters: Sequence[Tensor], left: Sequence[Tensor | None]) -> None:
@@ -268,11 +270,6 @@ def _end(slots: Sequence[Slot]) -> int:
     return slots[-1].offset + slots[-1].size if slots else 0
 
 
-def _pieces(bucket: BucketLayout, flat: Tensor) -> Sequence[Tensor]:
-    pieces = torch.split_with_sizes(flat, [slot.size + slot.padding for slot in bucket.slots])
-    return [piece[: slot.size] if slot.padding else piece for slot, piece in zip(bucket.slots, pieces, strict=True)]
-
-
 def _padded(bucket: BucketLayout, parts: Sequence[Tensor], device: torch.device) -> list[Tensor]:
     """With zeros where the bucket has padding."""
     padded = []
@@ -294,18 +291,21 @@ def _real(slot: Slot, grad: Tensor) -> Tensor:
         raise ConfigurationError(
             f"the gradient of {slot.name} is sparse, which orch cannot add up yet: build its layer with sparse=False"
         )
-    if tuple(grad.shape) != slot.shape:
+    if grad.shape != slot.shape:
         raise ConfigurationError(
             f"the gradient of {slot.name} has shape {tuple(grad.shape)}, but the parameter had {slot.shape} when it "
             f"was prepared: parameters must keep their shapes"
         )
-    grad = grad.detach()
-    if grad.is_complex():
+    if grad.requires_grad:
+        grad = grad.detach()
+    if grad.dtype.is_complex:
         grad = torch.view_as_real(grad.resolve_conj())
-    return grad.reshape(-1)
+    return grad.flatten()
 
 
 def _shaped(slot: Slot, flat: Tensor) -> Tensor:
+    """Its part of a contiguous bucket. One call of torch costs more than the numbers of a small parameter."""
     if slot.dtype.is_complex:
-        return torch.view_as_complex(flat.clone().view(*slot.shape, 2))  # a view would need an even offset
-    return flat.view(slot.shape)
+        pairs = flat.narrow(0, slot.offset, slot.size).clone()  # a view would need an even offset
+        return torch.view_as_complex(pairs.view(*slot.shape, 2))
+    return flat.as_strided(slot.shape, slot.strides, flat.storage_offset() + slot.offset)

@@ -5,6 +5,7 @@ Its result is never carried into another view: it may be of partials that were s
 was aborted. Neither happens in a view's first step, and a member to which it has happened takes no part in the barrier.
 """
 
+import functools
 from collections.abc import Callable, Collection, Iterator, Mapping
 
 import torch
@@ -21,6 +22,8 @@ from orch_core.dataplane.scattered import Value
 from orch_core.dataplane.strategystate import StateKey
 from orch_core.dataplane.transport import Transport
 from orch_core.protocol.tree import Subtree
+
+_operation = functools.lru_cache(maxsize=1024)(Operation)  # each step has the same ones
 
 
 class MeanRound:
@@ -51,7 +54,7 @@ class MeanRound:
     ) -> Callable[[], None]:
         """What starts its round."""
         is_narrow = self.dtype != self.layout.dtype
-        operation = Operation("sum" if is_narrow else "mean", self.dtype, (self.layout.size,), widens=False)
+        operation = _operation("sum" if is_narrow else "mean", self.dtype, (self.layout.size,), widens=False)
         call = Call(self._strategy, self.layout.index, 0, operation, dict(partials))
         self._round, self._carriers, self._through = transport.round(call, carriers, self._end), carriers, False
         return self._round.start

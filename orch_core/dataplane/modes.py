@@ -17,10 +17,14 @@ def in_plain_mode(function: Callable[P, T]) -> Callable[P, T]:
 
     @functools.wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:
-        with torch.no_grad():
+        had_gradients = torch.is_grad_enabled()
+        torch._C._set_grad_enabled(False)  # what torch.no_grad() does, in a fifth of its time
+        try:
             if not torch.is_autocast_enabled("cpu") and torch.empty(0).is_cpu:
                 return function(*args, **kwargs)
             with torch.autocast("cpu", enabled=False), torch.device("cpu"):
                 return function(*args, **kwargs)
+        finally:
+            torch._C._set_grad_enabled(had_gradients)
 
     return run

@@ -67,7 +67,9 @@ class OpenStep:
 
     def keep(self, shards: Collection[Shard]) -> None:
         """Forget the contributions of other shards. Raises StrategyError for a part of a partial."""
-        for shard in [shard for shard in self.contributions if shard not in shards]:
+        if not (others := self.contributions.keys() - shards):
+            return
+        for shard in others:
             del self.contributions[shard]
         for bucket in self.buckets:
             bucket.keep(shards)
@@ -98,21 +100,19 @@ class OpenStep:
     def part(self, member: int, state: Collection[Shard], **more: Any) -> BarrierPart:
         """What this member reports in the barrier. `state`: shards whose strategy state it has. `more`: the
         fields that do not follow from its contributions."""
-        contributions = sorted(self.contributions.items())
-        bits = 0
-        for _, contribution in contributions:
-            bits |= contribution.presence
-        return BarrierPart(
-            member=member,
-            shards=tuple(shard for shard, _ in contributions),
-            logged={shard: contribution.logged for shard, contribution in contributions if contribution.logged},
-            shares={shard: contribution.share for shard, contribution in contributions if contribution.share != 1.0},
-            counts={shard: one.counts for shard, one in contributions if one.counts is not None},
-            weighed=any(contribution.weighed for _, contribution in contributions),
-            presence=bits,
-            reset=tuple(sorted(set(self.contributions) - set(state))),
-            **more,
-        )
+        shards, logged, shares, counts = tuple(sorted(self.contributions)), {}, {}, {}
+        weighed, bits = False, 0
+        for shard in shards:
+            one = self.contributions[shard]
+            weighed, bits = weighed or one.weighed, bits | one.presence
+            if one.logged:
+                logged[shard] = one.logged
+            if one.share != 1.0:
+                shares[shard] = one.share
+            if one.counts is not None:
+                counts[shard] = one.counts
+        reset = tuple(sorted(self.contributions.keys() - state))
+        return BarrierPart(member, shards, logged, shares, counts, weighed, bits, reset=reset, **more)
 
     def close(self) -> None:
         self.failures.clear()

@@ -18,7 +18,7 @@ from orch_core.contracts.errors import StrategyError, ViewBroken
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.group import Group
 from orch_core.dataplane.memory import empty
-from orch_core.dataplane.scattered import Value, add, within
+from orch_core.dataplane.scattered import Value, add, cut_out, within
 from orch_core.dataplane.tcp import Fill, Header, Key, Kind, bytes_of
 from orch_core.protocol import routes
 from orch_core.protocol.routes import Chunk
@@ -34,7 +34,7 @@ Deal = Sequence[Collection[Shard]]  # per member the shards it carries
 Asked = TypeVar("Asked")  # the kind of operation
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Operation:
     """What a shard asks for in one round. It must be the same for all shards."""
 
@@ -54,12 +54,12 @@ class Operation:
             raise StrategyError(f"there is no {self.name} of {self.dtype}")
         return dtype
 
-    @property
+    @functools.cached_property
     def size(self) -> int:
         """Elements on the wire."""
         return functools.reduce(int.__mul__, self.shape, 2 if self.dtype.is_complex else 1)
 
-    @property
+    @functools.cached_property
     def signature(self) -> int:
         return zlib.crc32(str(self).encode())
 
@@ -109,12 +109,16 @@ class Carriers:
         self.group = group
         self.shards = shards
         self.peers = group.peers if group is not None else ()
-        self.deal = tuple(tuple(sorted(carried)) for carried in deal)
-        self.subtrees = tuple(maximal(carried, shards) for carried in deal)  # by member: its partials
+        self.deal, self.subtrees = _held(tuple(map(tuple, deal)), shards)  # by member: its shards, and its partials
         self.hosts = hosts or (tuple(range(len(deal))),)
 
 
-@dataclass(frozen=True, slots=True)
+@functools.lru_cache(maxsize=64)
+def _held(deal: tuple[tuple[Shard, ...], ...], shards: int) -> tuple[tuple[tuple[Shard, ...], ...], routes.Held]:
+    return tuple(tuple(sorted(carried)) for carried in deal), tuple(maximal(carried, shards) for carried in deal)
+
+
+@dataclass(slots=True)
 class Call(Generic[Asked]):
     """One round of one bucket, as this member takes part in it."""
 
@@ -153,7 +157,7 @@ class Round:
         self._arrived: dict[int, dict[Subtree, Tensor]] = {}  # and what is made of them, which a peer may be reading
 
     def _all_chunks(self) -> Sequence[Chunk]:
-        size, width, where = len(self._sum), self._dtype.itemsize, self._carriers
+        size, width, where = self._sum.numel(), self._dtype.itemsize, self._carriers
         if size * width * (len(where.subtrees) - 1) <= SMALL_BYTES:
             return routes.at_once(size, where.subtrees, where.me, where.shards)
         return routes.by_hosts(size, CHUNK_BYTES // width, where.subtrees, where.hosts, where.me, where.shards)
@@ -178,6 +182,9 @@ class Round:
         part = slice(chunk.start, chunk.stop)
         return {subtree: within(value, part) for subtree, value in self._call.partials.items()}
 
+    def _sum_of(self, chunk: Chunk) -> Tensor:
+        return cut_out(self._sum, chunk.start, chunk.stop)
+
     def _send_partials(self, chunk: Chunk, values: Mapping[Subtree, Sequence[Tensor]], to: Sequence[int]) -> None:
         if values:
             self._send(Kind.PARTIALS, chunk, [piece for subtree in sorted(values) for piece in values[subtree]], to)
@@ -195,7 +202,7 @@ class Round:
 
     def _add_up(self, chunk: Chunk) -> None:
         """One half of each addition has arrived, and can take its result: this member's own partials are maximal."""
-        route, scratch, out = chunk.route, self._arrived[chunk.number], self._sum[chunk.start : chunk.stop]
+        route, scratch, out = chunk.route, self._arrived[chunk.number], self._sum_of(chunk)
         values = self._own(chunk) | {subtree: [value] for subtree, value in scratch.items()}
         for left, right, subtree in route.additions:
             target = out if route.up is None and subtree in route.sums else scratch[left if left in scratch else right]
@@ -211,8 +218,8 @@ class Round:
         self._end_chunk(chunk, out)
 
     def _fill_sum(self, member: int, chunk: Chunk, header: Header) -> Fill:
-        out = self._sum[chunk.start : chunk.stop]
-        self._check(member, header, len(out))
+        out = self._sum_of(chunk)
+        self._check(member, header, out.numel())
         yield [bytes_of(out)]
         self._end_chunk(chunk, out)
 
@@ -251,7 +258,9 @@ class Round:
 
 def conclude(total: Tensor, operation: Operation, shards: int, out: Tensor) -> None:
     """Make the operation's result of the sum over all shards."""
-    if operation.name == "mean":
+    if operation.name == "mean" and total is out:
+        out.mul_(1.0 / shards)
+    elif operation.name == "mean":
         torch.mul(total, 1.0 / shards, out=out)
     elif total is not out:
         out.copy_(total)

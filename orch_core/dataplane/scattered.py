@@ -31,7 +31,7 @@ class Scattered:
         while at < part.stop:
             end = self._ends[index]
             first, stop = at - end + self._pieces[index].numel(), min(end, part.stop)
-            found.append(self._pieces[index][first : first + stop - at])
+            found.append(cut_out(self._pieces[index], first, first + stop - at))
             at, index = stop, index + 1
         return found
 
@@ -45,7 +45,12 @@ def whole(value: Value) -> Tensor:
 
 
 def within(value: Value, part: slice) -> list[Tensor]:
-    return value.within(part) if isinstance(value, Scattered) else [value[part]]
+    return value.within(part) if isinstance(value, Scattered) else [cut_out(value, part.start, part.stop)]
+
+
+def cut_out(flat: Tensor, start: int, stop: int) -> Tensor:
+    """Itself, if that is all of it: a call of torch costs more than adding a thousand numbers."""
+    return flat if stop - start == flat.numel() else flat[start:stop]
 
 
 def add(left: Sequence[Tensor], right: Sequence[Tensor], out: Tensor) -> None:
@@ -53,7 +58,7 @@ def add(left: Sequence[Tensor], right: Sequence[Tensor], out: Tensor) -> None:
     if len(left) == len(right) == 1:
         torch.add(left[0], right[0], out=out)
         return
-    sizes = [len(piece) for piece in max(left, right, key=len)]
-    first, second = (pieces if len(pieces) > 1 else pieces[0].split(sizes) for pieces in (left, right))
-    for one, other, target in zip(first, second, out.split(sizes), strict=True):
+    sizes = [piece.numel() for piece in max(left, right, key=len)]
+    first, second = (pieces if len(pieces) > 1 else pieces[0].split_with_sizes(sizes) for pieces in (left, right))
+    for one, other, target in zip(first, second, out.split_with_sizes(sizes), strict=True):
         torch.add(one, other, out=target)

@@ -13,6 +13,7 @@ import struct
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 import torch
@@ -21,7 +22,7 @@ from torch import Tensor
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.local.neighbours import Neighbour, size_of_offer
 
-VERSION = 3
+VERSION = 4
 MAGIC = 0x6F44
 SILENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 SILENCE_MS = 2_000  # data in flight and no acknowledgement for this long: the peer's host cannot be reached
@@ -75,9 +76,10 @@ class Header(NamedTuple):
     def key(self) -> "Key":
         return Key(self.kind, self.step, self.bucket, self.round, self.part)
 
-    def pack(self) -> bytes:
+    def pack(self, flags: int = 0) -> bytes:
+        """`flags`: besides its own."""
         fields = (self.step, self.bucket, self.round, self.part, self.signature, self.mark, self.length)
-        return _HEADER.pack(MAGIC, VERSION, self.kind | self.flags, self.behind, *fields)
+        return _HEADER.pack(MAGIC, VERSION, self.kind | self.flags | flags, self.behind, *fields)
 
     @staticmethod
     def unpack(data: bytes | bytearray) -> "Header":
@@ -125,9 +127,11 @@ Fill = Generator[Sequence[memoryview], None, None]
 
 def bytes_of(tensor: Tensor) -> memoryview:
     """A contiguous CPU tensor's own memory. Writing to it writes the tensor."""
-    flat = tensor.detach().reshape(-1) if tensor.dim() != 1 else tensor.detach()
-    if flat.numel() == 0:
+    if tensor.numel() == 0:
         return memoryview(b"")
+    if tensor.dtype is torch.float32 and not tensor.requires_grad and tensor.is_contiguous():  # as in every round
+        return tensor.numpy().data.cast("B")
+    flat = tensor.detach().reshape(-1)
     return memoryview(flat.view(torch.uint8).numpy())  # type: ignore[arg-type]  # numpy's stubs want Python 3.12
 
 
@@ -186,24 +190,23 @@ class Sender:
         self._queue.clear()
 
     def put(self, header: Header, buffers: Sequence[memoryview]) -> None:
-        self._queue.append(memoryview(header._replace(flags=self._flags).pack() if self._flags else header.pack()))
+        self._queue.append(memoryview(header.pack(self._flags)))
         self.add(buffers)
 
     def offer(self, header: Header, buffers: int, offer: bytes) -> None:
         """A frame whose bytes the peer fetches. `buffers`: how many the offer names."""
-        header = header._replace(flags=self._flags | OFFER, behind=buffers)
-        self._queue.append(memoryview(header.pack() + offer))
+        self._queue.append(memoryview(header._replace(behind=buffers).pack(self._flags | OFFER) + offer))
         self.sent += header.length
 
     def add(self, buffers: Sequence[memoryview]) -> None:
         """Queue more bytes of the newest frame."""
-        self._queue.extend(buffer for buffer in buffers if len(buffer))
+        self._queue.extend(filter(len, buffers))
 
     def pump(self) -> None:
         """Pass as much as possible to the kernel. Raises OSError for a broken link."""
         queue, budget, self.blocked = self._queue, BYTES_PER_TURN, False
         while queue and budget > 0:
-            views = [queue[i] for i in range(min(len(queue), VIEWS_PER_CALL))]
+            views = [*islice(queue, VIEWS_PER_CALL)]
             try:
                 done = self.sock.sendmsg(views, (), socket.MSG_NOSIGNAL)
             except BlockingIOError:
@@ -260,7 +263,7 @@ class Receiver:
                 return
             if not self._queue:
                 self._queue.append(memoryview(self._head))
-            views = [self._queue[i] for i in range(min(len(self._queue), VIEWS_PER_CALL))]
+            views = [*islice(self._queue, VIEWS_PER_CALL)]
             try:
                 done = self.sock.recvmsg_into(views)[0]
             except BlockingIOError:
@@ -313,7 +316,7 @@ class Receiver:
             if wanted is None:
                 self._fill = None
                 return
-            self._queue.extend(buffer for buffer in wanted if len(buffer))
+            self._queue.extend(filter(len, wanted))
 
 
 def _advance(queue: deque[memoryview], count: int) -> None:

@@ -221,6 +221,7 @@ class Deals:
         self._later = later
         self._moves = tuple(moves)
         self._shards = sum(len(carried) for carried in first)
+        self._one_each = among(self._able, deal(len(self._able), len(self._able)), len(self._workers))
         self._known: frozenset[int] = frozenset()
         self._met_anew = False  # a member's cost has become known since the last change
         self._in_a_row = 0  # barriers that would have changed it, for the sake of one and the same member
@@ -249,8 +250,8 @@ class Deals:
         if step < self._first:
             return False  # of the view before: it was fed to this member, which was behind
         self._deals = {step: self.dealt(step)}
-        if len(self._able) == 1:
-            return False
+        if len(self._able) == 1 or self._later == self._one_each:
+            return False  # no other deal is faster
         known = frozenset(i for i, cost in enumerate(costs) if cost)
         self._met_anew = self._met_anew or not known <= self._known
         self._known, before = known, self._later

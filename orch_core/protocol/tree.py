@@ -74,18 +74,19 @@ def joined(held: Collection[Subtree], leaves: int) -> tuple[tuple[Addition, ...]
 
 def combine(values: Mapping[Subtree, V], leaves: int, add: Callable[[V, V], V]) -> V | None:
     """The canonical sum of `values`. Leaves without a value are left out; None if there is no value at all."""
+    return _total(root(leaves), values, add)
 
-    def total(subtree: Subtree) -> V | None:
-        if subtree in values:
-            return values[subtree]
-        if subtree.hi - subtree.lo == 1:
-            return None
-        left, right = (total(half) for half in split(subtree))
-        if left is None or right is None:
-            return right if left is None else left
-        return add(left, right)
 
-    return total(root(leaves))
+def _total(subtree: Subtree, values: Mapping[Subtree, V], add: Callable[[V, V], V]) -> V | None:
+    if subtree in values:
+        return values[subtree]
+    if subtree.hi - subtree.lo == 1:
+        return None
+    first, second = split(subtree)
+    left, right = _total(first, values, add), _total(second, values, add)
+    if left is None or right is None:
+        return right if left is None else left
+    return add(left, right)
 
 
 @functools.lru_cache(maxsize=4096)

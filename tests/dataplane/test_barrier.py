@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from orch_core.contracts.cursor import Cursor, Cut
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane import barrier
@@ -46,7 +47,11 @@ def test_only_shards_that_logged_a_name_count() -> None:
         member=st.integers(0, 9),
         shards=st.lists(st.integers(0, 15).map(Shard)).map(tuple),
         logged=st.dictionaries(st.integers(0, 15).map(Shard), st.dictionaries(st.text(), st.floats(allow_nan=False))),
+        shares=st.dictionaries(st.integers(0, 15).map(Shard), st.floats(allow_nan=False)),
         presence=st.integers(0, 2**2000),
+        cursor=st.none() | st.builds(Cursor, st.integers(1, 9), offset=st.integers(0, 2**70)),
+        cut=st.builds(Cut, st.integers(0, 9), st.integers(0, 9)),
+        said=st.sampled_from(["", "{}", "größer", "file-\udcff"]),
         stop=st.booleans(),
         digests=st.none() | st.lists(st.integers(0, 2**32 - 1)).map(tuple),
         reset=st.lists(st.integers(0, 15).map(Shard)).map(tuple),
@@ -54,11 +59,21 @@ def test_only_shards_that_logged_a_name_count() -> None:
 )
 def test_a_part_survives_the_wire(value: BarrierPart) -> None:
     assert barrier.decode(json.loads(json.dumps(barrier.encode(value)))) == value
+    assert barrier.unpack(bytearray(barrier.pack(value))) == value
 
 
 def test_nan_survives_the_wire() -> None:
     read = barrier.decode(json.loads(json.dumps(barrier.encode(part(0, [0], {0: math.nan})))))
     assert math.isnan(read.logged[Shard(0)]["loss"])
+    assert math.isnan(barrier.unpack(barrier.pack(read)).logged[Shard(0)]["loss"])
+
+
+@pytest.mark.parametrize(
+    "packed", [b"", b"{", b"{}", b"\xc1", b"\x92\xa2zz\x92\x00\x90", barrier.pack(part(0, [0]))[:-1]]
+)
+def test_nonsense_in_a_barrier_is_malformed(packed: bytes) -> None:
+    with pytest.raises(MalformedMessage):
+        barrier.unpack(packed)
 
 
 @pytest.mark.parametrize(

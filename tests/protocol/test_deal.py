@@ -126,6 +126,12 @@ class TestDealsOfAView:
         assert [deals.applied(Step(step), (1000, 4000)) for step in range(3, 6)] == [False, False, True]
         assert [len(part) for part in deals.dealt(Step(6))] == [3, 1]
 
+    def test_one_shard_each_stays_until_there_are_more(self):
+        deals = self.deals(members=(A, B, C, WorkerId("w3.1")))
+        assert not any(deals.applied(Step(step), (1000, 1000, 1000, 9000)) for step in range(3, 30))
+        deals.cut(Step(29), 8)
+        assert [deals.applied(Step(step), (1000, 1000, 1000, 9000)) for step in range(30, 33)] == [False, False, True]
+
     def test_noise_changes_nothing(self):
         deals = self.deals()
         for step in range(3, 100):

@@ -53,6 +53,7 @@ ADVICE = {
     ),
 }
 TASTED = 256  # numbers of a gradient
+_WATCHED = frozenset(10**power + later for power in range(19) for later in (0, 1))
 
 
 class Exactness:
@@ -112,7 +113,7 @@ class Exactness:
 
 def is_watched(step: int) -> bool:
     """1, 10, 100 and so on, and the step after each."""
-    return any(str(first).rstrip("0") == "1" for first in (step, step - 1))
+    return step in _WATCHED
 
 
 def taste(gradients: Sequence[Tensor | None]) -> int:

@@ -131,7 +131,7 @@ class Loader:
         if self._pool is not None:
             loaded = self._pool.take(task)
         elif self._fast:
-            index = torch.tensor(task.samples, device="cpu")
+            index = torch.from_numpy(np.array(task.samples))
             loaded = [tensor[index] for tensor in self.dataset.tensors]
         elif self._quiet:
             loaded = self._samples.load(task, seeded=False)

@@ -19,7 +19,6 @@ epoch. A worker that begins in the middle of such an epoch would read other data
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import torch
@@ -400,8 +399,7 @@ class Loops:
         """Of the batch that begins there in the present loop."""
         assert self._loader is not None
         order = self._loader.order
-        return replace(
-            self.steps.cursor,
+        return self.steps.cursor.at(
             epoch=self.epoch,
             batch=order.number(start),
             trip=trip,

@@ -200,7 +200,7 @@ class StepEnd:
         """Gradients, buffers and means are there for the outer body."""
         state, engine, before, totals = self._state, self._state.engine, self._state.cursor, results.totals
         means = means_of(totals)
-        state.history.cursor = replace(before, trip=before.trip + 1, samples=before.samples + before.size)
+        state.history.cursor = before.after_trip()
         self._handover.applied(means, state.cursor)
         state.history.means, state.history.outer = means, {}
         self._checkpoints.measures.step(state.made - 1, means)

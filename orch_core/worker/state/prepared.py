@@ -81,7 +81,7 @@ class Prepared:
         self.buffers: list[NamedBuffer] = []
         self.name_of: dict[int, str] = {}  # id of a parameter -> its name
         self.modules: list[tuple[str, nn.Module]] = []
-        self._shape: list[tuple[nn.Module, list[int], list[int]]] = []
+        self._shape: list[tuple[nn.Module, list[int]]] = []
 
     # what the script gives
 
@@ -152,7 +152,7 @@ class Prepared:
                 if type(module).get_extra_state is not nn.Module.get_extra_state:
                     inside = bare(f"{path}.").rstrip(".") or type(module).__name__
                     self.others.append(ExtraState(f"{EXTRA_STATE}{prefix}{inside}", module))
-                self._shape.append((module, *_ids(module)))
+                self._shape.append((module, _ids(module)))
                 self.modules.append((f"{prefix}{bare(f'{path}.').rstrip('.')}", module))
         self.check()
 
@@ -167,8 +167,8 @@ class Prepared:
 
     def check(self) -> None:
         """Raise LoopError if a parameter came, went or was replaced since :meth:`close`."""
-        for module, parameters, children in self._shape:
-            if [parameters, children] != [*_ids(module)]:
+        for module, ids in self._shape:
+            if ids != _ids(module):
                 raise LoopError(self._what_changed(module))
         known = self.name_of
         for optimizer in self.optimizers:
@@ -258,8 +258,8 @@ def _unwrapped(model: nn.Module) -> nn.Module:
     return model
 
 
-def _ids(module: nn.Module) -> tuple[list[int], list[int]]:
-    return list(map(id, module._parameters.values())), list(map(id, module._modules.values()))
+def _ids(module: nn.Module) -> list[int]:
+    return [*map(id, module._parameters.values()), *map(id, module._modules.values())]
 
 
 def _line(name: str, tensor: Tensor) -> str:

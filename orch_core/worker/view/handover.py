@@ -12,8 +12,11 @@ The keeper is woken as soon as the machine has news for the leader.
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from typing import NoReturn
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.document import Finished, Training
@@ -54,9 +57,9 @@ class Lost:
     quiet: frozenset[int] = frozenset()  # other members from which nothing comes, as indices
 
 
-@dataclass(frozen=True, slots=True)
-class Told:
-    """What the script's thread reports in addition to the machine's state. Values are replaced, never changed."""
+class Told(Struct, frozen=True):
+    """What the script's thread reports in addition to the machine's state. Values are replaced, never changed. That
+    happens in each step, which a dataclass is too slow for."""
 
     announcement: Announcement | None = None
     training: Training | None = None
@@ -123,6 +126,7 @@ class Handover:
         self.stands_at = Made(0)  # steps that the job has made, as the leader said last
         self._stepper = Stepper(shards, costs_count=costs_count)
         self._changed = threading.Condition()
+        self._waiting = 0  # threads
         self._group: Group | None = None  # offered and not yet taken
         self._told = Told()
         self._lost: Lost | None = None
@@ -141,8 +145,17 @@ class Handover:
 
     def __exit__(self, *_: object) -> None:
         self._wake_if_there_is_news()
-        self._changed.notify_all()
+        if self._waiting:  # a step comes here ten times, and nobody does
+            self._changed.notify_all()
         self._changed.release()
+
+    def _wait(self, patience_s: float | None = None) -> bool:
+        """With the lock, for a change. False: there was none for so long."""
+        self._waiting += 1
+        try:
+            return self._changed.wait(patience_s)
+        finally:
+            self._waiting -= 1
 
     def _wake_if_there_is_news(self) -> None:
         news = (self._stepper.holds, self._stepper.level, self._stepper.settled)
@@ -167,7 +180,7 @@ class Handover:
                         if paused:
                             self._say_that_it_is_paused()
                         self._wake_if_there_is_news()
-                        if not self._changed.wait(patience_s):
+                        if not self._wait(patience_s):
                             return None
                         continue
                     case End():
@@ -188,7 +201,7 @@ class Handover:
         """Whether there was a view before this worker was ready. Waits for the first document."""
         with self._changed:
             while self._job_runs is None and not self._stepper.ended:
-                self._changed.wait()
+                self._wait()
             return bool(self._job_runs)
 
     def lose(
@@ -221,7 +234,7 @@ class Handover:
     def tell(self, **news: object) -> None:
         """Replace fields of :class:`Told`."""
         with self._changed:
-            self._told = replace(self._told, **news)  # type: ignore[arg-type]  # checked by replace itself
+            self._told = replace(self._told, **news)
 
     def clear_doing(self) -> None:
         """The script waits for nothing any more."""
@@ -248,7 +261,8 @@ class Handover:
     def await_room(self) -> None:
         """Wait until the script has used enough of what is here: its first pass may take a minute, if it compiles."""
         with self._changed:
-            self._changed.wait_for(lambda: sum(self._sizes.values()) <= ARRIVED_BYTES or not self._stepper.takes_more)
+            while sum(self._sizes.values()) > ARRIVED_BYTES and self._stepper.takes_more:
+                self._wait()
 
     def arrive_state(self, state: Snapshot) -> bool:
         """A state is here as a whole. False: too late."""
