@@ -66,7 +66,8 @@ class MeanRound:
         return not index and not self._through
 
     def finish_from(self, results: Mapping[tuple[int, int], Result]) -> None:
-        if not isinstance(result := results.get((self.layout.index, 0)), Tensor):
+        result = results.get((self.layout.index, 0))
+        if not isinstance(result, Tensor) or result.shape != (self.layout.size,):
             raise StrategyError(f"strategy {self._strategy}: the results that were fed lack bucket {self.layout.index}")
         self._result = result
 

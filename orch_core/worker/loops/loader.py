@@ -131,7 +131,8 @@ class Loader:
         if self._pool is not None:
             loaded = self._pool.take(task)
         elif self._fast:
-            index = torch.from_numpy(np.array(task.samples))
+            is_plain = type(task.samples[0]) is int  # numpy reads these in half the time
+            index = torch.from_numpy(np.array(task.samples)) if is_plain else torch.tensor(task.samples, device="cpu")
             loaded = [tensor[index] for tensor in self.dataset.tensors]
         elif self._quiet:
             loaded = self._samples.load(task, seeded=False)

@@ -166,10 +166,11 @@ class Loops:
         if type(number) is not int or number < 0:
             what = "epochs" if count is not None else "steps"
             raise ConfigurationError(f"run.epochs({number!r}): give the number of {what}, 0 or more")
+        begins_at = _whole("start", start), _whole("samples_read", samples_read)
         if self._count is not None:
             raise self.wrong(f"run.epochs() was called twice: {ONE_TRAINING}")
         self._count, self._limit = (count if count is not None else MOST_EPOCHS), steps
-        self._begins_at = start, samples_read
+        self._begins_at = begins_at
         return Epochs(self, self._count)
 
     def epochs(self, count: int) -> Iterator[int]:
@@ -704,6 +705,14 @@ class Loops:
         if not 0 <= weight < math.inf:
             raise self.wrong(f"run.weigh({weight}): give how many samples or tokens the loss averages over, 0 or more")
         self._pass.weight = weight
+
+
+def _whole(name: str, value: Any) -> int:
+    """Other trainers store their epoch as 3.0."""
+    number = _number(f"run.epochs({name}=...)", value)
+    if number < 0 or not number.is_integer():
+        raise ConfigurationError(f"run.epochs({name}={value!r}): give a whole number, 0 or more")
+    return int(value)
 
 
 def _number(call: str, value: Any) -> float:

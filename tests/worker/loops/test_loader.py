@@ -201,3 +201,10 @@ def test_sys_streams_are_not_printed_twice(loader, capfd):
     read(loader(Who(), num_workers=2), 1)
     sys.stdout.flush()
     assert capfd.readouterr().out.count("before the fork") == 1
+
+
+def test_a_sampler_may_give_tensors_of_one_number():
+    x = torch.arange(18.0).view(6, 3)
+    loader = Loader(TensorDataset(x), 2, seed=7, device=torch.device("cpu"), sampler=torch.tensor([[4], [1]]))
+    loader.begin(0)
+    assert torch.equal(loader.load(loader.task(0, 1, Shard(0)))[0], x[[4, 1]])

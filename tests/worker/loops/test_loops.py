@@ -751,6 +751,12 @@ def test_a_new_job_can_begin_in_the_middle(alone):
     assert late == {1: whole[1][8:], 2: whole[2]}
 
 
+def test_where_a_new_job_begins_is_a_whole_number(alone):
+    assert [type(epoch) for epoch in read_by(alone(), start=1.0)] == [int, int], "as other trainers have stored it"
+    with pytest.raises(ConfigurationError, match=r"run.epochs\(start=1.5\): give a whole number"):
+        alone().epochs(3, start=1.5)
+
+
 class Backwards(torch.utils.data.Sampler):
     """Its order follows from the epoch."""
 
