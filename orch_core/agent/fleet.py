@@ -91,11 +91,12 @@ class Fleet:
 
     def _run(self) -> None:
         look_at = 0.0
-        while not self._closing.wait(READ_S):
+        while not self._closing.is_set():
             self._read()
             if time.monotonic() >= look_at:
                 self._safely(self._look)
                 look_at = time.monotonic() + LOOK_S
+            self._closing.wait(READ_S)
         hears = self._document is not None or not self._engine.begins_with  # else nobody tells them that it is over
         until = time.monotonic() + (FAREWELL_S if hears else 0.0)
         while self._safely(self._is_awaited) and time.monotonic() < until:
