@@ -25,7 +25,7 @@ from typing import Any, NoReturn
 from orch_core import failpoints, plugins, telemetry
 from orch_core.contracts.document import Failure
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.local import journal, lifeline, stacks
+from orch_core.local import environ, journal, lifeline, stacks
 from orch_core.local.sharing import attach
 from orch_core.protocol.member import is_failure
 from orch_core.worker import accelerator, integrations, script_errors
@@ -56,14 +56,13 @@ def main(argv: Sequence[str]) -> int:
     _hold_lifeline()
     _share_journal()
     _show_stacks_on_signal(setting)
-    _name_its_rank(setting)
+    environ.make_safe()
     with plugins.exporting_if_possible(setting.spec, setting.worker, "worker") as flush:
         handover = Handover.of(setting.spec)
         keeper = Keeper(setting, handover, lambda code, reason: leave(setting, code, reason, flush))
         keeper.start(_signals())
         session = Session(setting, handover)
-        if (device := accelerator.own(setting.slot)).type != "cpu":
-            os.environ["LOCAL_RANK"] = str(device.index)
+        _name_its_rank(setting)
         attach_run(session)
         if setting.spec.integrations:
             integrations.watch(session.seed_all)
@@ -87,11 +86,10 @@ def _log_apart() -> None:
 def _name_its_rank(setting: Setting) -> None:
     """Set RANK and LOCAL_RANK, by which some scripts decide which process writes files and which device to use.
     WORLD_SIZE is not set, because the script does not split any work, and libraries that find it would look for a
-    process group.
-
-    Before gRPC's threads start and read the environment: a new variable makes glibc move it, and they would crash.
-    """
-    os.environ["RANK"] = os.environ["LOCAL_RANK"] = str(setting.place)
+    process group."""
+    os.environ["RANK"] = str(setting.place)
+    device = accelerator.own(setting.slot)
+    os.environ["LOCAL_RANK"] = str(setting.place if device.type == "cpu" else device.index)
 
 
 def _hold_lifeline() -> None:

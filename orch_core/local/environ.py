@@ -1,0 +1,61 @@
+"""Lets a script set variables of the environment while gRPC's threads read them.
+
+glibc before 2.41 moves its list of variables when one is added, and frees the old one. A thread that is in getenv()
+then crashes the process. A script that begins with ``os.environ["NAME"] = ...`` has no other threads under plain
+Python, but in a worker it has.
+
+So a new name first gets its place in a list of ours, which is never freed. glibc then only replaces its value.
+"""
+
+import ctypes
+import functools
+import os
+import threading
+from itertools import count
+
+_libc = ctypes.PyDLL(None)
+_libc.getenv.restype = _libc.strdup.restype = _libc.calloc.restype = ctypes.c_void_p
+_ADDRESS = ctypes.c_void_p.in_dll(_libc, "environ")
+_LIST = ctypes.POINTER(ctypes.c_void_p).in_dll(_libc, "environ")  # the same; it ends with NULL
+
+
+def make_safe() -> None:
+    """For `os.environ` and `os.putenv`, from now on."""
+    plain, room = os.putenv, _Room()
+    os.register_at_fork(after_in_child=room.renew_lock)
+
+    @functools.wraps(plain)
+    def putenv(name: str | bytes, value: str | bytes, /) -> None:
+        key = os.fsencode(name)
+        with room.lock:
+            if key and b"=" not in key and b"\0" not in key + os.fsencode(value) and not _libc.getenv(key):
+                room.append(_empty(key))
+            plain(name, value)
+
+    os.putenv = putenv  # type: ignore[assignment]
+
+
+class _Room:
+    """Our newest list. Its memory is C's, because exit handlers read it when Python has freed its own."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self._address = self._size = 0
+
+    def renew_lock(self) -> None:
+        self.lock = threading.RLock()
+
+    def append(self, entry: int) -> None:
+        used, width = next(at for at in count() if not (_ADDRESS.value and _LIST[at])), ctypes.sizeof(ctypes.c_void_p)
+        if _ADDRESS.value != self._address or used + 2 > self._size:
+            self._size = 2 * used + 2
+            self._address = _libc.calloc(ctypes.c_size_t(self._size), ctypes.c_size_t(width))
+            ctypes.memmove(self._address, _ADDRESS, used * width)
+            _ADDRESS.value = self._address
+        _LIST[used + 1] = None
+        _LIST[used] = entry
+
+
+@functools.cache
+def _empty(name: bytes) -> int:
+    return int(_libc.strdup(name + b"="))
