@@ -79,9 +79,13 @@ class Launched:
 
     def start(self, *options: str, steps: int = 100_000) -> None:
         """`orch run --on ...`."""
+        self.start_script(*options, "train.py", str(steps))
+
+    def start_script(self, *words: str) -> None:
+        """The same with a script of the caller's. `words`: options, its path, and its arguments."""
         with (self.folder / "out").open("ab") as out:
             self._command = self._host.popen(
-                [*ORCH, "run", "--job", JOB, *options, "train.py", str(steps)],
+                [*ORCH, "run", "--job", JOB, *words],
                 cwd=self.folder,
                 env=self._env,
                 stdout=out,

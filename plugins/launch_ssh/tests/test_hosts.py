@@ -4,9 +4,7 @@ import http.client
 import json
 import os
 import re
-import shutil
 import signal
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,8 +16,7 @@ import pytest
 from orch_core.testing.launched import JOB, Launched, members
 from orch_core.testing.live import HANG_S, POLL_S
 from orch_core.testing.netns import Host, Hosts, why_not
-
-SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
+from ssh_servers import SSHD, start_servers
 
 pytestmark = [
     pytest.mark.live,
@@ -38,23 +35,8 @@ def hosts() -> Iterator[Hosts]:
 @pytest.fixture
 def on(hosts: Hosts, tmp_path: Path) -> list[str]:
     """The options that choose all hosts but the first."""
-    key = tmp_path / "key"
-    subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", key], check=True)
-    Path("/run/sshd").mkdir(exist_ok=True)
-    options = {
-        "AuthorizedKeysFile": f"{key}.pub",
-        "HostKey": key,
-        "PermitRootLogin": "yes",
-        "PidFile": "none",
-        "SetEnv": f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}",
-        "StrictModes": "no",
-        "UsePAM": "no",
-    }
     others = [hosts[name] for name in "bcd"]
-    for host in others:
-        words = [f"-o{name}={value}" for name, value in options.items()]
-        host.popen([str(SSHD), "-D", "-f", "/dev/null", *words], stderr=subprocess.DEVNULL)
-    known = {"IdentityFile": key, "StrictHostKeyChecking": "no", "UserKnownHostsFile": tmp_path / "known"}
+    known = start_servers(others, tmp_path)
     given = [word for name, value in known.items() for word in ("--on-opt", f"{name}={value}")]
     return ["--on", f"ssh:{','.join(host.address for host in others)}", *given, "--per-host", "1"]
 

@@ -1,0 +1,31 @@
+"""A real sshd on each of some hosts that are network namespaces."""
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from orch_core.testing.netns import Host
+
+SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
+
+
+def start_servers(hosts: Iterable[Host], folder: Path) -> Mapping[str, object]:
+    """They end with their hosts. Returns the options with which ssh can log in."""
+    key = folder / "key"
+    subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", key], check=True)
+    Path("/run/sshd").mkdir(exist_ok=True)
+    options = {
+        "AuthorizedKeysFile": f"{key}.pub",
+        "HostKey": key,
+        "PermitRootLogin": "yes",
+        "PidFile": "none",
+        "SetEnv": f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}",
+        "StrictModes": "no",
+        "UsePAM": "no",
+    }
+    for host in hosts:
+        words = [f"-o{name}={value}" for name, value in options.items()]
+        host.popen([str(SSHD), "-D", "-f", "/dev/null", *words], stderr=subprocess.DEVNULL)
+    return {"IdentityFile": key, "StrictHostKeyChecking": "no", "UserKnownHostsFile": folder / "known"}
