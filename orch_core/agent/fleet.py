@@ -54,7 +54,7 @@ class Fleet:
         self._failures = 0  # starts in a row that came to nothing
         self._start_at = 0.0
         self._queueing = 0
-        self._sends_away = self._sent_away = False
+        self._sends_away = self._sent_away = self._is_crowded = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="fleet", daemon=True)
         self.dead: Sequence[Process] = ()  # workers that have died with their agents, which cannot report that
@@ -104,6 +104,7 @@ class Fleet:
             time.sleep(READ_S)
         self._safely(self._launcher.close)
         self._read()
+        self._tell_who_is_left()
 
     def _read(self) -> None:
         while self._safely(self._outputs.read):
@@ -140,6 +141,7 @@ class Fleet:
             return
         if document is not None:
             self.dead = self._lost_workers(document, now)
+            self._tell_crowding(document)
         if ends:
             return
         wish = reconcile(wanted, self._engine.room, tuple(self._hired.values()), now)
@@ -195,6 +197,26 @@ class Fleet:
             why = self._safely(self._launcher.why_pending)
             self._say(f"{waiting} for a host of {self._engine.name}" + (f": {why}" if why else ""))
         self._queueing = size
+
+    def _tell_crowding(self, document: Document) -> None:
+        """Several agents look like several machines."""
+        hosts = document.addresses_of_hosts
+        is_whole = len(document.living_members) >= len(document.seats)
+        if is_whole and len(hosts) > 1 and len(machines := {*hosts.values()}) == 1 and not self._is_crowded:
+            self._is_crowded = True
+            self._say(
+                f"{self._engine.name} has put all agents on one machine ({machines.pop()}), so training stops if that "
+                f"is lost: with --on-opt ask for more than half of a machine for each"
+            )
+
+    def _tell_who_is_left(self) -> None:
+        """After the job: a host that is cut off has not heard of its end."""
+        if (document := self._document) is None:
+            return
+        cut_off = {partition.ends for partition in document.partitions}
+        hosts = {p.host for p in document.places if (p.id,) in cut_off and p.state is LifeState.MEMBER}
+        for host in sorted(host for host in hosts if host not in self._heard):
+            self._say(f"{host} cannot be reached, and may train on: see that it has ended before you continue this job")
 
     def _lost_workers(self, document: Document, now: float) -> Sequence[Process]:
         return [

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.contracts.ids import JobName
 
 
@@ -18,6 +18,7 @@ def running(job: str | None) -> Path:
         )
     path = folder.find(folder.home(), job)
     if not folder.is_living(path):
+        _check_launcher(path)
         raise ConfigurationError(f"job {path.name} is not running")
     return path
 
@@ -29,8 +30,24 @@ def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
 
     described = folder.read_description(path)
     addresses = [c.address for c in described.coordinators]
-    client.command(addresses, described.token, name, args, tls_token=described.tls_token)
+    try:
+        client.command(addresses, described.token, name, args, tls_token=described.tls_token)
+    except Unreachable:
+        _check_launcher(path)
+        raise
     return described.job
+
+
+def _check_launcher(path: Path) -> None:
+    """Raise ConfigurationError if the job lacks the command that has started it on other hosts."""
+    from orch_core.agent import folder
+    from orch_core.cli import again, end
+
+    if (launcher := end.killed_launcher(path)) is not None:
+        raise ConfigurationError(
+            f"the command that runs job {launcher.name} was killed, but its workers may train on; start it again "
+            f"first: {again.typed(folder.read_description(launcher))}"
+        )
 
 
 def life(path: Path, worker: str) -> str:

@@ -75,6 +75,8 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
             return (inspect or client.inspect)(addresses, described.token, described.tls_token)
         except Unreachable:
             time.sleep(ENDING_S)  # the coordinators of a job that ends go before its agent
+        if (launcher := end.killed_launcher(path)) is not None:
+            return read(launcher)
     summary = end.read_summary(path)
     if summary is None and folder.is_living(path):
         began = (path / "events.jsonl").exists()  # then it trains on without any coordinator
@@ -138,16 +140,17 @@ def _for_people(status: StatusJson) -> str:
     width = max(40, min(120, shutil.get_terminal_size((100, 24)).columns))
     rows = status.get("workers", ())
     owned = ["owns"] if any(row.get("owned_bytes") for row in rows) else []
-    workers = _table(("worker", "state", "step", "shards", "pass", *owned, "pid", "doing"))
+    where = ["host"] if status.get("hosts") else []
+    workers = _table(("worker", "state", "step", "shards", "pass", *owned, *where, "pid", "doing"))
     for row in rows:
         shards = " ".join(map(str, row.get("shards", ())))
         cost = f"{row['pass_ms']:.3g} ms" if row.get("pass_ms") else ""
         owns = [f"{row.get('owned_bytes', 0) / 1e6:,.1f} MB" for _ in owned]
         known = (row.get("id"), row.get("state"), row.get("step"), shards, cost, *owns)
-        _add(workers, *known, row.get("pid"), row.get("doing"))
-    hosts = _table(("host", "workers", "free places"))
+        _add(workers, *known, *(row.get("host") for _ in where), row.get("pid"), row.get("doing"))
+    hosts = _table(("host", "workers", "free places", "address"))
     for row in status.get("hosts", ()):
-        _add(hosts, row["name"], row["workers"], row["free"])
+        _add(hosts, row["name"], row["workers"], row["free"], row.get("address"))
     coordinators = _table(("coordinator", "role", "address", "pid"))
     for row in status.get("coordinators", ()):
         _add(coordinators, row.get("id"), row.get("role"), row.get("address"), row.get("pid"))

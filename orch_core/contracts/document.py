@@ -338,6 +338,11 @@ class Document:
         return () if self.view is None else tuple(worker for worker in self.view.workers if worker not in self.dead)
 
     @property
+    def addresses_of_hosts(self) -> Mapping[str, str]:
+        """By their names: where the living workers of each listen. An engine may put several agents on one machine."""
+        return {p.host: host_of(p.address) for p in self.places if p.address and p.state is not LifeState.GONE}
+
+    @property
     def named_checkpoints(self) -> tuple[str, ...]:
         """Those that a leader has heard of, newest last."""
         return tuple(name for name in self.checkpoints if name not in (NEWEST, UNHEARD))

@@ -1,12 +1,13 @@
 """What `orch status --json` prints, as one replica sees it. Every key is always there, even if its value is not known.
 Pure."""
 
+from collections.abc import Sequence
 from typing import Any
 
 from orch_core.checkpoints import manifests
 from orch_core.contracts import codec
 from orch_core.contracts.consensus import ConsensusStatus
-from orch_core.contracts.document import Document, LifeState, Place
+from orch_core.contracts.document import Document, Event, LifeState, Place
 from orch_core.contracts.ids import Made
 from orch_core.contracts.job import CoordinatorAddress, JobFile
 from orch_core.contracts.status import Progress, WorkerProgress
@@ -33,7 +34,9 @@ def status_json(
         "by": consensus.id,
         **_document(document),
         "checkpoint": _checkpoint(document, wall),
-        **_progress(progress if progress is not None and _is_heard(progress) else unheard(document, progress)),
+        **_progress(
+            progress if progress is not None and _is_heard(progress) else unheard(document, progress), document
+        ),
         "remaining_s": None if progress is None else remaining_s(document, progress, wall),
         "leader": consensus.leader,
         "term": consensus.term,
@@ -85,8 +88,14 @@ def _document(document: Document) -> dict[str, Any]:
         "finished": codec.to_json(document.finished),
         "failure": codec.to_json(document.failure),
         "partitions": codec.to_json(document.partitions),
-        "events": codec.to_json(document.events[-EVENTS_SHOWN:]),
+        "events": codec.to_json(_latest(document.events)),
     }
+
+
+def _latest(events: Sequence[Event]) -> Sequence[Event]:
+    """Of checkpoints only the newest one: short epochs have so many that nothing else would be seen."""
+    newest = next((event for event in reversed(events) if event.kind == "checkpoint"), None)
+    return [event for event in events if event.kind != "checkpoint" or event is newest][-EVENTS_SHOWN:]
 
 
 def _is_heard(progress: Progress) -> bool:
@@ -109,7 +118,7 @@ def unheard(document: Document, progress: Progress | None = None) -> Progress:
     )
 
 
-def _progress(progress: Progress) -> dict[str, Any]:
+def _progress(progress: Progress, document: Document) -> dict[str, Any]:
     live = {
         name: codec.to_json(getattr(progress, name))
         for name in (
@@ -117,7 +126,11 @@ def _progress(progress: Progress) -> dict[str, Any]:
             *("samples_per_s", "steps_per_s", "first_step_at", "training"),
         )
     }
-    hosts = [{"name": a.host, "room": a.room, "workers": a.workers, "free": a.free} for a in progress.agents]
+    addresses = document.addresses_of_hosts
+    hosts = [
+        {"name": a.host, "address": addresses.get(a.host), "room": a.room, "workers": a.workers, "free": a.free}
+        for a in progress.agents
+    ]
     workers = [codec.to_json(worker) for worker in progress.workers]
     return {**live, "workers": workers, "hosts": hosts, "unhosted": progress.unhosted}
 

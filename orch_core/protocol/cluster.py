@@ -29,7 +29,7 @@ from orch_core.protocol import checkpoint_orders, commands, recall, replicas, st
 from orch_core.protocol.assignments import assign, can_make_room, has_agent, heard_agents, unhosted
 from orch_core.protocol.evidence import STALL_S, Heard, Observed, hear, silent_at
 from orch_core.protocol.lives import places, stop, take_in
-from orch_core.protocol.partitions import watch
+from orch_core.protocol.partitions import unheard_members, watch, way_out
 from orch_core.protocol.views import form, next_view
 
 __all__ = [
@@ -164,7 +164,7 @@ def progress(document: Document, observed: Observed, now: float) -> Progress:
         step = ahead.made
     if document.finished is not None:
         step = document.finished.steps
-    by_worker = {s.worker: s for s in statuses}
+    by_worker, unheard = {s.worker: s for s in statuses}, unheard_members(document, observed, now)
     # A script may evaluate after its loops, and end at once.
     told = statuses if document.finished is None else [h.status for h in observed.workers.values()]
     evaluated = max(told, key=lambda s: (s.evaluated_at or -1, len(s.evaluated)), default=None)
@@ -175,7 +175,7 @@ def progress(document: Document, observed: Observed, now: float) -> Progress:
         samples_per_s=ahead.samples_per_s if ahead else 0.0,
         steps_per_s=ahead.steps_per_s if ahead else 0.0,
         first_step_at=document.first_step_at,
-        workers=tuple(_worker_progress(p, by_worker.get(p.worker), document.view) for p in document.filled),
+        workers=tuple(_worker_progress(p, by_worker.get(p.worker), document.view, unheard) for p in document.filled),
         training=next((s.training for s in statuses if s.training is not None), None),
         cursor=ahead.cursor if ahead else None,
         evaluated=evaluated.evaluated if evaluated else {},
@@ -333,7 +333,9 @@ def _status(document: Document) -> JobStatus:
     return JobStatus.RUNNING if workers_in(living) >= max(1, document.job.min_workers) else JobStatus.WAITING
 
 
-def _worker_progress(place: Place, status: WorkerStatus | None, view: View | None) -> WorkerProgress:
+def _worker_progress(
+    place: Place, status: WorkerStatus | None, view: View | None, unheard: Sequence[WorkerId]
+) -> WorkerProgress:
     step = None
     if status is not None and status.applied is not None:
         step = status.made
@@ -342,6 +344,8 @@ def _worker_progress(place: Place, status: WorkerStatus | None, view: View | Non
         doing = f"computing shard {status.computing} of step {status.made}"
     if place.state is LifeState.LEAVING:
         doing = "leaves as soon as another worker has the state"
+    if place.worker in unheard:
+        doing = f"is not heard: {way_out(place.worker)}"
     gone = place.state is LifeState.GONE
     return WorkerProgress(
         id=place.worker,

@@ -7,7 +7,7 @@ when the coordinator answers. Dead and stopped processes do not count, because t
 Processes on the other side can commit nothing, and report the loss of the leader themselves: see `rpc.absence`.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from orch_core.contracts.document import Document, Partition
@@ -35,6 +35,9 @@ def watch(before: Document, document: Document, observed: Observed, now: float, 
         opened = (*document.partitions, Partition(seen.ends, wall))
         document = replace(document, partitions=opened).told(wall, "partition", seen.text, seen.worker, ends=seen.ends)
         known.add(seen.ends)
+        if seen.worker is not None and document.view is not None and seen.worker in document.view.workers:
+            waits = f"the job waits for {seen.worker}, because it may be the last worker that has the state"
+            document = document.told(wall, "waiting", f"{waits}; {way_out(seen.worker)}", seen.worker)
     for partition in document.partitions:
         if partition.ends in {seen.ends for seen in present}:
             continue
@@ -46,12 +49,21 @@ def watch(before: Document, document: Document, observed: Observed, now: float, 
     return document
 
 
-def _seen(document: Document, observed: Observed, now: float) -> Iterable[_Seen]:
-    view = document.view
-    members = view.workers if view is not None else ()
-    unheard = [
+def unheard_members(document: Document, observed: Observed, now: float) -> Sequence[WorkerId]:
+    """Those of which nothing arrives, and no agent knows why."""
+    members = document.view.workers if document.view is not None else ()
+    return [
         w for w in members if w not in document.dead and now >= silent_at(w, observed) and not is_stopped(w, observed)
     ]
+
+
+def way_out(worker: WorkerId) -> str:
+    """If the job waits for a member that is not heard."""
+    return f"if you know that it is dead, type orch evict {worker} --dead"
+
+
+def _seen(document: Document, observed: Observed, now: float) -> Iterable[_Seen]:
+    view, unheard = document.view, unheard_members(document, observed, now)
     for worker in unheard:
         host = next((f" on {p.host}" for p in document.places if p.worker == worker and p.host), "")
         text = f"{worker}{host} has not reported for {SILENCE_S:.0f} s: its network or its host has failed"

@@ -10,9 +10,9 @@ import pytest
 from orch_core.agent import fleet as module
 from orch_core.agent.fleet import Engine, Fleet
 from orch_core.agent.outputs import Outputs
-from orch_core.contracts.document import Document, Failure, LifeState, Place
+from orch_core.contracts.document import Cause, Document, Failure, LifeState, Partition, Place, View, ViewMember
 from orch_core.contracts.errors import ConfigurationError, Unreachable
-from orch_core.contracts.ids import JobName, PlaceId, WorkerId
+from orch_core.contracts.ids import JobName, Made, PlaceId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
@@ -198,3 +198,30 @@ def test_an_ended_job_starts_nothing(job: Job) -> None:
     time.sleep(0.1)
     assert not job.hosts.started
     assert not job.fleet.busy
+
+
+def training_at(document: Document, *addresses: str) -> Document:
+    """With a member at each."""
+    places = [
+        Place(PlaceId(f"w{i}"), WorkerId(f"w{i}.1"), LifeState.MEMBER, f"x{i}", address=address)
+        for i, address in enumerate(addresses)
+    ]
+    members = tuple(ViewMember(place.worker, place.address) for place in places)
+    return replace(document, places=tuple(places), views=(View(ViewNumber(1), members, Cause.START, "", Made(0), 0.0),))
+
+
+@pytest.mark.parametrize(("other", "said"), [("10.0.0.7:2", 1), ("10.0.0.8:2", 0)])
+def test_people_hear_once_that_all_agents_share_a_machine(tmp_path: Path, other: str, said: int) -> None:
+    job = Job(tmp_path)
+    job.document = training_at(job.document, "10.0.0.7:1", other)
+    job.hear("x0", "x1")
+    for _ in range(3):
+        job.fleet._look()
+    assert ["all agents on one machine (10.0.0.7)" in one for one in job.said] == [True] * said
+
+
+def test_people_hear_of_a_host_that_does_not_know_that_the_job_has_ended(job: Job) -> None:
+    job.document = replace(training_at(job.document, "a:1", "b:1"), partitions=(Partition(("w1",), 0.0),))
+    job.hear("x0", "y0")
+    job.fleet.close()
+    assert job.said == ["x1 cannot be reached, and may train on: see that it has ended before you continue this job"]

@@ -7,6 +7,7 @@ import pytest
 from orch_core.agent import folder as folders
 from orch_core.cli import again
 from orch_core.cli.run_options import parse_run
+from orch_core.contracts.errors import Unreachable
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Note
 from orch_core.local.note import NoteWriter
@@ -149,3 +150,23 @@ def test_the_command_that_continues_a_job_is_the_one_that_was_typed(typed, words
 def test_elsewhere_the_command_begins_with_the_folder_in_which_it_was_typed(tmp_path):
     job = JobFile("mine", 1, (), "t", JobSpec("mine"), 0.0, again=TYPED, directory=str(tmp_path / "a b"))
     assert again.typed(job).startswith(f"cd '{tmp_path}/a b' && orch run --resume --job mine ")
+
+
+@pytest.mark.parametrize("named", [(), ("--job", "mine")])
+def test_an_agent_in_a_shared_folder_does_not_hide_that_its_launcher_was_killed(tmp_path, monkeypatch, orch, named):
+    def nobody(*_, **__):
+        raise Unreachable("no leader")
+
+    monkeypatch.setenv("ORCH_HOME", str(tmp_path))
+    monkeypatch.setattr("orch_core.rpc.client.inspect", nobody)
+    monkeypatch.setattr("orch_core.rpc.client.command", nobody)
+    spec = JobSpec(name="mine", script="train.py")
+    launcher, agent = folders.claim(tmp_path, "mine"), folders.claim_part(tmp_path, "mine", "h1")
+    try:
+        launcher.describe(spec, 1, TYPED, on="ssh:h1")
+        agent.describe(spec, 1)
+        launcher.close()
+        assert "to go on: orch run --resume --job mine" in orch("status", *named)[1]
+        assert "may train on; start it again first: orch run --resume --job mine" in orch("stop", *named)[2]
+    finally:
+        agent.close()

@@ -61,11 +61,14 @@ def test_people_see_what_was_evaluated_and_how_long_training_will_take(folder, o
 
 
 def test_people_see_who_waits_for_a_host_and_which_hosts_have_room(folder, orch, monkeypatch):
-    told = LIVE | {"unhosted": 1, "hosts": [{"name": "gpu-7", "room": 4, "workers": 1, "free": 3}]}
+    told = LIVE | {
+        "unhosted": 1,
+        "hosts": [{"name": "gpu-7", "address": "10.0.0.7", "room": 4, "workers": 1, "free": 3}],
+    }
     monkeypatch.setattr(client, "inspect", lambda *_: told)
     lines = [line.rstrip() for line in orch("status")[1].splitlines()]
     assert "1 worker waits for a host" in lines
-    assert "gpu-7 | 1       | 3" in lines
+    assert "gpu-7 | 1       | 3           | 10.0.0.7" in lines
     monkeypatch.setattr(client, "inspect", lambda *_: told | {"unhosted": 2})
     assert "2 workers wait for a host" in orch("status")[1]
 

@@ -53,7 +53,7 @@ def test_hosts_and_workers_that_wait_for_one_are_shown_before_training_too() -> 
     heard = Progress(agents=(AgentProgress("a", 4, 3), AgentProgress("b", 1, 2)), unhosted=2)
     for progress in (heard, replace(heard, step=Step(57))):
         status = status_json(JOB, 7, LEADER, DOCUMENT, progress, NOW)
-        assert status["hosts"][0] == {"name": "a", "room": 4, "workers": 3, "free": 1}
+        assert status["hosts"][0] == {"name": "a", "address": None, "room": 4, "workers": 3, "free": 1}
         assert status["hosts"][1]["free"] == 0, "it leaves, and still has workers"
         assert status["unhosted"] == 2
 
@@ -92,3 +92,15 @@ def test_every_answer_has_every_name_from_the_first_moment_on() -> None:
     names = status_json(JOB, 7, LEADER, DOCUMENT, PROGRESS, NOW).keys()
     assert status_json(JOB, 7, LEADER, None, None, NOW).keys() == names
     assert status_json(JOB, 7, LEADER, DOCUMENT, None, NOW).keys() == names
+
+
+def test_a_host_has_the_address_of_its_workers() -> None:
+    document = replace(DOCUMENT, places=(replace(DOCUMENT.places[0], address="[fd00::7]:4711"),))
+    status = status_json(JOB, 7, LEADER, document, Progress(agents=(AgentProgress("here", 1, 1),)), NOW)
+    assert status["hosts"][0]["address"] == "fd00::7"
+
+
+def test_checkpoints_do_not_crowd_out_other_events() -> None:
+    events = (Event(0.0, "died", "w1.1 died"), *(Event(float(at), "checkpoint", str(at)) for at in range(1, 40)))
+    status = status_json(JOB, 7, LEADER, replace(DOCUMENT, events=events), PROGRESS, NOW)
+    assert [event["text"] for event in status["events"]] == ["w1.1 died", "39"]

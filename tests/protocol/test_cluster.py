@@ -836,6 +836,7 @@ def test_a_host_that_is_cut_off_is_told_and_so_is_its_return_with_the_time_that_
         job.says(A, applied=Step(3), view=ViewNumber(1), opened=ViewNumber(1)).decides()
     assert job.members == (A,)
     assert partitions(job) == [("partition", "w1.1 on host has not reported for 2 s", None)]
+    assert "waiting" not in {event.kind for event in job.document.events}
     job.goes_on(A)
     job.now += 3.0
     job.goes_on(A)
@@ -846,6 +847,16 @@ def test_a_host_that_is_cut_off_is_told_and_so_is_its_return_with_the_time_that_
     assert (kind, text) == ("healed", f"w1 is back after {took_s:.1f} s")
     assert took_s == pytest.approx(3.0, abs=0.6)
     assert job.document.partitions == ()
+
+
+def test_people_hear_what_to_type_if_the_last_holders_of_the_state_are_cut_off():
+    job = running(A, B)
+    job.now += 40.0
+    job.decides()
+    way_out = "if you know that it is dead, type orch evict w1.1 --dead"
+    assert job.members == (A, B)
+    assert [e.text.partition("; ")[2] for e in job.document.events if e.kind == "waiting"][1:] == [way_out]
+    assert progress(job.document, job.observed, job.now).workers[1].doing == f"is not heard: {way_out}"
 
 
 def test_two_that_cannot_reach_each_other_are_a_partition_until_both_are_back_in_one_view():
