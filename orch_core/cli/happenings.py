@@ -88,15 +88,26 @@ def clock(at: float) -> str:
 
 def _run(path: Path, earlier: End | None) -> Iterator[Happening]:
     described = folder.read_description(path)
-    yield Happening(described.started_at, BEGAN, _beginning(described.spec.resume, earlier))
+    yield Happening(described.started_at, BEGAN, _beginning(_begun_at(path, described.spec.resume), earlier))
     yield from _merged(_events(path))
 
 
-def _beginning(resume: Sequence[str], earlier: End | None) -> str:
-    step = manifests.step_of(resume[-1]) if resume else 0
-    again = (earlier.step or 0) - (step or 0) if earlier is not None else 0
+def _begun_at(path: Path, resume: Sequence[str]) -> int | None:
+    """The step. On several hosts only the workers know which checkpoint is the newest. None: they have not said it."""
+    if (step := manifests.step_of(resume[-1]) if resume else 0) is not None:
+        return step
+    with suppress(OSError, ValueError), (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
+        views = (json.loads(line) for line in lines if (kind := _KIND.search(line)) and kind[1] == "view")
+        return next((view.get("step") for view in views), None)
+    return None
+
+
+def _beginning(step: int | None, earlier: End | None) -> str:
+    if step is None:
+        return "was started again" if earlier is not None else "was started"
+    again = (earlier.step or 0) - step if earlier is not None else 0
     lost = f", {again} step{'s' if again > 1 else ''} back" if again > 0 else ""
-    return f"went on from step {step}{lost}" if resume else f"training began{lost and ' anew, as nothing was saved'}"
+    return f"went on from step {step}{lost}" if step else f"training began{lost and ' anew, as nothing was saved'}"
 
 
 def _last(ended: End) -> Happening:

@@ -6,7 +6,7 @@ import pytest
 
 from orch_core.agent import folder as folders
 from orch_core.cli import happenings
-from orch_core.contracts.job import JobSpec
+from orch_core.contracts.job import NEWEST, JobSpec
 from orch_core.contracts.status import Note
 from orch_core.local.note import NoteWriter
 
@@ -85,3 +85,12 @@ def test_what_happens_again_and_again_is_told_once(run):
 def test_a_worker_that_was_killed_because_it_hung_is_told_once(run):
     path = run((1, "stuck", "w2.1 hangs"), (2, "died", "w2.1 was killed"), (3, "died", "w1.1 was killed"))
     assert words(path)[1:] == ["w2.1 hangs", "w1.1 was killed"]
+
+
+def test_on_several_hosts_the_first_view_says_where_a_run_went_on(run):
+    run(summary={"status": "stopped", "steps": 559})
+    path = run(resume=(NEWEST,))
+    assert words(path)[-1] == "was started again"
+    views = ({"at": 1, "kind": "view", "text": "", "step": step} for step in (559, 700))
+    (path / "events.jsonl").write_text("".join(f"{json.dumps(view)}\n" for view in views))
+    assert words(path)[-1] == "went on from step 559"
