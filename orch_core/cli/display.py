@@ -22,9 +22,9 @@ from typing import TextIO
 
 from orch_core.agent.audience import Picture
 from orch_core.agent.logs import clean
-from orch_core.contracts.document import Failure, Recovery
+from orch_core.contracts.document import Event, Failure, Recovery
 from orch_core.contracts.ids import WorkerId, place_and_life, workers_in
-from orch_core.contracts.job import JobStatus
+from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
 from orch_core.local.priority import lower_priority
 from orch_core.protocol.pace import remaining_s
@@ -193,6 +193,7 @@ class Story:
         self._since = since
         self._events = 0
         self._recoveries = 0
+        self._saved_at = float("-inf")  # of the last checkpoint that was shown
         self._doing: dict[WorkerId, tuple[str, float]] = {}  # worker -> what it does, since when
         self._step: tuple[int, float] | None = None  # the newest one, and since when
 
@@ -206,10 +207,18 @@ class Story:
         new = document.events_total - self._events
         self._events = max(self._events, document.events_total)
         events = document.events[-new:] if new > 0 else ()
-        told = [_one_line(e.text) for e in events if e.kind not in QUIET_EVENTS and e.at > self._since]
+        told = [_one_line(event.text) for event in events if self._is_news(event, document.job)]
         told += [recovery_text(r) for r in document.recoveries[self._recoveries :]]
         self._recoveries = max(self._recoveries, len(document.recoveries))
         return told
+
+    def _is_news(self, event: Event, job: JobSpec) -> bool:
+        """Short epochs each end with a checkpoint. People hear of about as many as they have asked for."""
+        if event.kind == "checkpoint" and not job.checkpoint_every_steps:
+            if event.at < self._saved_at + job.checkpoint_every_s / 2:
+                return False
+            self._saved_at = event.at
+        return event.kind not in QUIET_EVENTS and event.at > self._since
 
     def line(self, picture: Picture, now: float, width: int | None = None) -> str:
         """One line, without control characters, in ASCII as far as it is ours. `width`: characters; None: any."""

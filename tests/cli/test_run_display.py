@@ -320,3 +320,11 @@ def test_numbers_that_were_skipped_are_not_counted_as_views(tmp_path):
     document = Document(job=SPEC, started_at=1.0, views=views)
     summary = summarize(SPEC, document, PROGRESS, JobStatus.STOPPED, 1.0, 11.0)
     assert "views       5, the last with" in summary_text(summary, tmp_path, 110)
+
+
+def test_of_the_checkpoints_after_short_epochs_two_a_minute_are_told():
+    events = tuple(Event(float(at), "checkpoint", f"at {at}") for at in range(1, 70))
+    document = replace(DOCUMENT, events=events, events_total=len(events), recoveries=())
+    assert Story().tell(picture(document=document)) == ["at 1", "at 31", "at 61"]
+    by_steps = replace(document, job=replace(SPEC, checkpoint_every_steps=5))
+    assert len(Story().tell(picture(document=by_steps))) == len(events)
