@@ -4,6 +4,7 @@ import click
 
 from orch_core.cli.options import job_option
 from orch_core.cli.running_job import life, running, send_command
+from orch_core.contracts.ids import MAIN
 
 
 @click.command("drain")
@@ -18,4 +19,6 @@ def command(worker: str, replaced: bool, job: str | None) -> None:
     path = running(job)
     which = life(path, worker)
     name = send_command(path, "drain", {"worker": which, "replace": "yes" if replaced else "no"})
-    click.echo(f"{which} leaves job {name}" + (" and is replaced" if replaced else ""))
+    instead = "; as the main worker it is replaced, and the last worker is removed instead"
+    then = " and is replaced" if replaced else instead if which.partition(".")[0] == MAIN else ""
+    click.echo(f"{which} leaves job {name}{then}")

@@ -18,7 +18,7 @@ from orch_core.cli import first_process
 from orch_core.contracts.errors import ConfigurationError, OrchError
 
 VERBS: Mapping[str, tuple[str, str]] = {  # verb -> module, what `orch --help` says
-    "run": ("orch_core.cli.run", "Train a script on several workers of this host."),
+    "run": ("orch_core.cli.run", "Train a script on several workers, here or on other hosts."),
     "status": ("orch_core.cli.status", "Show how a job is doing."),
     "scale": ("orch_core.cli.scale", "Change the number of workers while a job runs."),
     "drain": ("orch_core.cli.drain", "Remove a worker without pausing the others."),

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from orch_core import plugins
 from orch_core.cli import run_checks as checks
 
 NEEDED = ("on_options", "per_host", "host", "insecure", "dry_run")  # they mean nothing without --on
@@ -34,7 +35,7 @@ def on_options() -> list[click.Parameter]:
             ["--on"],
             metavar="ENGINE",
             help="Run the workers on other hosts: ssh:HOST,HOST,..., slurm, kubernetes or ray. This command starts "
-            "them, and replaces lost ones.",
+            "them, and replaces lost ones. Needs --workers.",
         ),
         click.Option(
             ["--on-opt", "on_options"],
@@ -71,10 +72,11 @@ def read(given: Mapping[str, Any]) -> On | None:
             option = "--on-opt" if unused == "on_options" else f"--{unused.replace('_', '-')}"
             checks.refuse(f"{option} has no effect without --on ENGINE: add that, or leave it out")
         return None
+    engine, _, target = given["on"].partition(":")
+    plugins.installed().find("launch", engine)
     if given["workers"] is None:
         checks.refuse("--on needs --workers N: this host cannot know what the others have room for")
     if given["resume_from"]:
         checks.refuse("--resume-from does not work with --on: use --resume, which takes the newest checkpoint")
-    engine, _, target = given["on"].partition(":")
     per_host = None if given["per_host"] is None else checks.from_1("--per-host", given["per_host"])
     return On(engine, target, given["on_options"], per_host, given["host"], given["insecure"], given["dry_run"])

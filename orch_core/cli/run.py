@@ -121,8 +121,9 @@ def run_agent(
         last_words = summary_text(outcome.summary, folder.path, display.width)
         if outcome.failure is not None:
             last_words += failure_text(outcome.failure, folder.log_of(outcome.failure.worker))
-        how_to_go_on = hint(outcome.failure) or end.read(folder.path, codec.to_json(outcome.summary)).words()
-        last_words += "".join(f"orch: {line}\n" for line in how_to_go_on)
+        if engine is None or outcome.exit_code != 2 or outcome.summary.views:  # else the command itself is wrong
+            how_to_go_on = hint(outcome.failure) or end.read(folder.path, codec.to_json(outcome.summary)).words()
+            last_words += "".join(f"orch: {line}\n" for line in how_to_go_on)
     finally:
         display.close(last_words)
     return outcome.exit_code

@@ -104,8 +104,8 @@ class RunCommand(click.Command):
             "run",
             params=declared(),
             callback=lambda **_: None,
-            help="Train SCRIPT on several workers of this host. If one dies, the others go on and it is replaced. "
-            "Everything after SCRIPT is passed to your script.",
+            help="Train SCRIPT on several workers, of this host or of others (--on). If one dies, the others go on "
+            "and it is replaced. Everything after SCRIPT is passed to your script.",
             options_metavar="[OPTIONS]",
             context_settings={
                 "help_option_names": ["-h", "--help"],

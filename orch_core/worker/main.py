@@ -196,7 +196,9 @@ def _script(path: str, arguments: Sequence[str]) -> Program:
         with io.open_code(full) as file:
             source = file.read()
     except OSError as error:
-        raise ConfigurationError(f"the script {path} cannot be read: {error.strerror or error}") from error
+        raise ConfigurationError(
+            f"the script {path} cannot be read: {error.strerror or error}; a worker has looked for {full}"
+        ) from error
     sys.argv = [path, *arguments]
     sys.path.insert(0, os.path.dirname(os.path.realpath(full)))
     lines = importlib.util.decode_source(source).splitlines(keepends=True)

@@ -28,6 +28,7 @@ def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (["--on", "ssh:h1", "--workers", "2", "--resume-from", "best"], "use --resume"),
         (["--on", "ssh:h1", "--workers", "2", "--per-host", "0"], "--per-host must be at least 1, not 0"),
         (["--on", "ssh", "--workers", "2"], "--on ssh needs hosts"),
+        (["--on", "h1,h2"], "ssh"),
         (["--on", "shh:h1", "--workers", "2"], "did you mean ssh?"),
         (["--on", "ssh:h1", "--workers", "2", "--resume"], "no job of train.py was started with --on here"),
         (["--on", "ssh:h1", "--workers", "2", "--host", "192.0.2.1"], "cannot listen on 192.0.2.1"),

@@ -150,7 +150,7 @@ class Kubelet:
         return Pod(
             self._host.popen(
                 ["unshare", "--mount", "sh", "-c", MOUNTED, str(files), str(names), *command],
-                cwd=container["workingDir"],
+                cwd=container.get("workingDir", "/"),
                 env={
                     "PATH": python,
                     "PYTHONPATH": os.environ.get("PYTHONPATH", ""),

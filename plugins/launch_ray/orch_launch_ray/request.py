@@ -41,6 +41,11 @@ def read(given: Mapping[str, str]) -> Request:
     for name, number in numbers.items():
         if number < 0:
             raise ConfigurationError(f"--on-opt {name} must be at least 0, not {number:g}")
+    if str(values["address"]).startswith("ray://"):
+        raise ConfigurationError(
+            "Ray Client (ray://) does not work with orch: type the command on a host of the cluster, and leave out "
+            "--on-opt address"
+        )
     resources = _resources(str(values["resources"]))
     return Request(str(values["address"]), **numbers, resources=resources, waits=bool(values["wait"]))
 

@@ -173,7 +173,8 @@ def test_what_would_be_started_is_shown(site: Site) -> None:
         ("", {"num_gpu": "1"}, "has no option 'num_gpu'; did you mean num-gpus"),
         ("", {"num_cpus": "-1"}, "num_cpus must be at least 0"),
         ("", {"resources": "disk=1"}, "resources should look like"),
-        ("", {"address": "ray://head:10001"}, "is not an address"),
+        ("", {"address": "head"}, "is not an address"),
+        ("", {"address": "ray://head:10001"}, "Ray Client"),
     ],
 )
 def test_mistakes_are_one_sentence(site: Site, target: str, options: dict[str, str], sentence: str) -> None:

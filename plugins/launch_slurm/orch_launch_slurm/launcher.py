@@ -24,6 +24,12 @@ STATES = {  # others have ended, or end
     "ST": AgentState.RUNNING,
 }
 GPUS = ("gres", "gpus-per-node", "gpus")  # options that may say how many a node has
+OURS = {  # options that orch sets, and why nobody else may
+    **dict.fromkeys(("nodes", "array"), "each agent is a job with one node, and --workers says how many there are"),
+    "job-name": "orch finds its jobs by their name, which has that of --job in it",
+    "output": "orch reads what its jobs print, and `orch logs` shows it",
+    "wrap": "its jobs run orch's agent",
+}
 ANSWER_S = 30.0
 ASK_S, NEVER = 3.0, float("-inf")  # clusters suffer from those who ask more often
 
@@ -32,7 +38,10 @@ class Slurm(Launcher):
     def __init__(self, options: Mapping[str, str], agent: AgentCommand) -> None:
         if shutil.which("sbatch") is None:
             raise ConfigurationError("--on slurm needs the program sbatch, which is not here: use a login node")
-        self._options, self._agent = options, agent
+        self._options, self._agent = {name.lstrip("-"): value for name, value in options.items()}, agent
+        for name, why in OURS.items():
+            if name in self._options and (name, self._options[name]) != ("nodes", "1"):
+                raise ConfigurationError(f"leave out --on-opt {name}: {why}")
         folder = hashlib.sha256(str(agent.outputs).encode()).hexdigest()
         self._name = f"orch-{agent.job}-{folder[:8]}"  # another folder may have a job of the same name
         self._known: Mapping[str, AgentState] = {}
@@ -60,6 +69,11 @@ class Slurm(Launcher):
             self._known = {f"{PREFIX}{number}": STATES[state] for number, state in states if state in STATES}
             self._asked_at = time.monotonic()
         return self._known
+
+    def why_pending(self) -> str:
+        asked = ["squeue", "--noheader", "--me", f"--name={self._name}", "--states=PD", "--format=%r"]
+        reasons = ", ".join(sorted({*_run(asked).splitlines()} - {"None"}))
+        return reasons and f"its reason is {reasons}, which `man squeue` explains"
 
     def stop(self, name: str) -> None:
         """SIGTERM, and SIGKILL after the cluster's KillWait, which is 30 s by default."""

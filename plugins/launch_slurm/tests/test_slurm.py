@@ -12,7 +12,7 @@ from orch_launch_slurm.plugin import orch_make_launcher
 
 PROGRAMS = {
     "sbatch": 'case "$*" in *partition=none*) echo "sbatch: error: invalid partition" >&2; exit 1;; esac; echo 7',
-    "squeue": 'printf "7 PD\\n8 R\\n9 CG\\n"',
+    "squeue": 'case "$*" in *%r) printf "Priority\\nNone\\nPriority\\n";; *) printf "7 PD\\n8 R\\n9 CG\\n";; esac',
     "scancel": "",
     "sinfo": 'printf "10.0.0.7\\n10.0.0.8\\n"',
 }
@@ -100,3 +100,17 @@ def test_what_slurm_refuses_is_one_sentence(site: Site, monkeypatch: pytest.Monk
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(ConfigurationError, match="use a login node"):
         orch_make_launcher("", {}, site.command)
+
+
+def test_people_hear_why_jobs_wait(site: Site) -> None:
+    assert orch_make_launcher("", {}, site.command).why_pending().startswith("its reason is Priority, which")
+
+
+def test_options_may_be_typed_as_for_sbatch(site: Site) -> None:
+    assert " --time=10 " in orch_make_launcher("", {"--time": "10", "nodes": "1"}, site.command).preview(1, 1)
+
+
+@pytest.mark.parametrize("name", ["nodes", "--array", "job-name", "output"])
+def test_options_with_which_orch_would_lose_its_agents_are_refused(site: Site, name: str) -> None:
+    with pytest.raises(ConfigurationError, match=f"leave out --on-opt {name.lstrip('-')}: "):
+        orch_make_launcher("", {name: "2"}, site.command)

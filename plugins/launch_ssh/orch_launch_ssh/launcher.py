@@ -54,10 +54,10 @@ class Ssh(Launcher):
 
     def preview(self, count: int, workers: int) -> str:
         command = shlex.join(self._ssh)
-        return "\n".join(
-            f"{command} {host} {shlex.quote(shlex.join(self._agent.argv(host, workers)))}"
-            for host in self._hosts[:count]
-        )
+        lines = [f"{command} {host} {shlex.quote(shlex.join(self._agent.argv(host, workers)))}" for host in self._hosts]
+        if count > len(lines):
+            lines.append(f"# these hosts have room for {len(lines) * workers} workers: the others would wait for more")
+        return "\n".join(lines[:count])
 
     def close(self) -> None:
         for host in self.agents():

@@ -139,6 +139,7 @@ def test_what_would_be_typed_is_shown(site: Site) -> None:
     assert [line.startswith("ssh -T ") and "-oUser=me" in line for line in shown.splitlines()] == [True, True]
     assert "--workers 4" in shown
     assert TOKEN not in shown
+    assert "room for 8 workers" in orch_make_launcher("h1,h2", {}, site.command).preview(3, 4).splitlines()[2]
 
 
 def test_hosts_are_needed_and_ssh_too(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
