@@ -93,12 +93,12 @@ def outcome(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     return End(how, why, step, max(written, default=described.started_at), None, "", part)
 
 
-def killed_launcher(path: Path) -> Path | None:
-    """The folder of the `orch run --on` that has started this job, if that was killed. `path`: it, or the folder of an
+def ended_launcher(path: Path) -> Path | None:
+    """The folder of the `orch run --on` that has started this job, if that has ended. `path`: it, or the folder of an
     agent on a file system that they share."""
     own = path.with_name(folder.job_of(path))
     with suppress(ConfigurationError):
-        if folder.read_description(own).on and not folder.is_living(own) and read_summary(own) is None:
+        if folder.read_description(own).on and not folder.is_living(own):
             return own
     return None
 

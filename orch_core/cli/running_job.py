@@ -43,7 +43,7 @@ def _check_launcher(path: Path) -> None:
     from orch_core.agent import folder
     from orch_core.cli import again, end
 
-    if (launcher := end.killed_launcher(path)) is not None:
+    if (launcher := end.ended_launcher(path)) is not None and end.read_summary(launcher) is None:
         raise ConfigurationError(
             f"the command that runs job {launcher.name} was killed, but its workers may train on; start it again "
             f"first: {again.typed(folder.read_description(launcher))}"

@@ -75,7 +75,7 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
             return (inspect or client.inspect)(addresses, described.token, described.tls_token)
         except Unreachable:
             time.sleep(ENDING_S)  # the coordinators of a job that ends go before its agent
-        if (launcher := end.killed_launcher(path)) is not None:
+        if (launcher := end.ended_launcher(path)) is not None:
             return read(launcher)
     summary = end.read_summary(path)
     if summary is None and folder.is_living(path):
@@ -222,7 +222,8 @@ def _headlines(status: StatusJson) -> list[str]:
     view = status.get("view")
     how = end["how"] if end else status["status"]
     left = f", {lasted(status['remaining_s'])} left" if status.get("remaining_s") is not None else ""
-    lines = [f"job {status['job']}: {how}, step {status['step']}{steps}{left}" + (f", {means}" if means else "")]
+    at = "" if end and end["step"] is None and end["part"] == "launcher" else f", step {status['step']}{steps}"
+    lines = [f"job {status['job']}: {how}{at}{left}" + (f", {means}" if means else "")]
     if found := status.get("evaluated"):
         lines.append(f"evaluated after step {status['evaluated_at']}: {', '.join(means_text(found))}")
     if status.get("others"):

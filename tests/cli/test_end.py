@@ -153,7 +153,7 @@ def test_elsewhere_the_command_begins_with_the_folder_in_which_it_was_typed(tmp_
 
 
 @pytest.mark.parametrize("named", [(), ("--job", "mine")])
-def test_an_agent_in_a_shared_folder_does_not_hide_that_its_launcher_was_killed(tmp_path, monkeypatch, orch, named):
+def test_an_agent_in_a_shared_folder_does_not_hide_that_its_launcher_has_ended(tmp_path, monkeypatch, orch, named):
     def nobody(*_, **__):
         raise Unreachable("no leader")
 
@@ -166,7 +166,11 @@ def test_an_agent_in_a_shared_folder_does_not_hide_that_its_launcher_was_killed(
         launcher.describe(spec, 1, TYPED, on="ssh:h1")
         agent.describe(spec, 1)
         launcher.close()
-        assert "to go on: orch run --resume --job mine" in orch("status", *named)[1]
+        out = orch("status", *named)[1]
+        assert out.startswith("job mine: killed\n"), "nobody knows at which step its workers are"
+        assert "to go on: orch run --resume --job mine" in out
         assert "may train on; start it again first: orch run --resume --job mine" in orch("stop", *named)[2]
+        (launcher.path / "summary.json").write_text(json.dumps({"status": "stopped", "steps": 12}))
+        assert orch("status", *named)[1].startswith("job mine: stopped, step 12")
     finally:
         agent.close()
