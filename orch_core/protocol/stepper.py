@@ -408,7 +408,9 @@ class Stepper:
     def missing(self, step: Step) -> tuple[Shard, ...]:
         """What of that it has not computed yet."""
         mine = self.dealt(step)
-        return tuple(shard for shard in mine if shard not in self._held) if step == self.next_step else mine
+        if not self._held or step != self.next_step:
+            return mine
+        return tuple(shard for shard in mine if shard not in self._held)
 
     def ends(self, *, wanted: bool) -> bool:
         """What this member reports in the open step's barrier: whether training ends with it. `wanted`: by the script.

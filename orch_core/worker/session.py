@@ -195,8 +195,10 @@ class Session:
     @property
     def loss_scale(self) -> float:
         """By which the script multiplies its losses, for float16."""
-        scalers = (other for other in self.prepared.others if isinstance(other, torch.amp.GradScaler))
-        return next((scaler.get_scale() for scaler in scalers if scaler.is_enabled()), 1.0)
+        for other in self.prepared.others:
+            if isinstance(other, torch.amp.GradScaler) and other.is_enabled():
+                return other.get_scale()
+        return 1.0
 
     def joins(self) -> bool:
         """Whether this worker joins a running job. Then it announces itself, to follow from here on."""

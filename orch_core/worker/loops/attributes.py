@@ -47,10 +47,19 @@ class Reached:
 
     def now(self, known: Mapping[str, Any]) -> Attributes:
         """`known`: all variables with which these paths begin."""
-        same = all(_object(known.get(name)) is value for name, value in self._roots.items())
-        if not (self._roots and same and all(home.get(name) is value for home, name, value in self._links)):
+        if not self._is_current(known):
             self._look_up(known)
         return Attributes(self._found)
+
+    def _is_current(self, known: Mapping[str, Any]) -> bool:
+        """Each trip asks, so there are as few calls as can be."""
+        for name, before in self._roots.items():
+            if (value := known.get(name)) is not before and _object(value) is not before:
+                return False
+        for home, name, before in self._links:
+            if home.get(name) is not before:
+                return False
+        return bool(self._roots)
 
     def _look_up(self, known: Mapping[str, Any]) -> None:
         """No property is asked."""

@@ -79,7 +79,8 @@ class Body:
         if values:
             frames.assign(self.frame, values)
         known = frames.seen(self.frame, self._needed)
-        self._before = {name: self._copied(name, known[name]) for name in self._handed_on if name in known}
+        if self._handed_on:
+            self._before = {name: self._copied(name, known[name]) for name in self._handed_on if name in known}
         self._attributes = self._reached.now(known)
 
     @cached_property
@@ -123,8 +124,12 @@ class Body:
     @property
     def is_under_way(self) -> bool:
         """The script is in the loop's body, and not in what gets the samples."""
+        return self.frame.f_lineno in self._lines
+
+    @cached_property
+    def _lines(self) -> range:
         first, last = self.loop.body[0], self.loop.body[-1]
-        return first.lineno <= self.frame.f_lineno <= (last.end_lineno or last.lineno)
+        return range(first.lineno, (last.end_lineno or last.lineno) + 1)
 
     def run(self, data: Any, values: Mapping[str, Any]) -> None:
         """For these samples, and with these values of variables. Raises Done when the backward pass has run, if there

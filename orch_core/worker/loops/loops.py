@@ -18,8 +18,8 @@ epoch. A worker that begins in the middle of such an epoch would read other data
 
 import math
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import torch
 from torch.utils.data import IterableDataset
@@ -48,7 +48,6 @@ from orch_core.worker.view.handover import Ended
 if TYPE_CHECKING:
     from orch_core.worker.session import Session
 
-T = TypeVar("T")
 AnyLoader: TypeAlias = Loader | StreamLoader
 
 SUM = "run.sum()"  # among what an epoch's evaluations have come to
@@ -109,16 +108,6 @@ class Loops:
         if self._fault is None:
             self._fault = error
         return self._fault
-
-    def remembering(self, act: Callable[[], T]) -> T:
-        """What it returns. What it raises is raised again if the script swallows it."""
-        try:
-            return act()
-        except StopIteration:
-            raise
-        except BaseException as error:
-            self.remember(error)
-            raise
 
     def check(self) -> None:
         """Raise again what the script has swallowed, and wait for the end of training if the loops were left.
@@ -607,7 +596,7 @@ class Loops:
         """In a pass: what it was, unless the script says so itself."""
         logged = {LOSS: 0.0} if self._pass is None else self._pass.logged
         if LOSS not in logged and isinstance(loss, torch.Tensor) and loss.numel() == 1:
-            logged[LOSS] = float(loss.detach()) / self._session.loss_scale
+            logged[LOSS] = float(loss.item()) / self._session.loss_scale
 
     # ---------------------------------------------------------------- evaluations
 

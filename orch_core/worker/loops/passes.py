@@ -42,7 +42,7 @@ class Passes:
 
     def __init__(self, loops: "Loops", loader: "AnyLoader", watch: Stopwatch, step: Made, start: int) -> None:
         self._loops, self._steps, self._loader, self._watch = loops, loops.steps, loader, watch
-        self.step, self._start = step, start
+        self.step, self.start = step, start
         self._shards = self._steps.cursor.shards
         self._cuts = loader.cuts(start, self._shards)
         self._task: ShardSamples | None = None  # the present pass
@@ -66,26 +66,29 @@ class Passes:
     @property
     def expected(self) -> Shard | None:
         """What :meth:`next` will probably return first."""
-        return next(filter(self._share, self._steps.shards_wanted(self._steps.next_step)), None)
+        for shard in self._steps.shards_wanted(self._steps.next_step):
+            if self._cuts[shard] < self._cuts[shard + 1]:
+                return shard
+        return None
 
     def begin(self, shard: Shard) -> Any:
         """Its samples, and everything as each pass over it finds it."""
         work = self._steps.work
         spare = work.task is not None and work.task.rehearsal and self._loader.is_far  # a follower must keep up
-        data = self._load(self._loader.task(self._start, self._shards, shard), spare=spare)
+        data = self._load(self._loader.task(self.start, self._shards, shard), spare=spare)
         self.count()
         work.rehearsed = work.rehearsed and not spare
         return data
 
     def load(self, shard: Shard) -> Any:
         """As :meth:`begin`, before it is known whether this worker has to compute the shard."""
-        return self._load(self._loader.task(self._start, self._shards, shard))
+        return self._load(self._loader.task(self.start, self._shards, shard))
 
     def load_few(self, *, late: bool = False) -> Any:
         """The same, if it has no shard to compute: as few samples as a batch can have. But what was carried over is of
         a whole shard. `late`: the step is applied, and the script did not like the first samples."""
         shard = next(shard for shard in map(Shard, range(self._shards)) if self._share(shard))
-        task = self._loader.task(self._start, self._shards, shard)
+        task = self._loader.task(self.start, self._shards, shard)
         if not self._steps.carried.names:
             task = replace(task, shard=NO_SHARD, samples=task.samples[-FEW:])
         return self._load(task, spare=True, late=late)

@@ -21,7 +21,6 @@ import weakref
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from enum import Enum
-from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -73,11 +72,11 @@ class Trips:
     def __next__(self) -> Any:
         frame = sys._getframe(1)
         if self._body is None and (self._shares or self._variables.names or self._carried.variables):
-            self._body = body = self._act(lambda: Body.of(self, frame))
-            self._act(lambda: frames.check(body.frame, (*self._variables.names, *self._carried.variables)))
+            self._body = body = self._act(Body.of, self, frame)
+            self._act(frames.check, body.frame, (*self._variables.names, *self._carried.variables))
             self._carried.begin_loop(self._body.variables)
         elif self._body is not None and self._carried.variables:
-            self._act(partial(self._carried.begin_trip, self._body.variables))
+            self._act(self._carried.begin_trip, self._body.variables)
         if self._variables.names and self._body is not None:
             self._variables.read(frames.find(self._body.frame, self._variables.names))
         try:
@@ -87,14 +86,18 @@ class Trips:
                 frames.assign(self._body.frame, self._variables.take_arrived())
             raise
         if self._body is not None:
-            self._body.begin({**self._variables.take_arrived(), **self._carried.give_variables()})
+            is_named = self._variables.names or self._carried.variables
+            self._body.begin({**self._variables.take_arrived(), **self._carried.give_variables()} if is_named else {})
         self._count(frame)
         return data
 
-    def _act(self, act: Callable[[], T]) -> T:
+    def _act(self, act: Callable[..., T], *arguments: Any) -> T:
+        """What it returns. What it raises is raised again if the script swallows it."""
         try:
-            return self._loops.remembering(act)
-        except BaseException:
+            return act(*arguments)
+        except BaseException as error:
+            if not isinstance(error, StopIteration):
+                self._loops.remember(error)
             self._stage = TripStage.OVER  # the error may keep this object alive
             raise
 
@@ -130,7 +133,8 @@ class Trips:
 
     def _count(self, frame: FrameType) -> None:
         """An enumerate() or a progress bar around the loader counts batches, also if this worker has joined later."""
-        number = self._loader.order.number(self._loops.start)
+        assert self._trip is not None
+        number = self._loader.order.number(self._trip.passes.start)
         if number != self._given:
             frames.shift_count(self, frame, number - self._given)
         self._given = number + 1
@@ -159,7 +163,7 @@ class Trips:
                 self._loops.log_loss(loss)
 
             self._act(self._check_line)
-            self._act(lambda: self._compute(trip, compute))
+            self._act(self._compute, trip, compute)
 
     def _check_line(self) -> None:
         """Of the script's backward pass: the body can run up to there again."""
