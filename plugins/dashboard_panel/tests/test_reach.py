@@ -159,7 +159,7 @@ def observed(unreachable: tuple[str, ...] = (), silent: str = "", unheard: str =
 def as_told(before: Document, seen: Observed) -> list[tuple[str, ...]]:
     """The ends in the events with which the leader tells of `seen`."""
     after = protocol.watch(before, before, seen, 10.0, 10.0)
-    return [each.ends for each in after.events]
+    return [each.ends for each in after.events if each.kind in ("partition", "healed")]  # the dashboard reads these
 
 
 def test_the_leader_says_who_is_cut_off_and_who_is_back() -> None:
