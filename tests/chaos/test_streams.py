@@ -26,7 +26,12 @@ def finished(job):
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(
     ("workers", "loaders", "kind"),
-    [(1, "2", "counted"), (2, "0", "resumable"), (3, "1", "resumable"), (5, "0", "counted")],
+    [
+        pytest.param(1, "2", "counted", marks=pytest.mark.thorough),
+        pytest.param(2, "0", "resumable", marks=pytest.mark.thorough),
+        (3, "1", "resumable"),
+        (5, "0", "counted"),
+    ],
 )
 def test_five_rounds_leave_each_sample_read_once_and_the_weights_equal(tmp_path, workers, loaders, kind, seed):
     chance, options = random.Random(10 * seed + workers), ["--coordinators", "1"]
