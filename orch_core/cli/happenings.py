@@ -137,7 +137,7 @@ def _merged(happenings: Iterable[Happening]) -> Iterator[Happening]:
     """Neighbours of one kind are one."""
     open_one = None
     for one in happenings:
-        if open_one is not None and open_one.kind == one.kind:
+        if open_one is not None and _sort(open_one) == _sort(one):
             open_one = replace(open_one, more=open_one.more + 1, until=one.at)
             continue
         if open_one is not None:
@@ -145,6 +145,11 @@ def _merged(happenings: Iterable[Happening]) -> Iterator[Happening]:
         open_one = one
     if open_one is not None:
         yield open_one
+
+
+def _sort(one: Happening) -> tuple[str, bool]:
+    """A checkpoint that was late must not hide that the next one could not be written."""
+    return one.kind, "could not write" in one.text
 
 
 def _short(text: str) -> str:

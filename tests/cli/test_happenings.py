@@ -82,6 +82,11 @@ def test_what_happens_again_and_again_is_told_once(run):
     assert (began.kind, died.kind) == (happenings.BEGAN, "died")
 
 
+def test_a_late_checkpoint_does_not_hide_a_full_disk(run):
+    texts = ["a checkpoint takes longer than the 2 s", "w0.1 could not write its part of a checkpoint"]
+    assert words(run(*((1, "checkpoint-failed", text) for text in texts)))[1:] == texts
+
+
 def test_a_worker_that_was_killed_because_it_hung_is_told_once(run):
     path = run((1, "stuck", "w2.1 hangs"), (2, "died", "w2.1 was killed"), (3, "died", "w1.1 was killed"))
     assert words(path)[1:] == ["w2.1 hangs", "w1.1 was killed"]

@@ -31,6 +31,7 @@ CALM_S = 75.0  # between two misfortunes
 SAVED_S, TIMEOUT_S = 15, 20  # of --checkpoint-every and --step-timeout
 HURRY_S = 2  # both, in a short night
 DISK = 128 * 2**20  # bytes: orch leaves 64 MiB of each disk free
+UNWRITTEN = "could not write"
 SCRIPTS = ("night.py", "train.py")
 ORCH = (sys.executable, "-m", "orch_core.cli.main")
 
@@ -90,9 +91,10 @@ class Night:
             job.until("a checkpoint", partial(job.events, "checkpoint"))  # else the next start begins anew
             self._calm(job)
             if self.disk is not None:
-                self._misfortune("disk full", "Another program fills the disk with the checkpoints.", "could not write")
+                self._misfortune("disk full", "Another program fills the disk with the checkpoints.", UNWRITTEN)
                 self.disk.fill()
-                job.until("a checkpoint fails", partial(job.events, "checkpoint-failed"))
+                failures = partial(job.events, "checkpoint-failed")  # the hang may have made one late
+                job.until("a checkpoint fails", lambda: any(UNWRITTEN in one["text"] for one in failures()))
                 self._calm(job)
             self._misfortune("power cut", "The power fails: every process of the job is killed.", "power cut")
 
