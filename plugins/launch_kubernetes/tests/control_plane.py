@@ -122,7 +122,8 @@ class ControlPlane:
         deadline = time.monotonic() + START_S
         while True:
             try:
-                return print(self.kubectl("get", "--raw=/readyz"))
+                self.kubectl("get", "--raw=/readyz")
+                return
             except AssertionError:
                 assert time.monotonic() < deadline, (self._folder / "kube-apiserver.log").read_text()[-3000:]
                 time.sleep(0.2)
