@@ -67,7 +67,7 @@ BENCHMARKS = (
         "--batch 96 --only orch orch-loader mlp-4k mlp-1m mlp-25m --pairs 10",
         "--batch 96 --only orch mlp-1m --pairs 5",
     ),
-    Benchmark("loops", "loops.py", "", "--epochs 8 --widths 24"),
+    Benchmark("loops", "loops.py", "", "--epochs 40 --widths 24"),
     Benchmark("streams", "streams.py", "", "--epochs 2 --widths 24 --samples 100000"),
     Benchmark("frameworks", "frameworks.py", "--pairs 1", None),
     Benchmark("dataplane", "dataplane.py", "", "--members 2 --seconds 0.2"),

@@ -1,6 +1,6 @@
 """What an ordinary loop over `run.loader` costs beside the explicit loops, which do the same work.
 
-    python benchmarks/loops.py [--workers 2] [--shards S] [--epochs 24] [--widths 24 490] [--json]
+    python benchmarks/loops.py [--workers 2] [--shards S] [--epochs 120] [--widths 24 490] [--json]
 
 One job trains with both in turn, an epoch each, so a machine that is busy for a while slows both. Small models show the
 most: there a step is nearly all orch's. `processor_` is the time that the script's thread has used, which depends less
@@ -43,7 +43,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--shards", type=int, help="one for each worker, as `orch run` has it")
-    parser.add_argument("--epochs", type=int, default=24, help="half of them with each kind of loop")
+    parser.add_argument("--epochs", type=int, default=120, help="half of them with each kind of loop")
     parser.add_argument("--widths", type=int, nargs="+", default=[24, 490], help="of the model: 24 has 4 k parameters")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()

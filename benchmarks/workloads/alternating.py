@@ -14,16 +14,17 @@ from pathlib import Path
 import torch
 import torch.nn.functional as F
 from side_by_side import mlp, noise
+from torch.utils.data import TensorDataset
 
 import orch_core
 
-BATCH = 96
+BATCH, STEPS = 96, 40  # of an epoch: so few that the machine is as busy in the next one
 
 
 def main() -> None:
     width, epochs, file = int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3])
     run = orch_core.init()
-    model, data = mlp(width), noise()
+    model, data = mlp(width), TensorDataset(*noise()[: BATCH * STEPS])
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     run.prepare(model, optimizer)
 
