@@ -564,8 +564,10 @@ class Checkpoints:
         assert store is not None
         if self._alone is not None and (there := manifests.as_new_as(store, part.name)):
             self._completed(there, part)  # members that had to go with this one have saved the state
+            cost.is_spare = True
             return
         if self._heir_of is not None and not self._inherits(store, part, *self._heir_of):
+            cost.is_spare = True
             return
         stock = self._stock = self._stock or Stock(store, self._policy.keep, self._run_id, lambda: self.origins)
         is_first = part.writers.index == 0

@@ -40,6 +40,7 @@ class Costs:
         self._copied_ns = time.time_ns()
         self._began_ns = self._copied_ns - int(1e9 * copied_s)
         self._written_ns = 0
+        self.is_spare = False  # others have written the checkpoint, so its trace is theirs
         self._about: dict[str, telemetry.Attribute] = {}
         if copied_s:
             telemetry.CHECKPOINT_COPY_DURATION.record(copied_s)
@@ -60,6 +61,8 @@ class Costs:
 
     def end(self) -> None:
         """This checkpoint is over, whether it was completed or not."""
+        if self.is_spare:
+            return
         now_ns, trace, is_first = time.time_ns(), self._trace, self._part.writers.index == 0
         about: dict[str, telemetry.Attribute] = {"step": int(self._part.manifest["step"])}
         mine = telemetry.past_span(
