@@ -36,7 +36,8 @@ class Costs:
 
     def __init__(self, facts: Mapping[str, Any], part: Part, copied_s: float) -> None:
         self._part = part
-        self._trace = telemetry.trace_of(telemetry.CHECKPOINT, facts["job"], facts["started_at"], part.name)
+        which = f"{part.name}-last" if part.last else part.name  # the one after the last epoch may have its name
+        self._trace = telemetry.trace_of(telemetry.CHECKPOINT, facts["job"], facts["started_at"], which)
         self._copied_ns = time.time_ns()
         self._began_ns = self._copied_ns - int(1e9 * copied_s)
         self._written_ns = 0
