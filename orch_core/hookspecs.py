@@ -23,7 +23,7 @@ must implement; ``orch_add_options``, ``orch_count_servers`` and the broadcasts 
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pluggy
 
@@ -36,6 +36,9 @@ from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.contracts.options import Option, OptionValue
 from orch_core.contracts.summary import Summary
 from orch_core.contracts.sync import GradientSync
+
+if TYPE_CHECKING:
+    import click
 
 PROJECT = "orch"
 
@@ -107,6 +110,15 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
     Called in each worker whose script has imported that module, before the script goes on. ``after_import(name, act)``
     calls `act` once the script has imported the module `name`, too, such as a part of the framework: import no such
     part here. The result is ignored.
+    """
+
+
+@hookspec(firstresult=True)
+def orch_make_command(name: str) -> "click.Command | None":
+    """Return the click command for `orch NAME` (group ``orch.command``). The plugin's name is the command's.
+
+    Called only when that command is used: `orch --help` lists it with the description of its distribution, and imports
+    nothing. The command's callback returns the exit code. None is an error.
     """
 
 

@@ -18,7 +18,7 @@ from importlib import import_module
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 from types import ModuleType
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import pluggy
 
@@ -32,6 +32,9 @@ from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.contracts.options import Option, OptionValue, convert
 from orch_core.contracts.sync import GradientSync
 
+if TYPE_CHECKING:
+    import click
+
 CORE = "orch-core"
 LOCAL = "local"  # the checkpoint plugin for paths
 FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kind implements
@@ -42,6 +45,7 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
     "dashboard": "orch_make_dashboard",
     "launch": "orch_make_launcher",
     "integration": "orch_integrate",
+    "command": "orch_make_command",
 }
 FLUSH_S = 0.5  # what an exporter may take from the end of a process
 OURS: Mapping[tuple[str, str], str] = {  # kind and name -> the distribution that has it
@@ -65,6 +69,7 @@ OURS: Mapping[tuple[str, str], str] = {  # kind and name -> the distribution tha
     ("integration", "lightning"): "orch-integration-lightning",
     ("integration", "pytorch_lightning"): "orch-integration-lightning",
     ("integration", "transformers"): "orch-integration-transformers",
+    ("command", "check"): "orch-check",
 }
 CORE_ALONE = f'{CORE} is installed without plugins, and a job needs some: install "{CORE}[all]" in the same way'
 BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
@@ -165,6 +170,10 @@ class Plugins:
     def make_launcher(self, name: str, target: str, options: Mapping[str, str], agent: AgentCommand) -> Launcher:
         return cast("Launcher", self._make("launch", name, target=target, options=options, agent=agent))
 
+    def make_command(self, name: str) -> "click.Command":
+        """Return the command that a plugin adds as `orch NAME`. Raises PluginError."""
+        return cast("click.Command", self._make("command", name, name=name))
+
     def integrate(self, name: str, after_import: Callable[[str, Callable[[], object]], None]) -> None:
         """A script has imported the module `name`."""
         self._call("integration", name, "orch_integrate", after_import=after_import)
@@ -232,13 +241,13 @@ class Plugins:
             self._manager.unregister(name=label)
             raise PluginError(f"{plugin} does not implement {FACTORIES[plugin.kind]}: the @hookimpl is missing")
 
-    def _make(self, kind: str, name: str, **arguments: Any) -> Any:
+    def _make(self, kind: str, name: str, /, **arguments: Any) -> Any:
         made = self._call(kind, name, FACTORIES[kind], **arguments)
         if made is None:
             raise PluginError(f"{self.find(kind, name)} made nothing: its {FACTORIES[kind]} returned None")
         return made
 
-    def _call(self, kind: str, name: str, hook: str, **arguments: Any) -> Any:
+    def _call(self, kind: str, name: str, hook: str, /, **arguments: Any) -> Any:
         module = self.load(kind, name)
         try:
             return self._caller(hook, module)(**arguments)

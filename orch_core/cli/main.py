@@ -1,7 +1,8 @@
 """The command `orch`: finds the verb, runs it, and turns what it raises into one sentence and an exit code.
 
 A verb's module is imported when the verb is used: `orch --help` must take less than 200 ms of CPU. Each one defines
-``command``, whose callback returns the exit code (None means 0).
+``command``, whose callback returns the exit code (None means 0). Plugins add further verbs with the hook
+``orch_make_command``; they cannot replace one of the core.
 """
 
 import errno
@@ -41,17 +42,38 @@ class Verbs(click.Group):
     """A group whose commands are imported on use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(VERBS)
+        return [*VERBS, *_plugin_verbs()]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in VERBS:
-            return None
+            return _plugin_command(cmd_name)
         command: click.Command = import_module(VERBS[cmd_name][0]).command
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(verb, about) for verb, (_, about) in VERBS.items()])
+            formatter.write_dl([(verb, about) for verb, (_, about) in VERBS.items()] + [*_plugin_verbs().items()])
+
+
+def _plugin_verbs() -> dict[str, str]:
+    """Return the verbs of installed plugins, each with its distribution's description, without importing any."""
+    from importlib.metadata import entry_points
+
+    found = sorted(entry_points(group="orch.command"), key=lambda entry: entry.name)
+    return {
+        entry.name: entry.dist.metadata.get("Summary", "").rstrip(".") + "." if entry.dist else ""
+        for entry in found
+        if entry.name not in VERBS
+    }
+
+
+def _plugin_command(verb: str) -> click.Command | None:
+    """Load a plugin's verb. Raises PluginError, also if the verb belongs to one of our plugins that is missing."""
+    from orch_core import plugins
+
+    if verb in _plugin_verbs() or ("command", verb) in plugins.OURS:
+        return plugins.installed().make_command(verb)
+    return None
 
 
 @click.group(cls=Verbs, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})

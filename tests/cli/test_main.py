@@ -5,12 +5,13 @@ import os
 import resource
 import subprocess
 import sys
+from importlib.metadata import entry_points
 from pathlib import Path
 
 import click
 import pytest
 
-from orch_core import __version__
+from orch_core import __version__, plugins
 from orch_core.cli import main as cli
 from orch_core.contracts.errors import ConfigurationError, PluginError, ScriptFailed
 
@@ -52,7 +53,7 @@ def test_light_commands_load_nothing_heavy(argv: list[str]) -> None:
     assert not loaded_by(*argv)
 
 
-@pytest.mark.parametrize("verb", [verb for verb in cli.VERBS if verb != "plugins"])
+@pytest.mark.parametrize("verb", [verb for verb in (*cli.VERBS, "check") if verb != "plugins"])
 def test_no_verbs_help_loads_torch(verb: str) -> None:
     assert "torch" not in loaded_by(verb, "--help")
 
@@ -72,6 +73,34 @@ def test_help_lists_each_verb_and_each_verb_has_help() -> None:
     for verb in cli.VERBS:
         assert f"  {verb}  " in shown
         assert orch(verb, "--help").returncode == 0
+
+
+def test_a_plugin_adds_a_verb_that_help_lists_without_importing_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    info = tmp_path / "orch_greet-1.0.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: orch-greet\nVersion: 1.0\nSummary: Say hello\n")
+    (info / "entry_points.txt").write_text("[orch.command]\ngreet = greeting\nstatus = greeting\n")
+    (tmp_path / "greeting.py").write_text(
+        "import click\nfrom orch_core.hookspecs import hookimpl\nprint('imported')\n"
+        "@hookimpl\ndef orch_make_command(name): return click.Command(name, callback=lambda: len(name))\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    shown = orch("--help").stdout
+    assert "greet Say hello." in " ".join(shown.split())
+    assert "imported" not in shown + orch("status", "--help").stdout
+    assert orch("greet").returncode == len("greet")
+
+
+def test_a_verb_of_a_missing_plugin_says_how_to_install_it(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    others = plugins.Plugins(entry_points(group="orch.sync"))
+    monkeypatch.setattr(plugins, "installed", lambda: others)
+    monkeypatch.setattr(cli, "_plugin_verbs", dict)
+    assert cli._run(["check", "train.py"]) == 2
+    assert "pip install ./plugins/check" in capsys.readouterr().err
 
 
 def test_no_command_shows_the_help_and_exits_2() -> None:
