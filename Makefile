@@ -11,8 +11,8 @@ K8S     := $(VENV)/kubernetes
 STAMP   := $(VENV)/.installed
 PLUGINS := $(patsubst %/pyproject.toml,%,$(sort $(wildcard plugins/*/pyproject.toml)))
 DISTS   := . $(PLUGINS)
-DEFAULT := . plugins/checkpoint_local plugins/consensus_raft plugins/sync_allreduce
-CHAOS   := $(addprefix tests/,chaos protocol integration demo ordinary examples) plugins/checkpoint_obstore
+DEFAULT := . plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/sync_allreduce
+CHAOS   := $(addprefix tests/,chaos protocol integration demo ordinary examples) plugins/check plugins/checkpoint_obstore
 PIP     := $(PY) -m pip --disable-pip-version-check --no-input
 HAS_PIP := $(PY) -m pip --version >/dev/null 2>&1
 

@@ -1,6 +1,7 @@
 """One name chain per plugin: folder, distribution, package, entry point and flag all say the same.
 
 The store of a URL is found by its scheme. So a package of stores has an entry point for each scheme instead.
+A plugin that adds a command is named after the command alone.
 """
 
 import tomllib
@@ -31,12 +32,14 @@ def test_there_are_plugins() -> None:
 
 def test_folder_dist_package_and_entry_point_are_one_name(folder: Path) -> None:
     kind, _, name = folder.name.partition("_")
+    if not name:
+        kind, name = "command", folder.name
     assert kind in FACTORIES
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
-    assert project["name"] == f"orch-{kind}-{name}"
-    assert (folder / f"orch_{kind}_{name}" / "__init__.py").is_file()
+    assert project["name"] == f"orch-{folder.name.replace('_', '-')}"
+    assert (folder / f"orch_{folder.name}" / "__init__.py").is_file()
     names = SCHEMES.get(folder.name, (name,))
-    assert project["entry-points"] == {f"orch.{kind}": dict.fromkeys(names, f"orch_{kind}_{name}.plugin")}
+    assert project["entry-points"] == {f"orch.{kind}": dict.fromkeys(names, f"orch_{folder.name}.plugin")}
 
 
 def test_a_plugin_says_which_core_it_is_for(folder: Path) -> None:

@@ -1,0 +1,1 @@
+"""The command `orch check`, which tests within a few steps whether a script is safe on orch."""

@@ -1,0 +1,124 @@
+"""The command line of `orch check`."""
+
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+import click
+
+from orch_check import report, runs, sandbox
+from orch_check.procedure import Check
+
+WARNINGS = {
+    sandbox.READ_ONLY: "without overlays the script cannot write to absolute paths, and can use the network",
+    sandbox.NONE: "without isolation the script can overwrite your files, and can use the network",
+}
+
+
+@click.command("check", context_settings={"allow_interspersed_args": False}, options_metavar="[OPTIONS]")
+@click.option("--steps", type=click.IntRange(2), default=10, metavar="N", help="Optimizer steps to compare.  [10]")
+@click.option(
+    report.ACCEPT,
+    "accept_shards",
+    is_flag=True,
+    help="Accept a result that depends on the number of shards, as with BatchNorm or DiLoCo.",
+)
+@click.option(
+    "--tolerance",
+    type=click.FloatRange(0, min_open=True),
+    metavar="X",
+    help="Relative difference that counts as rounding.  [0.002; 0.01 with TF32; 0.05 with 16 bits]",
+)
+@click.option("--seed", type=int, default=0, metavar="S", help="As for `orch run`.  [0]")
+@click.option("--shards", type=click.IntRange(2), default=2, metavar="V", help="As for `orch run`.  [2]")
+@click.option("--sync", metavar="NAME", help="As for `orch run`.")
+@click.option("--sync-opt", "sync_options", multiple=True, metavar="K=V", help="As for `orch run`.")
+@click.option("--no-integrations", is_flag=True, help="As for `orch run`.")
+@click.option("--allow-network", is_flag=True, help="Let the script download or stream. Known trackers stay off.")
+@click.option(
+    "--isolation",
+    type=click.Choice(["auto", *sandbox.MODES]),
+    default="auto",
+    help="How your files are protected. auto: overlay, or else read-only.  [auto]",
+)
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=click.FloatRange(0, min_open=True),
+    default=600.0,
+    metavar="SECONDS",
+    help="Give up on a run that makes no step for this long.  [600]",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print the report as JSON.")
+@click.option("-m", "is_module", is_flag=True, help="SCRIPT is a module, as in python -m.")
+@click.argument("script")
+@click.argument("args", nargs=-1, type=click.UNPROCESSED)
+def command(
+    *,
+    steps: int,
+    accept_shards: bool,
+    tolerance: float | None,
+    seed: int,
+    shards: int,
+    sync: str | None,
+    sync_options: tuple[str, ...],
+    no_integrations: bool,
+    allow_network: bool,
+    isolation: str,
+    timeout_s: float,
+    as_json: bool,
+    is_module: bool,
+    script: str,
+    args: tuple[str, ...],
+) -> int:
+    """Test whether SCRIPT is safe on orch. Everything after SCRIPT is passed to it.
+
+    Runs its first steps without dropout under plain Python, on two workers, and on two workers with a kill, and
+    compares gradients, weights and logged values. What the script writes is discarded.
+
+    Exit codes: 0 no findings, 1 findings, 2 the check could not be completed, 3 the script fails under plain Python.
+    """
+    if not is_module and not Path(script).is_file():
+        raise click.UsageError(f"there is no script {script}")
+    options = ["--shards", str(shards), *(f"--sync-opt={option}" for option in sync_options)]
+    options += ["--sync", sync] if sync else []
+    options += ["--no-integrations"] if no_integrations else []
+    target = ("-m", script, *args) if is_module else (script, *args)
+    lossy = sync not in (None, "allreduce", "paramserver") or any(o.startswith("dtype=") for o in sync_options)
+    for number in (signal.SIGTERM, signal.SIGHUP):  # end the run and delete its files, as after Ctrl-C
+        if signal.getsignal(number) == signal.SIG_DFL:
+            signal.signal(number, signal.default_int_handler)
+    scratch, progress = Path(tempfile.mkdtemp(prefix="orch-check-")).resolve(), _Progress(steps)
+    try:
+        isolation = runs.choose_isolation(isolation, scratch, network=allow_network)
+        if isolation in WARNINGS:
+            click.echo(f"orch: {WARNINGS[isolation]}; see docs/check.md", err=True)
+        setup = runs.Setup(target, tuple(options), seed, isolation, allow_network, timeout_s)
+        result = Check(setup, scratch, progress.show, steps, tolerance, accept_shards, lossy).perform()
+    finally:
+        progress.end_line()
+        runs.remove(scratch)
+    click.echo(report.as_json(result) if as_json else report.as_text(result))
+    return result.exit_code
+
+
+class _Progress:
+    """One line per run on standard error, which a terminal updates after each step."""
+
+    def __init__(self, steps: int) -> None:
+        self._steps = steps
+        self._run = ""
+        self._on_terminal = sys.stderr.isatty()
+
+    def show(self, run: str, step: int) -> None:
+        if run != self._run:
+            self.end_line()
+            self._run = run
+            click.echo(f"Running: {run}", err=True, nl=not self._on_terminal)
+        elif self._on_terminal:
+            click.echo(f"\rRunning: {run} ({step} of {self._steps} steps)", err=True, nl=False)
+
+    def end_line(self) -> None:
+        if self._run and self._on_terminal:
+            click.echo(err=True)

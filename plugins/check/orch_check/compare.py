@@ -1,0 +1,255 @@
+"""Compares the traces of runs. Steps are numbered from 1, and every difference is relative.
+
+Two jobs with the same shards should have the same bits, so any difference after a kill counts. Plain Python and two
+workers add in another order, so a difference counts only if rounding does not explain it, and if it is much larger
+than the difference between two runs of plain Python with other random numbers.
+"""
+
+import math
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from orch_check.trace import MAIN, Sketch, Step, Trace
+
+GRADIENTS, WEIGHTS = "gradients", "weights"
+TOLERANCE = 2e-3
+LOW_PRECISION = {"tf32": 1e-2, "16 bits": 5e-2}  # a fact of a trace -> the tolerance that it needs
+WEIGHT_TOLERANCE = 0.05  # of the distance moved: Adam makes whole steps of gradients that are only rounding errors
+SMALL_TENSOR = 0.1  # a gradient counts as at least this share of the whole one, since it may be only rounding errors
+ZERO = 1e-4  # a logged value counts as at least this large
+JUMP = 10.0  # rounding errors grow by less than this factor in one step
+NOISE_FACTOR = 4.0  # a difference must be this many times the one that other random numbers make
+NOISE_STEPS = 4  # ... over at least this many steps
+SAME_START = 1e-6
+MEASUREMENT = re.compile(  # names of logged values that describe the machine, not the training
+    r"(?<![a-z])((run|wall|up)?time|timestamp|elapsed|duration|eta|seconds?|secs?|ms|throughput|speed|(t|g)?flops?|flos"
+    r"|mfu|mem|memory|vram)(?![a-z])|[_/]s \(",
+    re.IGNORECASE,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """The difference in one quantity at one step."""
+
+    quantity: str  # "gradients", "weights", or the name of a logged value
+    step: int
+    relative: float
+    detail: str  # the parameter that differs most, or both values
+
+
+@dataclass(slots=True)
+class Comparison:
+    differences: list[Difference] = field(default_factory=list)  # the first of each quantity
+    not_compared: list[str] = field(default_factory=list)
+    inconclusive: list[str] = field(default_factory=list)  # quantities whose differences may have a harmless cause
+    before_kill: bool = False  # the two jobs differ without the kill, too
+
+
+Series = dict[str, list[Difference]]  # by quantity
+
+
+def default_tolerance(*traces: Trace) -> float:
+    """Return the relative difference that rounding may cause, at the precision that the script uses."""
+    return max([TOLERANCE, *(LOW_PRECISION.get(fact, 0.0) for trace in traces for fact in trace.facts)])
+
+
+def start_alike(one: Trace, other: Trace) -> bool:
+    """Return whether two runs begin with the same weights."""
+    first, second = one.steps[0].initial, other.steps[0].initial
+    return _distance(first, second) <= SAME_START * _norm(first)
+
+
+def compare_shards(plain: Trace, job: Trace, tolerance: float, varied: Trace | None = None) -> Comparison:
+    """Compare plain Python with a job's main worker. `varied` is plain Python with other random numbers."""
+    result = Comparison()
+    if not start_alike(plain, job):
+        result.not_compared.append(
+            "plain Python with two workers, because they begin with different weights: seed the generator that "
+            "initializes the model"
+        )
+        return result
+    if len(plain.steps) != len(job.steps):
+        result.differences.append(_count_difference(len(plain.steps), len(job.steps)))
+    series = _measure(_in_order(plain, job))
+    noise = _measure(_in_order(plain, varied)) if varied else {}
+    drift = next((found.step for found in series.get(GRADIENTS, ()) if found.relative > tolerance), math.inf)
+    hidden: dict[str, list[str]] = {}  # reason -> quantities
+    for quantity, measured in series.items():
+        limit = _limit(quantity, tolerance)
+        if all(found.relative <= limit for found in measured):
+            continue
+        own_noise = noise.get(quantity, [])
+        noisy_from = _first_noisy_step([*noise.get(GRADIENTS, []), *own_noise], varied, tolerance)
+        exact = [found for found in measured if found.step < noisy_from and found.step <= drift]
+        if found := _first_jump(exact, limit) or _above_noise(measured, own_noise, noisy_from, limit):
+            result.differences.append(found)
+        elif drift >= noisy_from:
+            hidden.setdefault(_hidden_by_noise(noise[GRADIENTS], noisy_from), []).append(quantity)
+        elif all(found.quantity != GRADIENTS for found in result.differences):
+            reason = f"from step {drift} on, where the runs drift apart gradually, as rounding errors do"
+            hidden.setdefault(reason, []).append(quantity)
+    result.not_compared += [f"{', '.join(quantities)} {reason}" for reason, quantities in hidden.items()]
+    result.inconclusive = [quantity for quantities in hidden.values() for quantity in quantities]
+    logged = {name for step in plain.steps for name in step.logged}
+    if missing := sorted(logged - {name for step in job.steps for name in step.logged}):
+        result.not_compared.append(f"{', '.join(missing)}, which only plain Python has logged")
+    if measurements := sorted(filter(MEASUREMENT.search, logged)):
+        result.not_compared.append(f"{', '.join(measurements)}, taken by name to measure time or memory")
+    return result
+
+
+def compare_kill(
+    calm: Mapping[str, Trace], killed: Mapping[str, Trace], tolerance: float, *, ended: bool = True
+) -> Comparison:
+    """Compare each worker of a job with a kill with the worker in the same place of an undisturbed job.
+
+    `ended` is False if the job with the kill has failed, so that it lacks steps.
+    """
+    pairs = [
+        pair for worker, trace in killed.items() for pair in _by_position(calm.get(_first_life(worker), Trace()), trace)
+    ]
+    series = _measure(sorted(pairs, key=lambda pair: pair[0]))
+    before = {  # the killed worker has recorded nothing that the kill could affect
+        quantity: max(found.relative for found in measured)
+        for quantity, measured in _measure(_by_position(calm[MAIN], killed[MAIN])).items()
+    }
+    result = Comparison(before_kill=before.get(GRADIENTS, 0.0) > tolerance or not start_alike(calm[MAIN], killed[MAIN]))
+    inexact = before.get(GRADIENTS, 0.0) > 0
+    if inexact and not result.before_kill:
+        result.not_compared.append(
+            f"differences below {tolerance:.1%} after the kill, because two equal jobs differ in their last bits: "
+            "see torch.use_deterministic_algorithms"
+        )
+    for quantity, measured in series.items():
+        limit = _limit(quantity, tolerance) if inexact else 0.0
+        if quantity not in (GRADIENTS, WEIGHTS) and before.get(quantity, 0.0) > limit and not result.before_kill:
+            result.not_compared.append(f"{quantity} after the kill, because it differs between two equal jobs")
+        elif found := next((found for found in measured if found.relative > limit), None):
+            result.differences.append(found)
+    last = max(step.position for trace in killed.values() for step in trace.steps)
+    if ended and last != (expected := max(step.position for step in calm[MAIN].steps)):
+        result.differences.append(_count_difference(expected[0], last[0]))
+    return result
+
+
+def _count_difference(one: int, other: int) -> Difference:
+    relative = abs(one - other) / max(one, other, 1)
+    return Difference("number of steps", min(one, other) + 1, relative, f"{other} instead of {one}")
+
+
+def _limit(quantity: str, tolerance: float) -> float:
+    return max(tolerance, WEIGHT_TOLERANCE) if quantity == WEIGHTS else tolerance
+
+
+def _first_life(worker: str) -> str:
+    return f"{worker.partition('.')[0]}.1"
+
+
+def _by_position(one: Trace, other: Trace) -> list[tuple[int, Step, Step]]:
+    steps = {step.position: step for step in other.steps}
+    return [(number, step, steps[step.position]) for number, step in enumerate(one.steps, 1) if step.position in steps]
+
+
+def _in_order(one: Trace, other: Trace) -> list[tuple[int, Step, Step]]:
+    return [(number, *pair) for number, pair in enumerate(zip(one.steps, other.steps, strict=False), 1)]
+
+
+def _measure(pairs: Sequence[tuple[int, Step, Step]]) -> Series:
+    """Return the differences of all quantities that both steps of a pair have. The first step is the reference."""
+    scales: dict[str, float] = {}  # a value that passes through zero is compared with its usual size
+    for _, step, _ in pairs:
+        for name, value in step.logged.items():
+            scales[name] = max(scales.get(name, ZERO), abs(value) if math.isfinite(value) else 0.0)
+    series: Series = {}
+    for number, one, other in pairs:
+        moved = max(_distance(one.weights, one.initial), ZERO * _norm(one.weights))
+        found = [
+            _gradient_difference(number, one, other),
+            Difference(WEIGHTS, number, _ratio(_distance(one.weights, other.weights), moved), "of the distance moved"),
+        ]
+        for name, value in one.logged.items():
+            if name in other.logged and not MEASUREMENT.search(name):
+                relative = _ratio(_gap(value, other.logged[name]), scales[name])
+                found.append(Difference(name, number, relative, f"{other.logged[name]:.6g} instead of {value:.6g}"))
+        for difference in found:
+            series.setdefault(difference.quantity, []).append(difference)
+    return series
+
+
+def _gradient_difference(number: int, one: Step, other: Step) -> Difference:
+    if len(one.gradients) != len(other.gradients):
+        return Difference(GRADIENTS, number, math.inf, "another optimizer makes this step")
+    least = SMALL_TENSOR * _norm(one.gradients)
+    relative, name = max(
+        (_ratio(_distance([first], [second]), max(_norm([first]), least)), name)
+        for first, second, name in zip(one.gradients, other.gradients, other.names, strict=True)
+    )
+    return Difference(GRADIENTS, number, relative, f"most in {name}")
+
+
+def _first_noisy_step(noise: Sequence[Difference], varied: Trace | None, tolerance: float) -> float:
+    """Return the first step that random numbers may have affected; infinity if they have had no effect."""
+    seen = [found.step for found in noise if found.relative > tolerance / NOISE_FACTOR]
+    if varied is None or not seen:
+        return math.inf
+    return min(*seen, varied.facts.get("draws", math.inf)) if "reseeded" in varied.facts else 1
+
+
+def _first_jump(measured: Iterable[Difference], limit: float) -> Difference | None:
+    """Return the first difference above the limit, unless the gradients have only drifted there."""
+    largest = 0.0
+    for found in measured:
+        if found.relative > limit:
+            return found if found.quantity != GRADIENTS or found.relative > JUMP * largest else None
+        largest = max(largest, found.relative)
+    return None
+
+
+def _above_noise(
+    measured: Sequence[Difference], noise: Sequence[Difference], noisy_from: float, limit: float
+) -> Difference | None:
+    """Return a difference in the steps with random numbers, if these cannot explain it."""
+    ours = [found for found in measured if found.step >= noisy_from]
+    theirs = [found for found in noise if found.step >= noisy_from]
+    if not theirs or theirs[0].quantity == WEIGHTS:  # the weights of several steps are not independent samples
+        return None
+    if _typical(theirs) == 0 or (len(ours) >= NOISE_STEPS and _typical(ours) > NOISE_FACTOR * _typical(theirs)):
+        return next((found for found in ours if found.relative > limit), None)
+    return None
+
+
+def _hidden_by_noise(gradient_noise: Sequence[Difference], noisy_from: float) -> str:
+    size = _typical([found for found in gradient_noise if found.step >= noisy_from])
+    effect = (
+        f"These change the gradients by {size:.1%}, so a fault below {NOISE_FACTOR * size:.1%} would go unnoticed. "
+    )
+    return (
+        f"from step {noisy_from} on, because of random numbers, which differ with the shards. {effect if size else ''}"
+        "Turn off noise, masking and augmentation, and check again"
+    )
+
+
+def _typical(measured: Sequence[Difference]) -> float:
+    return math.hypot(*(found.relative for found in measured)) / math.sqrt(len(measured))
+
+
+def _gap(one: float, other: float) -> float:
+    """Return the distance of two numbers. Runs that overflow alike do not differ."""
+    if math.isfinite(one) and math.isfinite(other):
+        return abs(one - other)
+    return math.inf if math.isfinite(one) or math.isfinite(other) else 0.0
+
+
+def _distance(one: Sequence[Sketch], other: Sequence[Sketch]) -> float:
+    pairs = zip(one, other, strict=False)
+    return math.hypot(*(_gap(a, b) for first, second in pairs for a, b in zip(first, second, strict=True)))
+
+
+def _norm(sketches: Sequence[Sketch]) -> float:
+    return math.hypot(*(value for sketch in sketches for value in sketch if math.isfinite(value)))
+
+
+def _ratio(distance: float, scale: float) -> float:
+    return distance / scale if scale else math.inf if distance else 0.0

@@ -1,0 +1,30 @@
+"""The part of `orch check` that runs inside the script's processes.
+
+The probe imports no library itself. It patches each one when the script has imported it, so the order of imports stays
+the script's, and the coordinators and the agent of a job stay small.
+"""
+
+import json
+import os
+
+from orch_check.probe import frameworks, job, randomness, trackers
+from orch_check.probe.patching import after_import
+from orch_check.probe.recorder import Recorder, process_name
+from orch_check.trace import PLAIN, VARIABLE, Instructions
+
+
+def install() -> None:
+    """Arrange for this process to be observed, if it belongs to a run of `orch check`."""
+    if VARIABLE not in os.environ:
+        return
+    instructions = Instructions(**json.loads(os.environ[VARIABLE]))
+    recorder = Recorder(instructions)
+    after_import("torch", recorder.attach)
+    after_import("torch", randomness.disable_dropout)
+    job.observe(recorder)
+    frameworks.observe(recorder)
+    trackers.disable()
+    if process_name() == PLAIN and not instructions.workers:
+        randomness.seed_like_a_worker(instructions.seed)
+    if instructions.other_random_numbers:
+        randomness.vary(recorder)

@@ -1,0 +1,43 @@
+"""Records what scripts log through transformers' Trainer, Accelerate and Lightning."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from orch_check.probe.patching import after_import, wrap
+from orch_check.probe.recorder import Recorder
+
+LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
+
+
+def observe(recorder: Recorder) -> None:
+    """Patch the logging of each framework when the script imports it."""
+
+    def on_log(original: Callable[..., Any], handler: Any, args: Any, state: Any, control: Any, logs: Any) -> Any:
+        recorder.log("Trainer", logs)
+        return original(handler, args, state, control, logs)
+
+    def log(original: Callable[..., Any], accelerator: Any, values: Mapping[str, Any], *args: Any, **kw: Any) -> Any:
+        if accelerator.is_main_process:
+            recorder.log("accelerator.log", values)
+        return original(accelerator, values, *args, **kw)
+
+    def on_end(original: Callable[..., None], connector: Any) -> None:
+        before = dict(connector._callback_metrics)
+        original(connector)
+        after = connector._callback_metrics
+        recorder.log("self.log", {name: value for name, value in after.items() if value is not before.get(name)})
+
+    def on_batch_end(original: Callable[..., None], connector: Any) -> None:
+        if connector.trainer.training:  # workers may share the batches of a validation
+            on_end(original, connector)
+        else:
+            original(connector)
+
+    def patch_lightning(module: Any) -> None:
+        wrap(module._LoggerConnector, "on_batch_end", on_batch_end)
+        wrap(module._LoggerConnector, "on_epoch_end", on_end)
+
+    after_import("transformers.trainer_callback", lambda module: wrap(module.CallbackHandler, "on_log", on_log))
+    after_import("accelerate.accelerator", lambda module: wrap(module.Accelerator, "log", log))
+    for package in LIGHTNING:
+        after_import(f"{package}.trainer.connectors.logger_connector.logger_connector", patch_lightning)

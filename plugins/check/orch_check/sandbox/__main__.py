@@ -1,0 +1,35 @@
+"""The process entry of the sandbox."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+from orch_check.sandbox import OVERLAY, READ_ONLY, UNAVAILABLE, landlock, libc, overlay, shadow
+from orch_check.trace import FIRST_PID
+
+PR_SET_PDEATHSIG = 1
+
+
+def main(mode: str, folder: str, network: str, *command: str) -> None:
+    try:
+        if mode == OVERLAY:
+            overlay.enter(Path(folder), command, network=network == "on")
+        else:
+            shadow.enter(Path(folder))
+        if mode == READ_ONLY:
+            landlock.allow_writes_only_in([folder, "/dev", "/proc"])
+    except OSError as error:
+        print(f"isolation {mode}: {error}", file=sys.stderr)
+        sys.exit(UNAVAILABLE)
+    if command:
+        libc.call("prctl", PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        os.environ[FIRST_PID] = str(os.getpid())
+        os.environ["PYTHONPATH"] = os.pathsep.join(
+            filter(None, [str(Path(__file__).parents[1] / "probe" / "site"), os.environ.get("PYTHONPATH")])
+        )
+        os.execv(command[0], command)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,41 @@
+"""A loop over run.loader. Each argument switches on a fault, or something that only looks like one."""
+
+import sys
+import time
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch.utils.data import TensorDataset
+
+import orch_core as orch
+
+has = set(sys.argv[1:]).__contains__
+run = orch.init()
+data = TensorDataset(torch.randn(64 if has("short") else 256, 8), torch.randn(64 if has("short") else 256, 4))
+norm = torch.nn.BatchNorm1d(16) if has("batch-norm") else torch.nn.Identity()
+model = torch.nn.Sequential(
+    torch.nn.Linear(8, 16), norm, torch.nn.Tanh(), torch.nn.Dropout(0.5), torch.nn.Linear(16, 4)
+)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+run.prepare(model, optimizer)
+if has("kept"):
+    run.keep("count")
+private = np.random.default_rng(None if has("unseeded") else 0)
+count = 0
+for _ in run.epochs(1 if has("short") else 5):
+    for x, y in run.loader(data, batch_size=16, shuffle=True):
+        optimizer.zero_grad()
+        out = model(x + 0.05 * torch.randn_like(x) if has("noise") else x)
+        loss = F.cross_entropy(out @ y.T, torch.arange(len(x))) if has("contrastive") else F.mse_loss(out, y)
+        if has("counter"):
+            loss = loss * min(1.0, (count + 1) / 20)
+        if has("logged-sum"):
+            run.log(positive=(out > 0).sum())
+        run.log(clock_time=time.time())
+        loss.backward()
+        if has("generator"):
+            model[0].weight.grad += 0.01 * torch.from_numpy(private.standard_normal((16, 8))).float()
+        optimizer.step()
+        count += 1
+run.save("model.pt", model.state_dict())

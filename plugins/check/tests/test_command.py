@@ -1,0 +1,141 @@
+"""`orch check` on real scripts."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+SCRIPTS = Path(__file__).parent / "scripts"
+EXAMPLES = Path(__file__).parents[3] / "examples"
+LOOP = SCRIPTS / "loop.py"
+ACCEPT = "--accept-shard-dependence"
+
+pytestmark = [pytest.mark.cold, pytest.mark.timeout(600)]
+
+
+@pytest.fixture
+def check(tmp_path):
+    """Return a function that runs the command, asserts that it leaves no file, and returns the report."""
+
+    def check(*words):
+        folder = tmp_path / "cwd"
+        folder.mkdir()
+        done = subprocess.run(
+            [sys.executable, "-m", "orch_core.cli.main", "check", "--json", *map(str, words)],
+            cwd=folder,
+            env=os.environ | {"OMP_NUM_THREADS": "1", "ORCH_HOME": str(folder), "TMPDIR": str(folder)},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if "this system cannot keep the script" in done.stderr:
+            pytest.skip(done.stderr)
+        assert "Running: plain Python" in done.stderr
+        assert not list(folder.iterdir())
+        report = json.loads(done.stdout)
+        assert report["exit_code"] == done.returncode
+        return report
+
+    return check
+
+
+def result(report):
+    return report["exit_code"], [finding["kind"] for finding in report["findings"]]
+
+
+def test_a_script_that_fails_under_plain_python_has_its_own_exit_code(check, tmp_path):
+    (tmp_path / "train.py").write_text("raise ValueError('no data')")
+    report = check(tmp_path / "train.py")
+    assert result(report) == (3, [])
+    assert "fails under plain Python" in report["error"]["message"]
+    assert "ValueError: no data" in report["error"]["output"]
+
+
+def test_a_script_that_does_not_train_does_not_pass(check, tmp_path):
+    (tmp_path / "train.py").write_text("")
+    assert result(check(tmp_path / "train.py", "--steps", "of the script")) == (2, [])
+
+
+@pytest.mark.live
+def test_a_contrastive_loss_and_an_unkept_counter_are_found_and_only_the_first_can_be_accepted(check):
+    report = check(ACCEPT, LOOP, "contrastive", "counter", "noise")
+    assert result(report) == (1, ["kill", "shards"])
+    kill, shards = report["findings"]
+    assert (kill["accepted"], shards["accepted"]) == (False, True)
+    assert min(difference["step"] for difference in kill["differences"]) > report["killed_after"] == 4
+    assert "contrastive" in shards["cause"]
+
+
+@pytest.mark.live
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("switches", "kinds", "cause"),
+    [
+        ("contrastive", ["shards"], "contrastive"),
+        ("batch-norm", ["shards"], "BatchNorm"),
+        ("logged-sum", ["shards"], "logged value"),
+        ("counter", ["kill"], "counter"),
+        ("counter short", ["kill"], "counter"),
+        ("generator", ["kill"], "private random generator"),
+    ],
+)
+def test_faults_are_found(check, switches, kinds, cause):
+    report = check(LOOP, *switches.split())
+    assert result(report) == (1, kinds)
+    assert cause in report["findings"][0]["cause"]
+
+
+@pytest.mark.live
+@pytest.mark.thorough
+def test_workers_that_disagree_without_a_kill_do_not_pass(check):
+    report = check(LOOP, "generator", "unseeded")
+    assert result(report) == (2, [])
+    assert "not on two workers" in report["error"]["message"]
+
+
+@pytest.mark.live
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("options", "switches"),
+    [
+        ("", "counter kept"),
+        ("", "short"),
+        ("--sync paramserver --seed 3 --shards 3", ""),
+        ("--isolation read-only", ""),
+    ],
+)
+def test_sound_scripts_pass(check, options, switches):
+    report = check(*options.split(), LOOP, *switches.split())
+    assert result(report) == (0, [])
+    assert ["clock_time" in note for note in report["not_compared"]] == [True]
+
+
+@pytest.mark.live
+@pytest.mark.thorough
+@pytest.mark.parametrize("words", [[LOOP], [SCRIPTS / "frameworks.py", "lightning"]], ids=["loader", "lightning"])
+def test_noise_is_no_finding_but_is_named(check, words):
+    report = check(*words, "noise")
+    assert result(report) == (0, [])
+    assert any("random numbers" in note for note in report["not_compared"])
+
+
+@pytest.mark.live
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("words", "source"), [("trainer push", "Trainer"), ("accelerate", "accelerator.log"), ("lightning", "self.log")]
+)
+def test_framework_scripts_pass(check, words, source):
+    report = check(SCRIPTS / "frameworks.py", *words.split())
+    assert (*result(report), report["not_compared"]) == (0, [], [])
+    assert f"loss ({source})" in report["compared"]
+
+
+@pytest.mark.live
+@pytest.mark.thorough
+@pytest.mark.parametrize(("name", "kinds"), [("digits", []), ("bytegpt", []), ("diloco", ["shards"])])
+def test_the_examples_pass(check, name, kinds):
+    report = check(*[ACCEPT] * len(kinds), EXAMPLES / name / "train.py")
+    assert (*result(report), report["not_compared"], report["steps"]) == (0, kinds, [], 10)

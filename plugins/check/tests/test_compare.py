@@ -1,0 +1,192 @@
+"""The comparison, on traces that are made up."""
+
+import json
+import math
+import random
+
+import pytest
+import torch
+
+from orch_check import report
+from orch_check.compare import TOLERANCE, Comparison, compare_kill, compare_shards, default_tolerance
+from orch_check.probe.sketch import sketch
+from orch_check.trace import Step, Trace, TraceReader
+
+STEPS = range(1, 11)
+LOSS = "loss (run.log)"
+
+
+def trace(off=lambda step: 0.0, *, steps=STEPS, logged=lambda step: {LOSS: 1.0}, start=1.0, moved=1.0, **facts):
+    """Return a trace whose gradient at each step is `off` from the usual one."""
+    made = [
+        Step((step, 0), ["w"], [[1.0, off(step)]], [[start + moved * step]], [[start]], logged(step)) for step in steps
+    ]
+    return Trace(made, facts)
+
+
+def noise(size, seed, since=1):
+    draw = random.Random(seed)
+    return lambda step: draw.gauss(0, size) if step >= since else 0.0
+
+
+def found(comparison):
+    return {difference.quantity: difference.step for difference in comparison.differences}
+
+
+def kill(replacement, survivor=None, calm=None):
+    jobs = {"w0.1": trace(steps=range(1, 5)), "w1.1": survivor or trace(), "w0.2": replacement}
+    return compare_kill({"w0.1": calm or trace(), "w1.1": calm or trace()}, jobs, TOLERANCE)
+
+
+def test_rounding_is_no_difference():
+    assert compare_shards(trace(), trace(lambda step: 1e-6 * step), TOLERANCE) == Comparison()
+
+
+def test_a_difference_is_reported_at_its_first_step():
+    assert found(compare_shards(trace(), trace(lambda step: 0.1 * (step > 3)), TOLERANCE, trace())) == {"gradients": 4}
+
+
+def test_weights_differ_although_the_gradients_do_not():
+    assert found(compare_shards(trace(), trace(moved=2.0), TOLERANCE)) == {"weights": 1}
+
+
+def test_a_gradual_drift_is_no_finding_but_is_named():
+    comparison = compare_shards(trace(), trace(lambda step: 1e-6 * 4**step), TOLERANCE)
+    assert not comparison.differences
+    assert "gradients from step 6 on, where the runs drift apart" in comparison.not_compared[0]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_random_numbers_alone_are_no_finding_but_are_named(seed):
+    comparison = compare_shards(trace(), trace(noise(0.1, seed)), TOLERANCE, trace(noise(0.1, 100 + seed)))
+    assert not comparison.differences
+    assert "would go unnoticed" in comparison.not_compared[0]
+
+
+def test_random_numbers_do_not_hide_a_larger_fault():
+    assert found(compare_shards(trace(), trace(lambda step: 0.5), TOLERANCE, trace(noise(0.02, 0)))) == {"gradients": 1}
+
+
+def test_a_loss_that_differs_while_random_numbers_hide_the_gradients_is_blamed_on_the_loss():
+    job = trace(noise(0.1, 0), logged=lambda step: {LOSS: 0.5})
+    comparison = compare_shards(trace(), job, TOLERANCE, trace(noise(0.1, 1)))
+    assert found(comparison) == {LOSS: 1}
+    assert "contrastive" in report.shard_finding(comparison, job, lossy=False, accepted=False).cause
+
+
+def test_steps_before_the_first_random_number_are_compared_exactly():
+    varied = trace(noise(1.0, 0, since=6), reseeded=1, draws=6)
+    assert found(compare_shards(trace(), trace(lambda step: 0.01 * (step > 3)), TOLERANCE, varied)) == {"gradients": 4}
+
+
+def test_a_random_event_that_only_the_job_has_in_an_early_step_is_no_finding():
+    varied = trace(lambda step: 0.3 * (step == 5), reseeded=1, draws=1)
+    assert not compare_shards(trace(), trace(lambda step: 0.3 * (step == 2)), TOLERANCE, varied).differences
+
+
+def test_a_logged_value_that_is_random_by_itself_is_no_finding():
+    def drawing(seed):
+        draw = random.Random(seed)
+        return trace(logged=lambda step: {"sampled (run.log)": draw.random()})
+
+    comparison = compare_shards(drawing(0), drawing(1), TOLERANCE, drawing(2))
+    assert not comparison.differences
+    assert "sampled (run.log)" in comparison.not_compared[0]
+
+
+def test_a_logged_value_differs_by_itself():
+    assert found(compare_shards(trace(), trace(logged=lambda step: {LOSS: 0.5}), TOLERANCE, trace())) == {LOSS: 1}
+
+
+@pytest.mark.parametrize("name", ["train_runtime", "samples_per_second", "step_time", "tokens/s", "total_flos"])
+def test_measurements_of_the_machine_are_left_out_and_named(name):
+    one, other = (trace(logged=lambda step, value=value: {f"{name} (Trainer)": value}) for value in (1.0, 2.0))
+    comparison = compare_shards(one, other, TOLERANCE)
+    assert not comparison.differences
+    assert name in comparison.not_compared[0]
+
+
+@pytest.mark.parametrize("name", ["beta", "rms", "num_tokens", "timestep_loss"])
+def test_names_that_only_contain_such_a_word_are_compared(name):
+    one, other = (trace(logged=lambda step, value=value: {f"{name} (Trainer)": value}) for value in (1.0, 2.0))
+    assert compare_shards(one, other, TOLERANCE).differences
+
+
+def test_a_value_that_the_job_does_not_log_is_named():
+    assert LOSS in compare_shards(trace(), trace(logged=lambda step: {}), TOLERANCE).not_compared[0]
+
+
+def test_other_initial_weights_allow_no_comparison():
+    comparison = compare_shards(trace(), trace(lambda step: 1.0, start=2.0), TOLERANCE)
+    assert not comparison.differences
+    assert "begin with different weights" in comparison.not_compared[0]
+
+
+def test_a_job_that_ends_earlier_differs():
+    assert found(compare_shards(trace(), trace(steps=range(1, 8)), TOLERANCE)) == {"number of steps": 8}
+
+
+def test_nan_differs_from_a_number_only_and_is_valid_json():
+    overflowing = trace(lambda step: math.nan)
+    assert not compare_shards(overflowing, overflowing, TOLERANCE).differences
+    finding = report.shard_finding(
+        compare_shards(trace(), overflowing, TOLERANCE), trace(), lossy=False, accepted=False
+    )
+    shown = json.loads(report.as_json(report.Report("overlay", findings=[finding])))
+    assert (shown["exit_code"], shown["findings"][0]["differences"][0]["relative"]) == (1, None)
+
+
+def test_16_bits_get_a_larger_tolerance():
+    assert default_tolerance(trace()) == TOLERANCE < default_tolerance(trace(), trace(**{"16 bits": 0}))
+
+
+def test_a_replacement_is_compared_at_the_steps_of_the_job():
+    assert kill(trace(steps=range(5, 11))) == Comparison()
+
+
+def test_the_smallest_difference_after_a_kill_counts():
+    comparison = kill(trace(lambda step: 1e-9 * (step > 5), steps=range(5, 11)))
+    assert (found(comparison), comparison.before_kill) == ({"gradients": 6}, False)
+
+
+def test_a_counter_that_only_the_replacement_logs_wrongly_counts():
+    assert found(kill(trace(steps=range(5, 11), logged=lambda step: {LOSS: 2.0}))) == {LOSS: 5}
+
+
+def test_what_the_survivor_logs_right_after_the_kill_counts():
+    survivor = trace(logged=lambda step: {LOSS: 1.0 + (step == 4)})
+    assert found(kill(trace(steps=range(5, 11)), survivor)) == {LOSS: 4}
+
+
+def test_jobs_that_differ_before_the_kill_are_told_apart():
+    assert kill(trace(steps=range(5, 11)), calm=trace(lambda step: 0.1)).before_kill
+
+
+def test_kernels_that_are_not_deterministic_are_no_finding_but_are_named():
+    comparison = kill(trace(steps=range(5, 11)), calm=trace(lambda step: 1e-7))
+    assert not comparison.differences
+    assert "last bits" in comparison.not_compared[0]
+
+
+def test_a_job_that_a_kill_shortens_differs():
+    assert found(kill(trace(steps=range(5, 9)), survivor=trace(steps=range(1, 9)))) == {"number of steps": 9}
+
+
+def test_a_sketch_estimates_distances_sees_one_value_and_draws_nothing():
+    tensor = torch.randn(1000, 67, generator=torch.Generator().manual_seed(3))
+    changed, state = tensor.clone(), torch.get_rng_state()
+    changed[500, 3] += 1e-3
+    assert math.hypot(*sketch(tensor)) == pytest.approx(float(tensor.norm()), rel=0.3)
+    assert math.dist(sketch(tensor), sketch(changed)) == pytest.approx(1e-3, rel=0.01)
+    assert sketch(tensor.to_sparse()) == sketch(tensor)
+    assert torch.equal(state, torch.get_rng_state())
+
+
+def test_a_line_that_is_half_written_is_read_later(tmp_path):
+    reader, path = TraceReader(tmp_path), tmp_path / "w0.1.jsonl"
+    path.write_text('{"fact": "a"}\n{"fact"')
+    assert reader.read()
+    assert not reader.read()
+    path.write_text('{"fact": "a"}\n{"fact": "b"}\n')
+    assert reader.read()
+    assert reader.traces["w0.1"].facts == {"a": 0, "b": 0}
