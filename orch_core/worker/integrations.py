@@ -24,14 +24,25 @@ class Imports:
 
     def __init__(self) -> None:
         self._waiting: dict[str, list[Act]] = {}
+        self._executed: set[str] = set()  # Python marks these as initializing until the waiting acts have returned
 
     def after(self, name: str, act: Act) -> None:
-        """Call `act` once the module `name` has been imported: now, if it has been."""
+        """Call `act` once module `name` and its packages are completely imported, or now if they already are.
+
+        A package often imports its submodules before it has defined its own names, which `act` may need.
+        """
+        parts = name.split(".")
+        for length in range(len(parts), 0, -1):
+            if not self._is_complete(module := ".".join(parts[:length])):
+                self._waiting.setdefault(module, []).append(functools.partial(self.after, name, act))
+                for outer in range(1, length):  # only a module that is found here reports the end of its import
+                    self._waiting.setdefault(".".join(parts[:outer]), [])
+                return
+        act()
+
+    def _is_complete(self, name: str) -> bool:
         module = sys.modules.get(name)
-        if module is not None and not _is_being_imported(module):
-            act()
-        else:
-            self._waiting.setdefault(name, []).append(act)
+        return module is not None and (name in self._executed or not _is_being_imported(module))
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -51,6 +62,7 @@ class Imports:
         @functools.wraps(execute)
         def tell(module: ModuleType) -> None:
             execute(module)
+            self._executed.add(name)
             for act in self._waiting.pop(name, ()):
                 act()
 
@@ -63,15 +75,14 @@ def _is_being_imported(module: ModuleType) -> bool:
 
 
 def watch(seed: Act) -> Imports:
-    """Call the installed plugins when it is time. `seed`: called before, because a script that knows nothing of orch
-    does not call ``orch.init()`` before it builds its model."""
+    """Call each installed integration plugin when the script imports its framework.
+
+    `seed` is called now, before the script starts. A framework script does not call ``orch.init()``, and its workers
+    must build the same model even if it sets no seed. A seed that it does set comes later, and wins.
+    """
     imports, installed = Imports(), plugins.installed()
-
-    def integrate(name: str) -> None:
-        seed()
-        installed.integrate(name, imports.after)
-
+    seed()
     for name in dict.fromkeys(plugin.name for plugin in installed.available() if plugin.kind == KIND):
-        imports.after(name, functools.partial(integrate, name))
+        imports.after(name, functools.partial(installed.integrate, name, imports.after))
     sys.meta_path.insert(0, imports)
     return imports
