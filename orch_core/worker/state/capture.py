@@ -42,7 +42,15 @@ class Captured:
     def _others(self) -> dict[str, Any]:
         """What must be equal on all members, but for models and optimizers."""
         mine = self.header.get("mine", ())  # older checkpoints have none
-        return {name: value for name, value in sorted(self.header["others"].items()) if name not in mine}
+        others = {name: value for name, value in sorted(self.header["others"].items()) if name not in mine}
+        return _without_positions(others) if mine else others
+
+    @property
+    def _shared(self) -> list[tuple[str, Tensor]]:
+        """The tensors that must be equal on all members, with their names."""
+        mine = tuple(self.header.get("mine", ()))
+        named = zip(self.names or [""] * len(self.tensors), self.tensors, strict=True)
+        return [(name, tensor) for name, tensor in named if not name.startswith(mine)]
 
     @property
     def _compared(self) -> dict[str, Any]:
@@ -55,16 +63,26 @@ class Captured:
         :meth:`entries` has their names."""
         values = [*self._others.values(), {**self._compared, "others": None}]
         digests = (zlib.crc32(json.dumps(value, sort_keys=True).encode()) for value in values)
-        return [*digests_of(self.tensors), *digests]
+        return [*digests_of([tensor for _, tensor in self._shared]), *digests]
 
     def entries(self) -> list[str]:
-        return [*self.names, *self._others, "an optimizer's options, such as a learning rate"]
+        return [*(name for name, _ in self._shared), *self._others, "an optimizer's options, such as a learning rate"]
 
     def sha256(self) -> str:
         digest = hashlib.sha256(json.dumps(self._compared, sort_keys=True).encode())
-        for tensor in self.tensors:
+        for _, tensor in self._shared:
             digest.update(raw(tensor))
         return digest.hexdigest()
+
+
+def _without_positions(packed: Any) -> Any:
+    """Remove the tensor indices from packed values: they depend on how many tensors the uncompared objects hold."""
+    if isinstance(packed, list):
+        return [*map(_without_positions, packed)]
+    if isinstance(packed, dict):
+        is_tensor = type(packed.get("tensor", packed.get("array"))) is int
+        return None if is_tensor else {key: _without_positions(value) for key, value in packed.items()}
+    return packed
 
 
 @dataclass(frozen=True, slots=True)
