@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from orch_core.protocol.exit_phrases import how_it_ended
-from orch_core.worker import forks
+from orch_core.worker import forks, rank
 
 _COUNT = struct.Struct("<I")
 _SIZE = struct.Struct("<Q")
@@ -126,7 +126,8 @@ def start(number: int, serve: Callable[[socket.socket], None]) -> Process:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles the terminal's Ctrl-C
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         torch.set_num_threads(1)
-        serve(theirs)
+        with rank.as_zero():
+            serve(theirs)
     except BaseException:  # noqa: BLE001 - whatever it is, this process must not run the script's code
         traceback.print_exc()
     finally:

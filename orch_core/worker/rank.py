@@ -1,0 +1,70 @@
+"""Makes code that splits data by rank behave as in process 0 of 1.
+
+A worker reports rank r in a world of size 1, because scripts choose the process that writes files by its rank. Code
+that splits data by these two numbers would lose samples or fail, while orch needs the same data set on every worker.
+"""
+
+import functools
+import inspect
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+VARIABLES = ("RANK", "LOCAL_RANK")
+SPLITTERS = (  # the module, the function in it, and the function's parameters for the rank and the world size
+    ("torch.utils.data.distributed", "DistributedSampler.__init__", "rank", "num_replicas"),
+    ("datasets.distributed", "split_dataset_by_node", "rank", "world_size"),
+    ("datasets.arrow_dataset", "Dataset.shard", "index", "num_shards"),
+    ("datasets.iterable_dataset", "IterableDataset.shard", "index", "num_shards"),
+)
+DATA_LOADER = "torch.utils.data.dataloader"
+READERS = ("DataLoader.__iter__", "DataLoader.__len__", "_BaseDataLoaderIter.__next__")  # in DATA_LOADER
+
+Function = Callable[..., Any]
+
+
+@contextmanager
+def as_zero() -> Iterator[None]:
+    """Set RANK and LOCAL_RANK to 0 while a data set is read, unless the script has set a world size of its own."""
+    own = {name: value for name in VARIABLES if (value := os.environ.get(name, "0")) != "0"}
+    if own and os.environ.get("WORLD_SIZE", "1") != "1":
+        own = {}
+    os.environ.update(dict.fromkeys(own, "0"))
+    try:
+        yield
+    finally:
+        os.environ.update(own)
+
+
+def install(after_import: Callable[[str, Callable[[], object]], None]) -> None:
+    """Patch the functions of PyTorch and `datasets` that split or read data, once their modules are imported."""
+    for module, path, rank, size in SPLITTERS:
+        wrap = functools.partial(_with_rank_zero, rank=rank, size=size)
+        after_import(module, functools.partial(_patch, module, path, wrap))
+    for path in READERS:
+        after_import(DATA_LOADER, functools.partial(_patch, DATA_LOADER, path, as_zero()))
+
+
+def _patch(module: str, path: str, wrap: Callable[[Function], Function]) -> None:
+    owner: Any = sys.modules[module]
+    kind, _, name = path.rpartition(".")
+    if kind:
+        owner = getattr(owner, kind, None)
+    if hasattr(owner, name):  # many projects have a package `datasets` of their own
+        setattr(owner, name, wrap(getattr(owner, name)))
+
+
+def _with_rank_zero(function: Function, *, rank: str, size: str) -> Function:
+    """Return a wrapper of `function` that passes rank 0 if the world size is 1."""
+    signature = inspect.signature(function)
+
+    @functools.wraps(function)
+    def split(*args: Any, **options: Any) -> Any:
+        call = signature.bind(*args, **options)
+        if call.arguments.get(size) == 1 and call.arguments.get(rank):
+            call.arguments[rank] = 0
+        return function(*call.args, **call.kwargs)
+
+    return split
