@@ -15,7 +15,7 @@ def make_repeatable(parts: Iterable[Any], seed: int, epoch: int) -> None:
     """
     for number, part in enumerate(one for one in parts if is_webdataset(one)):
         own, known = seed_of("webdataset", seed, number) >> 32, getattr(part, "__dict__", {})
-        if _name(known.get("f")) == "_shuffle" and part.kw.get("seed") is None and part.kw.get("rng") is None:
+        if name_of(known.get("f")) == "_shuffle" and part.kw.get("seed") is None and part.kw.get("rng") is None:
             part.kw["seed"] = own
         elif known.get("deterministic") is False:
             part.deterministic, part.seed = True, own
@@ -27,7 +27,7 @@ def fit_to_lane(parts: Iterable[Any], lane: int, lanes: int, processes: int) -> 
     """WebDataset takes a lane without a file for a mistake, and `with_epoch` counts for each of `processes`."""
     for part in parts:
         if is_webdataset(part) and hasattr(part, "pipeline") and lanes != processes:
-            part.pipeline = [stage for stage in part.pipeline if _name(stage) != "check_empty"]
+            part.pipeline = [stage for stage in part.pipeline if name_of(stage) != "check_empty"]
             if part.nsamples > 0:
                 part.nsamples = len(range(lane, part.nsamples * processes, lanes))
                 part.repetitions *= bool(part.nsamples)
@@ -48,5 +48,9 @@ def is_webdataset(value: Any) -> bool:
     return any(base.__module__.startswith("webdataset") for base in type(value).__mro__)
 
 
-def _name(function: Any) -> str:
+def is_webdataset_mix(value: Any) -> bool:
+    return is_webdataset(value) and hasattr(value, "datasets") and hasattr(value, "longest")
+
+
+def name_of(function: Any) -> str:
     return str(getattr(function, "__name__", ""))

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 import torch
@@ -20,11 +20,12 @@ from orch_core.contracts.ids import Shard
 from orch_core.protocol import lanes
 from orch_core.protocol.lanes import Batching, Draw, Progress, Report, Take
 from orch_core.protocol.sample_order import batches_in, check_batch, cut
+from orch_core.worker import rank
 from orch_core.worker.loops.exactness import OTHER_SAMPLES
 from orch_core.worker.loops.loader import Loader, check_processes, moved
 from orch_core.worker.loops.samples import FEW, NO_SHARD, ShardSamples
 from orch_core.worker.loops.seeds import seed_of
-from orch_core.worker.streams import libraries
+from orch_core.worker.streams import comparisons, libraries, splitting
 from orch_core.worker.streams.copies import parts_of
 from orch_core.worker.streams.order import StreamOrder
 from orch_core.worker.streams.reader import Answer, Request, collate
@@ -45,7 +46,16 @@ IRREGULAR = (
 )
 UNEVEN = 1.05  # batches for each one that a single process would have
 
-_REPORTS = msgspec.json.Decoder(Report)
+
+class Finding(msgspec.Struct, frozen=True):
+    """What a worker adds to its readers' reports in the first survey of a loop."""
+
+    opening: int  # the checksum of the first samples that this worker finds in lane 0; 0 if it has not looked
+    why_plain_lanes: str
+
+
+_LINES: msgspec.json.Decoder[Report | Finding] = msgspec.json.Decoder(Report | Finding)
+Line = TypeVar("Line", Report, Finding)
 
 
 class StreamLoader:
@@ -90,16 +100,20 @@ class StreamLoader:
         self._readers = Readers(self._stream)
         self._spare: list[Any] = []  # samples for trips that do not count
         self._said: set[str] = set()
+        self._counted: set[str] = set()  # the names of streams whose number of samples has been checked
+        self._is_compared = False  # this worker has sent the others its opening of the data set
 
     def __len__(self) -> int:
         """Raises TypeError if the data set does not know its length."""
-        return batches_in(len(self.dataset), self._batching.size, drop_last=self._batching.drop_last)
+        with rank.as_zero():
+            return batches_in(len(self.dataset), self._batching.size, drop_last=self._batching.drop_last)
 
     @property
     def length(self) -> int:
         """In samples. 0: not known."""
         try:
-            return len(self.dataset)
+            with rank.as_zero():
+                return len(self.dataset)
         except (TypeError, NotImplementedError):
             return 0
 
@@ -108,14 +122,16 @@ class StreamLoader:
         if before is not None:
             before.close()
         if isinstance(before, StreamLoader):
-            self._said = before._said
+            self._said, self._counted = before._said, before._counted
+            self._is_compared |= before._is_compared and before.dataset is self.dataset
         self._stream = replace(self._stream, seed=seed_of("stream", self._seed, epoch, turn), epoch=epoch)
         self._readers, self._spare = Readers(self._stream), []
         steady = self._batching.drop_last and bool(self._steps.carried.names)
         batching = replace(self._batching, steady=steady, pairs=self._has_batch_norm())
-        self._why_one_lane = libraries.why_one_lane(parts_of(self.dataset))
-        lanes_each = 0 if self._why_one_lane else self._stream.processes or 1
-        self.order = StreamOrder(self._steps, epoch, turn, batching, lanes_each)
+        parts, plain = parts_of(self.dataset), self._stream.plain_lanes
+        self._why_one_lane, self._why_plain_lanes = libraries.why_one_lane(parts), splitting.why_plain_lanes(parts)
+        lanes_each = 0 if self._why_one_lane or self._why_plain_lanes else plain
+        self.order = StreamOrder(self._steps, epoch, turn, batching, lanes_each, 1 if self._why_one_lane else plain)
 
     def reads_the_same_as(self, other: "Loader | StreamLoader") -> bool:
         return isinstance(other, StreamLoader) and (self.dataset is other.dataset and self._batching == other._batching)
@@ -155,20 +171,33 @@ class StreamLoader:
             return start if order.next.size else order.next.start
         if not batch.size or (batch.start, batch.size) != (start, self._steps.cursor.size):
             return batch.start
-        if self._why_one_lane and order.batching.shards > 1:
-            self._say(f"every worker reads all of {self._stream.name} as one lane, because {self._why_one_lane}")
+        self._explain_lanes(len(batch.before.lanes))
         if self._steps.history.irregular and not self.length:
             self._say(IRREGULAR)
         order.open()
         return None
 
+    def _explain_lanes(self, count: int) -> None:
+        """Print why the loop has only `count` lanes, if shards share them because of what the stream is."""
+        stream, batching = self._stream, self.order.batching
+        if self._why_one_lane and batching.shards > 1:
+            self._say(f"every worker reads all of {stream.name} as one lane, because {self._why_one_lane}")
+        elif self._why_plain_lanes and count == stream.plain_lanes < batching.filled:
+            self._say(
+                f"{stream.name} is split only as by a DataLoader with num_workers={stream.processes}, because "
+                f"{self._why_plain_lanes}. So several workers read the same files: if steps wait for data, set "
+                f"num_workers={batching.filled}"
+            )
+
     def _survey(self, batch: Draw) -> None:
         before = batch.before
-        reports = _decoded(self._steps.survey(partial(self._look, batch)))
-        progress = lanes.informed(before, reports)
-        if len(before.lanes) > 1 and not any(lane.seen for lane in before.lanes) and not lanes.is_split(reports):
-            self._say(NOT_SPLIT.format(name=self._stream.name))
-            progress = lanes.beginning(before.epoch, before.turn, 1, self.order.batching)
+        said = self._steps.survey(partial(self._look, batch))
+        reports, findings = _decoded(said, Report), _decoded(said, Finding)
+        progress, count = lanes.informed(before, reports), len(before.lanes)
+        if _is_unread(before):
+            self._compare_openings(count, findings)
+            if (wanted := self._choose_lanes(count, reports, findings)) != count:
+                progress = lanes.beginning(before.epoch, before.turn, wanted, self.order.batching)
         self._steps.history.stream = progress
         if not progress.batches and not self.order.next.size:
             raise ConfigurationError(
@@ -176,18 +205,46 @@ class StreamLoader:
                 f"{progress.epoch}, which make no batch: its __iter__ has to begin anew each time that it is called"
             )
 
+    def _compare_openings(self, count: int, findings: Sequence[Finding]) -> None:
+        """Raise ConfigurationError if the first of `count` lanes has other samples on each worker."""
+        if len({finding.opening for finding in findings if finding.opening}) > 1:
+            if comparisons.repeats_itself(replace(self._stream, lanes=count)):
+                raise ConfigurationError(comparisons.DEPENDS_ON_WORKER.format(name=self._stream.name))
+            self._steps.exactness.found = OTHER_SAMPLES
+
+    def _choose_lanes(self, count: int, reports: Sequence[Report], findings: Sequence[Finding]) -> int:
+        """Return how many lanes the loop gets, after a first survey of `count` lanes."""
+        why = max((finding.why_plain_lanes for finding in findings), default="")
+        if not any(report.seen for report in reports):
+            why = splitting.EMPTY
+        if why and count > self._stream.plain_lanes:
+            self._why_plain_lanes = why
+            return self._stream.plain_lanes
+        if count > 1 and not lanes.is_split(reports):
+            self._say(NOT_SPLIT.format(name=self._stream.name))
+            return 1
+        return count
+
     def _look(self, batch: Draw, shard: Shard) -> None:
         numbers = [number for own in batch.spread[shard : shard + 1] for number in own if number in batch.unseen]
         readers = self._opened(batch.before, numbers)
         for number in numbers:
             at = batch.before.lanes[number].read
             readers.ask(batch.before, number, Request(at, at, at, at + batch.sights[number]))
-        for number in numbers:
-            self._note(readers.take(number))
+        answers = {number: readers.take(number) for number in numbers}
+        for answer in answers.values():
+            self._note(answer)
+        if answers and _is_unread(batch.before):
+            opening = 0
+            if not self._is_compared:
+                opening = answers[0].opening if 0 in answers else comparisons.read_opening(readers.stream)
+                self._is_compared = True
+            finding = Finding(opening, max(answer.why_plain_lanes for answer in answers.values()))
+            self._steps.work.found.append(msgspec.json.encode(finding).decode())
 
     def go_past(self, said: Sequence[str] = ()) -> None:
         """The batch is applied, and the members have `said` this in its barrier. Or the script has skipped it."""
-        reports = _decoded(said)
+        reports = _decoded(said, Report)
         if lanes.disagree(reports):
             self._steps.exactness.found = OTHER_SAMPLES
         self.order.go_past(reports)
@@ -202,6 +259,10 @@ class StreamLoader:
                 f"the {count} lanes of {name} had {seen:,} samples together, but its len() is {self.length:,}: see "
                 f"that each sample is in one lane, in docs/streams.md"
             )
+        if not self.length and count > self._stream.plain_lanes and name not in self._counted and self._steps.is_first:
+            self._counted.add(name)
+            if warning := comparisons.compare_count(replace(self._stream, lanes=count), seen):
+                self._say(warning)
         if progress.batches > UNEVEN * batches_in(progress.read, size) + self._stream.processes + 1:
             self._say(
                 f"some of the {count} lanes of {name} end early, so an epoch has more batches, of which the last ones "
@@ -284,5 +345,9 @@ class StreamLoader:
             print(f"orch: {text}", file=sys.stderr, flush=True)
 
 
-def _decoded(said: Sequence[str]) -> list[Report]:
-    return [report for text in said for report in _REPORTS.decode_lines(text)]
+def _is_unread(progress: Progress) -> bool:
+    return not any(lane.seen for lane in progress.lanes)
+
+
+def _decoded(said: Sequence[str], kind: type[Line]) -> list[Line]:
+    return [line for text in said for line in _LINES.decode_lines(text) if isinstance(line, kind)]

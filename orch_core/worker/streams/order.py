@@ -16,15 +16,17 @@ class StreamOrder:
     one, and the open one, which the script may go through several times.
 
     The loop's progress is in the job's history, and so changes when a state arrives. `lanes_each`: for a shard;
-    0: one for all.
+    0: the stream has `fixed_lanes` lanes, whatever the number of shards.
     """
 
     span = PLENTY  # what the loop takes up of its epoch: a joining worker finds a later loop without reading this one
     checksum = 0
 
-    def __init__(self, steps: "Steps", epoch: int, turn: int, batching: Batching, lanes_each: int) -> None:
+    def __init__(
+        self, steps: "Steps", epoch: int, turn: int, batching: Batching, lanes_each: int, fixed_lanes: int = 1
+    ) -> None:
         self._steps, self._loop = steps, (epoch, turn)
-        self._batching, self._lanes_each = batching, lanes_each
+        self._batching, self._lanes_each, self._fixed_lanes = batching, lanes_each, fixed_lanes
         self.usual, self.drop_last = batching.size, batching.drop_last
         self._next: Draw | None = None
         self._open: Draw | None = None
@@ -46,7 +48,7 @@ class StreamOrder:
             and (known.batches or len(known.spread) == batching.filled)
         ):
             return known
-        return lanes.beginning(*self._loop, batching.filled * self._lanes_each or 1, batching)
+        return lanes.beginning(*self._loop, batching.filled * self._lanes_each or self._fixed_lanes, batching)
 
     @property
     def next(self) -> Draw:

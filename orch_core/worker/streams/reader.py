@@ -16,6 +16,7 @@ from torch.utils.data import default_collate
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.protocol.lanes import Lane, Mark, Report
+from orch_core.worker import rank
 from orch_core.worker.loops.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.streams.checksums import checksum
 from orch_core.worker.streams.source import Source, Stream
@@ -43,6 +44,8 @@ class Answer(NamedTuple):
     report: Report
     strayed: bool  # this reader has found other samples than the one before it
     remarks: tuple[str, ...]  # for people
+    opening: int  # the checksum of the lane's first samples; 0 once the reader has dropped them
+    why_plain_lanes: str
 
 
 class Reader:
@@ -73,13 +76,12 @@ class Reader:
         data = self._samples[request.start - first : request.stop - first]
         if data and request.collated:
             data = collate(self._stream, data, self._number, request.start)
-        opening = 0
-        if not first and self._source.knows_its_lane:
-            opening = self._checksums[: OPENING + 1][-1] or 1
+        opening = 0 if first else self._checksums[: OPENING + 1][-1] or 1
+        if_split = opening if opening and self._source.knows_its_lane else 0
         mark = next((mark for mark in reversed(marks) if mark.at + PROOF <= request.moves_to), None)
         seen, found = min(self._end, request.looks_to), self._checksums[request.moves_to - first]
-        report = Report(self._number, seen, seen < request.looks_to, request.moves_to, found, mark, opening)
-        return Answer(data, report, self._strayed, tuple(self._remarks))
+        report = Report(self._number, seen, seen < request.looks_to, request.moves_to, found, mark, if_split)
+        return Answer(data, report, self._strayed, tuple(self._remarks), opening, self._source.why_plain_lanes)
 
     @property
     def _end(self) -> int:
@@ -123,7 +125,8 @@ class Reader:
         if self._end < count:
             raise ConfigurationError(
                 f"lane {self._number} of {self._stream.name} ends after {self._end:,} samples, and had more when it "
-                f"was read before: give every worker, and a resumed job, the same data in the same order"
+                f"was read before: give every worker, and a resumed job, the same data in the same order, and do not "
+                f"split it by the process's rank"
             )
 
     def _read_until(self, position: int) -> None:
@@ -178,7 +181,8 @@ def collate(stream: Stream, samples: list[Any], lane: int, start: int) -> Any:
     generators = Generators.now()
     try:
         seed_sample(seed_of("collate", stream.seed, lane, start))
-        return stream.collate([_own(sample) for sample in samples])
+        with rank.as_zero():
+            return stream.collate([_own(sample) for sample in samples])
     finally:
         generators.put_back()
 

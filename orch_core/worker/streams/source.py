@@ -4,6 +4,7 @@ global random generators of its own. So what it yields depends neither on the pr
 import base64
 import pickle
 import random
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -18,9 +19,10 @@ from torch.utils.data import ChainDataset
 from torch.utils.data._utils import worker as torch_worker
 
 from orch_core.dataplane.tcp import bytes_of
+from orch_core.worker import rank
 from orch_core.worker.loops.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.state.carried import decode, encode
-from orch_core.worker.streams import libraries
+from orch_core.worker.streams import libraries, splitting
 from orch_core.worker.streams.copies import check_apart, copy_of, parts_of
 
 STATES_LIMIT = 16 << 20  # characters, of all lanes together: they travel in a barrier
@@ -44,6 +46,11 @@ class Stream:
     def name(self) -> str:
         return type(self.dataset).__name__
 
+    @property
+    def plain_lanes(self) -> int:
+        """The number of lanes that a DataLoader with the script's `num_workers` reads."""
+        return self.processes or 1
+
 
 class LaneInfo:
     """What `get_worker_info()` returns. It notes whether it is asked something by which a stream can be split."""
@@ -51,11 +58,14 @@ class LaneInfo:
     def __init__(self, info: torch_worker.WorkerInfo) -> None:
         self._info = info
         self.asked = False
+        self.splitters: set[str] = set()  # the packages that have read `num_workers`
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
         self.asked |= name in ("id", "num_workers", "dataset")
+        if name == "num_workers":
+            self.splitters.add(str(sys._getframe(1).f_globals.get("__name__")).partition(".")[0])
         return getattr(self._info, name)
 
 
@@ -69,7 +79,8 @@ class Source:
         self._dataset = copy_of(stream.dataset)
         parts = parts_of(self._dataset)
         libraries.make_repeatable(parts, stream.seed, stream.epoch)
-        libraries.fit_to_lane(parts, lane, stream.lanes, stream.processes or 1)
+        libraries.fit_to_lane(parts, lane, stream.lanes, stream.plain_lanes)
+        self._maps = splitting.BatchedMaps(parts if stream.lanes > stream.plain_lanes else ())
         self.why_no_state = libraries.why_no_state(parts)
         self._seed = (seed_of("lanes", stream.seed) >> 2) + lane  # some data sets subtract the id, for a common seed
         info = torch_worker.WorkerInfo(id=lane, num_workers=stream.lanes, seed=self._seed, dataset=self._dataset)
@@ -78,7 +89,7 @@ class Source:
 
     @contextmanager
     def surroundings(self) -> Iterator[None]:
-        with _SURROUNDINGS:
+        with _SURROUNDINGS, rank.as_zero():
             generators, info = Generators.now(), torch_worker._worker_info
             torch_worker._worker_info = self._info  # type: ignore[assignment]  # it has the same attributes
             if self._generators is None:
@@ -125,12 +136,20 @@ class Source:
             return ""
         return text
 
+    @property
+    def why_plain_lanes(self) -> str:
+        """What reading has shown against giving the stream more lanes than a DataLoader does, or ""."""
+        if self._maps.change_rows:
+            return splitting.REGROUPS
+        return splitting.SPLIT_TWICE if self._info and splitting.is_split_twice(self._info.splitters) else ""
+
     @cached_property
     def knows_its_lane(self) -> bool:
         """After its first sample. Streams that it is made of may not have begun, so each of them is tried."""
         if self._info is None or self._stream.lanes == 1 or not self._info.asked:
             return False
-        chains = [part for part in parts_of(self._stream.dataset) if isinstance(part, ChainDataset)]
+        parts = parts_of(self._stream.dataset)
+        chains = [part for part in parts if isinstance(part, ChainDataset) or libraries.is_webdataset_mix(part)]
         return all(self._splits(inner) for chain in chains for inner in chain.datasets)
 
     def _splits(self, dataset: Any) -> bool:
