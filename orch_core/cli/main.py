@@ -61,7 +61,7 @@ def _plugin_verbs() -> dict[str, str]:
 
     found = sorted(entry_points(group="orch.command"), key=lambda entry: entry.name)
     return {
-        entry.name: entry.dist.metadata.get("Summary", "").rstrip(".") + "." if entry.dist else ""
+        entry.name: _sentence(str(entry.dist.metadata.json.get("summary", ""))) + "." if entry.dist else ""
         for entry in found
         if entry.name not in VERBS
     }

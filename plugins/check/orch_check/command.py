@@ -17,7 +17,7 @@ WARNINGS = {
 
 
 @click.command("check", context_settings={"allow_interspersed_args": False}, options_metavar="[OPTIONS]")
-@click.option("--steps", type=click.IntRange(2), default=10, metavar="N", help="Optimizer steps to compare.  [10]")
+@click.option("--steps", type=click.IntRange(3), default=10, metavar="N", help="Optimizer steps to compare.  [10]")
 @click.option(
     report.ACCEPT,
     "accept_shards",

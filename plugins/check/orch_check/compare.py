@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from orch_check.trace import MAIN, Sketch, Step, Trace
+from orch_check.trace import MAIN, REPLACEMENT, Sketch, Step, Trace, place_of
 
 GRADIENTS, WEIGHTS = "gradients", "weights"
 TOLERANCE = 2e-3
@@ -107,9 +107,8 @@ def compare_kill(
 
     `ended` is False if the job with the kill has failed, so that it lacks steps.
     """
-    pairs = [
-        pair for worker, trace in killed.items() for pair in _by_position(calm.get(_first_life(worker), Trace()), trace)
-    ]
+    references = {place_of(worker): trace for worker, trace in calm.items()}
+    pairs = [pair for worker, trace in killed.items() for pair in _by_position(references[place_of(worker)], trace)]
     series = _measure(sorted(pairs, key=lambda pair: pair[0]))
     before = {  # the killed worker has recorded nothing that the kill could affect
         quantity: max(found.relative for found in measured)
@@ -128,6 +127,9 @@ def compare_kill(
             result.not_compared.append(f"{quantity} after the kill, because it differs between two equal jobs")
         elif found := next((found for found in measured if found.relative > limit), None):
             result.differences.append(found)
+    replaced = _by_position(calm[MAIN], killed.get(REPLACEMENT, Trace()))
+    if ended and (missing := {name for _, one, other in replaced for name in one.logged.keys() - other.logged.keys()}):
+        result.not_compared.append(f"{', '.join(sorted(missing))} at steps where the replacement has not logged them")
     last = max(step.position for trace in killed.values() for step in trace.steps)
     if ended and last != (expected := max(step.position for step in calm[MAIN].steps)):
         result.differences.append(_count_difference(expected[0], last[0]))
@@ -141,10 +143,6 @@ def _count_difference(one: int, other: int) -> Difference:
 
 def _limit(quantity: str, tolerance: float) -> float:
     return max(tolerance, WEIGHT_TOLERANCE) if quantity == WEIGHTS else tolerance
-
-
-def _first_life(worker: str) -> str:
-    return f"{worker.partition('.')[0]}.1"
 
 
 def _by_position(one: Trace, other: Trace) -> list[tuple[int, Step, Step]]:

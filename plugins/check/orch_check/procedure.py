@@ -64,13 +64,14 @@ class Check:
         killed = self._run(
             f"two workers, w0 killed after step {after}", workers=True, kill_after=after, stop_at=stop_at
         )
+        positions = {step.position for step in main.steps[after + 1 :]}  # the survivor finishes the open step alone
         comparison = compare.Comparison()
         if killed.traces.get(MAIN, Trace()).steps:
             comparison = compare.compare_kill(calm.traces, killed.traces, tolerance, ended=not killed.failure)
         result.not_compared += comparison.not_compared
         if comparison.differences or killed.failure:
             result.findings.append(report.kill_finding(comparison, killed.failure, killed.output, lossy=self.lossy))
-        elif all(step.position[0] < 0 for step in killed.traces.get(REPLACEMENT, Trace()).steps):
+        elif positions.isdisjoint(step.position for step in killed.traces.get(REPLACEMENT, Trace()).steps):
             result.error = Error(
                 NOT_CHECKED,
                 "The kill could not be tested, because the replacement worker made no step before the run ended: let "
@@ -114,6 +115,9 @@ class Check:
 def _job_error(job: Outcome) -> Error | None:
     if job.failure:
         message = f"The script runs under plain Python, but not on two workers: {job.failure}. Fix the error above."
+        return Error(NOT_CHECKED, message, job.output)
+    if any(not worker.endswith(".1") for worker in job.traces):
+        message = "A worker has died in the job without a kill. Check that this machine has memory for two workers."
         return Error(NOT_CHECKED, message, job.output)
     if all(step.position[0] < 0 for step in job.traces.get(MAIN, Trace()).steps):
         message = (

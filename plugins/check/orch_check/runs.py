@@ -15,10 +15,10 @@ from typing import Any
 
 from orch_check import sandbox
 from orch_check.probe import trackers
-from orch_check.trace import VARIABLE, Instructions, Trace, TraceReader
+from orch_check.trace import PLAIN, VARIABLE, Instructions, Trace, TraceReader, place_of
 from orch_core.contracts.errors import ConfigurationError
 
-WORKERS = 2
+PLACES = {"w0", "w1"}
 POLL_S = 0.05
 KEPT_VARIABLES = ("ORCH_COLD_START", "ORCH_LOG")  # the other ORCH_ variables name the user's jobs and checkpoints
 DROPPED_VARIABLES = ("ORCH_", "OTEL_", "MLFLOW_")
@@ -78,7 +78,7 @@ def run(setup: Setup, folder: Path, progress: Callable[[int], None], *, workers:
             start_new_session=True,
         )
     try:
-        failure = _follow(process, reader, WORKERS if workers else 1, setup.timeout_s, progress)
+        failure = _follow(process, reader, PLACES if workers else {PLAIN}, setup.timeout_s, progress)
         lines = (shared / "output").read_text(errors="replace").splitlines()
     finally:
         process.kill()
@@ -105,7 +105,7 @@ def _job(setup: Setup) -> list[str]:
     """Return the command of a job in which a replacement has to join and compute before training continues."""
     return [
         *(sys.executable, "-P", "-m", "orch_core.cli.main", "run", "--job", "check", "--seed", str(setup.seed)),
-        *("--workers", str(WORKERS), "--min-workers", str(WORKERS), "--deal", "equal", "--check-every", "1"),
+        *("--workers", "2", "--min-workers", "2", "--deal", "equal", "--check-every", "1"),
         *("--coordinators", "1", "--checkpoint", "off", *setup.run_options, *setup.script),
     ]
 
@@ -130,18 +130,18 @@ def _environment(setup: Setup, shared: Path, *, workers: bool) -> dict[str, str]
 def _follow(
     process: "subprocess.Popen[bytes]",
     reader: TraceReader,
-    count: int,
+    places: set[str],
     timeout_s: float,
     progress: Callable[[int], None],
 ) -> str:
-    """Wait until `count` processes have been stopped or the run has ended, and return why it has failed, or ""."""
+    """Wait until the probe has stopped all `places` or the run has ended. Return why it has failed, or ""."""
     deadline = time.monotonic() + timeout_s
     while True:
         code = process.poll()
         if reader.read():
             deadline = time.monotonic() + timeout_s
             progress(max(len(trace.steps) for trace in reader.traces.values()))
-        if code == 0 or sum(trace.stopped_at is not None for trace in reader.traces.values()) >= count:
+        if code == 0 or places <= {place_of(name) for name, trace in reader.traces.items() if trace.stopped_at}:
             return ""
         if code is not None:
             return f"it ended with exit code {code}" if code > 0 else f"it was ended by signal {-code}"

@@ -76,6 +76,11 @@ class TraceReader:
         return grew
 
 
+def place_of(process: str) -> str:
+    """Return a worker's name without its life: w0 for w0.2."""
+    return process.partition(".")[0]
+
+
 def _add(trace: Trace, record: dict[str, Any]) -> None:
     match record:
         case {"position": [made, earlier]}:

@@ -35,6 +35,7 @@ def check(tmp_path):
             pytest.skip(done.stderr)
         assert "Running: plain Python" in done.stderr
         assert not list(folder.iterdir())
+        print(done.stdout)  # shown if the test fails
         report = json.loads(done.stdout)
         assert report["exit_code"] == done.returncode
         return report
@@ -103,6 +104,7 @@ def test_workers_that_disagree_without_a_kill_do_not_pass(check):
     [
         ("", "counter kept"),
         ("", "short"),
+        ("", "break"),
         ("--sync paramserver --seed 3 --shards 3", ""),
         ("--isolation read-only", ""),
     ],

@@ -158,6 +158,10 @@ def test_what_the_survivor_logs_right_after_the_kill_counts():
     assert found(kill(trace(steps=range(5, 11)), survivor)) == {LOSS: 4}
 
 
+def test_a_value_that_the_replacement_does_not_log_is_named():
+    assert LOSS in kill(trace(steps=range(5, 11), logged=lambda step: {})).not_compared[0]
+
+
 def test_jobs_that_differ_before_the_kill_are_told_apart():
     assert kill(trace(steps=range(5, 11)), calm=trace(lambda step: 0.1)).before_kill
 

@@ -25,7 +25,7 @@ LOCKED_FLAGS = os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC  # a remount must repea
 SIOCSIFFLAGS, IFF_UP = 0x8914, 1
 KERNEL = (Path("/dev"), Path("/proc"), Path("/sys"))  # passed through
 SHARED_MEMORY = Path("/dev/shm")
-LARGEST_COPY = 16 << 20  # bytes of a file in a rebuilt folder; a larger one is read-only
+LARGEST_COPY = 16 << 20  # bytes of a file in a rebuilt output folder; other files in rebuilt folders are read-only
 
 
 def enter(folder: Path, command: Sequence[str], *, network: bool) -> None:
@@ -65,17 +65,17 @@ class _View:
         trial.mkdir()
         self._layers.mkdir()
         try:
-            self._overlay(trial, trial)
+            self._overlay(self._folder, trial)
         except OSError:
             _mount(Path("tmpfs"), self._layers, "tmpfs", 0)
-            self._overlay(trial, trial)
+            self._overlay(self._folder, trial)
 
     def _mirror(self, source: Path) -> None:
         target = self._inside(source)
         if source.is_symlink():
             target.symlink_to(source.readlink())
         elif source.is_file():
-            if source.stat().st_size <= LARGEST_COPY:
+            if source.parent in self._outputs and source.stat().st_size <= LARGEST_COPY:
                 shutil.copy2(source, target)
             else:
                 target.touch()

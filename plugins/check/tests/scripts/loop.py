@@ -38,4 +38,6 @@ for _ in run.epochs(1 if has("short") else 5):
             model[0].weight.grad += 0.01 * torch.from_numpy(private.standard_normal((16, 8))).float()
         optimizer.step()
         count += 1
+        if has("break") and run.step % 3 == 0:
+            break
 run.save("model.pt", model.state_dict())
