@@ -36,6 +36,12 @@ def declared() -> list[click.Parameter]:
             envvar="ORCH_SHARDS",
             callback=_checked_by(checks.cuts),
         ),
+        click.Option(
+            ["--per-worker-batches"],
+            is_flag=True,
+            help="For scripts with the Trainer, Accelerate or Lightning: give each worker a whole batch, as torchrun "
+            "does. The global batch stays as it is at the job's first start. Default: all workers share one batch.",
+        ),
         _stored("--seed", "S", "Seed of all random numbers.", checks.seed, type=int, envvar="ORCH_SEED"),
         _stored("--sync", "NAME", "Plugin that exchanges gradients."),
         click.Option(

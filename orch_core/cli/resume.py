@@ -39,6 +39,7 @@ class Resumed:
     has_finished: bool = False
     spoilt: str = ""  # a weight that is not finite in newer ones
     further: Run | None = None
+    per_worker_batches: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +62,8 @@ class Left:
         further = self.runs.further_than(run) if which is None else None
         step = manifests.step_of(names[-1]) or run.step
         has_finished = run.has_finished and names[-1] == run.latest
-        return Resumed(self.job, seed, self.checkpoint, names, step, has_finished, run.spoilt, further)
+        batches = int(run.manifest.get("per_worker_batches", 0))
+        return Resumed(self.job, seed, self.checkpoint, names, step, has_finished, run.spoilt, further, batches)
 
 
 def find(root: Path, job: str | None, script: str, which: str | None = None) -> Resumed:

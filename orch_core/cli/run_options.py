@@ -41,7 +41,7 @@ OF_TORCHRUN = {
     "--rdzv-id": _SEVERAL,
     "--standalone": "leave it out",
 }
-STORED = frozenset(DEFAULTS.__dataclass_fields__) - {"resume", "auto_resume"}  # these flags have other values there
+STORED = frozenset(DEFAULTS.__dataclass_fields__) - {"resume", "auto_resume", "per_worker_batches"}  # other types there
 WAYS_TO_RESUME = ("--resume", "--resume-from", "--auto-resume")
 DASHBOARD_TELEMETRY = "otlp"  # what feeds a dashboard
 
@@ -183,6 +183,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
     if resumed is not None:
         seed = resumed.seed if is_default(ctx, "seed") else asked.seed
         asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)
+    asked = _with_batches(asked, given, resumed)
     if on is not None and (given["resume"] or given["auto_resume"]):  # each host looks for what it has
         asked = replace(asked, resume=(NEWEST,), auto_resume=given["auto_resume"])
     if given.get("dashboard"):
@@ -224,6 +225,19 @@ def _workers(given: Mapping[str, Any]) -> dict[str, Any]:
         "cuts": cuts[1:],
         "fixed_shards": fixed,
     }
+
+
+def _with_batches(spec: JobSpec, given: Mapping[str, Any], resumed: "Resumed | None") -> JobSpec:
+    """Apply --per-worker-batches, which fixes the number of shards for all runs of a job."""
+    wanted = spec.shards if given["per_worker_batches"] else 0
+    count = wanted if resumed is None else resumed.per_worker_batches
+    if wanted and not count:
+        checks.refuse("the job began without --per-worker-batches, and its global batch cannot change: leave it out")
+    if not count:
+        return spec
+    if spec.cuts or (spec.fixed_shards and spec.shards != count):
+        checks.refuse(f"with --per-worker-batches the job keeps its {count} shards: give --shards {count}, or none")
+    return replace(spec, per_worker_batches=count, shards=count, fixed_shards=True)
 
 
 def _checkpoints(ctx: click.Context, location: str) -> dict[str, Any]:

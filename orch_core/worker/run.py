@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 import torch
 
+from orch_core.contracts.errors import ConfigurationError
 from orch_core.worker.loops.evaluation import Evaluation
 from orch_core.worker.loops.iterables import Batches, Epochs
 from orch_core.worker.loops.training_loader import TrainingLoader
@@ -28,10 +29,16 @@ def init() -> "Run":
 
     In a worker of a job this attaches to what ``orch run`` has started; in plain Python it is a job of one.
     """
+    run = current()
+    run._session.begin()
+    return run
+
+
+def current() -> "Run":
+    """Return this process's run without starting it. Under plain Python, create it on the first call."""
     global _run
     if _run is None:
         _run = Run(Session.alone(read_setting()))
-    _run._session.begin()
     return _run
 
 
@@ -121,6 +128,11 @@ class Run:
         `start`, `samples_read`: the epoch, and how many of its samples to leave out, with which a new job begins. For
         what was trained before in another way: a job that is resumed knows where it stands.
         """
+        if self._session.setting.spec.per_worker_batches:
+            raise ConfigurationError(
+                "--per-worker-batches is for scripts with the Trainer, Accelerate or Lightning: leave it out, and give "
+                "run.loader() or run.batches() the global batch size"
+            )
         return self._session.loops.make_epochs(count, steps, start, samples_read)
 
     def loader(

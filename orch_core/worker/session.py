@@ -61,6 +61,7 @@ class Session:
             "args": manifests.digest(spec.args),
             "torch": torch.__version__,
             "keep_best": spec.keep_best,
+            "per_worker_batches": spec.per_worker_batches,
         }
         self._checkpoints = Checkpoints(
             self._open_checkpoints if spec.checkpoint else None,
@@ -86,6 +87,7 @@ class Session:
         self._summary = SummaryFile(setting)
         self._announced = False
         self._begun = False
+        self.at_script_end: list[Callable[[], None]] = []  # called if the script ends without an exception
 
     @classmethod
     def alone(cls, setting: Setting) -> "Session":
@@ -107,13 +109,14 @@ class Session:
         atexit.register(session._at_exit)
         return session
 
-    def begin(self) -> None:
-        """The script has called ``init()``."""
+    def begin(self, *, seeds: bool = True) -> None:
+        """Start the session, for ``orch.init()``. Framework adapters pass `seeds=False` to keep the script's seed."""
         if not self._begun:
             self._begun = True
             self._facts["source"] = _source()
             torch.set_num_threads(self.setting.spec.threads)
-            self.seed_all()
+            if seeds:
+                self.seed_all()
             self._handover.tell(doing="building the model")
 
     def seed_all(self) -> None:
@@ -279,6 +282,8 @@ class Session:
 
     def settle(self) -> None:
         """The script has ended without an exception: wait for the end of training if its loops were left."""
+        for callback in self.at_script_end:
+            callback()
         self.loops.settle()
 
     def _at_exit(self) -> None:

@@ -44,7 +44,7 @@ def collate_by_rank(samples):
     return torch.tensor(samples) + own_rank()
 
 
-@pytest.mark.parametrize(("dataset", "processes"), [(ByRank(47), 0), (ByRank(47), 1), (IndexedByRank(), 1)])
+@pytest.mark.parametrize(("dataset", "processes"), [(ByRank(47), 0), (ByRank(47), 1), (IndexedByRank(), 0), (IndexedByRank(), 1)])
 def test_a_data_set_is_read_as_by_rank_0(alone, monkeypatch, capsys, dataset, processes):
     expected = plain(dataset, 10)
     monkeypatch.setenv("RANK", "2")

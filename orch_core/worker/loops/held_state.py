@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from orch_core.checkpoints import manifests
 from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Made, Shard, Step
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
 from orch_core.dataplane.engine import Engine
@@ -49,7 +50,7 @@ class HeldState:
         checkpoints: Checkpoints,
         carried: CarriedValues,
     ) -> None:
-        self._seed = spec.seed
+        self._seed, self._per_worker_batches = spec.seed, spec.per_worker_batches
         self._handover, self._stepper = handover, stepper
         self._prepared = prepared
         self._checkpoints = checkpoints
@@ -228,6 +229,9 @@ class HeldState:
             if nobody_trains:
                 self._handover.tell_now(starts_anew=True, unread=self._checkpoints.unread)
             return
+        if (count := stored.facts.get("per_worker_batches", 0)) != self._per_worker_batches:
+            how = f"with --per-worker-batches --shards {count}" if count else "without --per-worker-batches"
+            raise ConfigurationError(f"checkpoint {stored.name} has another global batch: resume it {how}")
         snapshot, resumed = stored.snapshot, None
         if self._checkpoints.is_foreign(stored):  # this job counts orders anew
             resumed = fitted(self._prepared, stored)

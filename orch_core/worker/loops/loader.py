@@ -19,6 +19,7 @@ from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.tcp import bytes_of
 from orch_core.protocol.sample_order import check_batch, cut
+from orch_core.worker import rank
 from orch_core.worker.loops.pool import Pool
 from orch_core.worker.loops.samples import Samples, ShardSamples
 from orch_core.worker.loops.sampling import ReadingOrder, Sampling, checksum
@@ -145,6 +146,11 @@ class Loader:
         self.taste = 0 if self._fast else taste(loaded)
         return moved(loaded, self._device, pin=self._pin)
 
+    def tastes(self, start: int, shards: int, shard: Shard) -> set[int]:
+        """Load a shard of an earlier batch again, and return the checksums that it may have had then."""
+        self.load(self.task(start, shards, shard))
+        return {self.taste}
+
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
         """For a trip whose gradient does not count. `other`: the script did not like the task's own samples."""
         return self.load(replace(task, samples=self.whole(task.start)[-len(task.samples) :]) if other else task)
@@ -182,6 +188,7 @@ def check_processes(num_workers: int) -> None:
         raise ConfigurationError(f"num_workers is {num_workers!r}: it is a number of processes, 0 for none")
 
 
+@rank.as_zero()
 def samples_in(dataset: Any) -> int:
     """The data set's length. Raises LoopError for what is not map-style."""
     if isinstance(dataset, torch.utils.data.DataLoader):

@@ -361,10 +361,9 @@ class Loops:
         if decision is None or not decision.taste or (before := decision.parts[0].cursor) is None:
             return
         start = before.offset - self._first
-        if before.epoch == self.epoch and start >= 0 and len(loader.order.batch(start)) == before.size:
-            loader.load(loader.task(start, decision.shards, REHEARSED))
-            if loader.taste not in (0, decision.taste):
-                self.steps.exactness.found = OTHER_DATA
+        is_there = before.epoch == self.epoch and start >= 0 and len(loader.order.batch(start)) == before.size
+        if is_there and not loader.tastes(start, decision.shards, REHEARSED) & {0, decision.taste}:
+            self.steps.exactness.found = OTHER_DATA
 
     def _start_of(self, cursor: Cursor) -> int:
         """Where in the present loop the script continues; the loop's end if it continues after this loop."""

@@ -15,12 +15,9 @@ from typing import Any
 
 from torch.utils.data import _utils as torch_data
 
-from orch_core.contracts.ids import Shard
 from orch_core.worker.loops import processes
 from orch_core.worker.loops.processes import ENDS_WITHIN_S, Failed, Process
-from orch_core.worker.loops.samples import Samples, ShardSamples
-
-Key = tuple[int, int, Shard]  # epoch, batch and shard
+from orch_core.worker.loops.samples import Key, Samples, ShardSamples
 
 
 class Pool:

@@ -5,10 +5,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from orch_core.contracts.ids import Shard
+from orch_core.worker import rank
 from orch_core.worker.loops.seeds import sample_seed, seed_of, seed_sample
 
 FEW = 2  # samples of a trip that does not count: BatchNorm wants more than one
 NO_SHARD = Shard(-1)
+
+Key = tuple[int, int, Shard, tuple[range, ...]]  # epoch, batch, shard and pieces
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,10 +23,11 @@ class ShardSamples:
     shard: Shard
     samples: Sequence[Any]
     start: int = 0  # of the batch
+    pieces: tuple[range, ...] = ()  # positions in the batch; if given, each piece is collated separately
 
     @property
-    def key(self) -> tuple[int, int, Shard]:
-        return self.epoch, self.batch, self.shard
+    def key(self) -> Key:
+        return self.epoch, self.batch, self.shard, self.pieces
 
 
 class Samples:
@@ -49,8 +53,20 @@ class Samples:
             self.dataset is other.dataset and self.num_workers == other.num_workers and self._collate is other._collate
         )
 
+    @rank.as_zero()
     def load(self, task: ShardSamples, *, seeded: bool = True) -> Any:
-        """Exceptions of the data set carry a note that names the sample."""
+        """Return the collated samples, or a list with one collated value for each of the task's pieces."""
+        items = self.read(task, seeded=seeded)
+        if seeded:
+            seed_sample(seed_of("collate", self.seed, task.epoch, task.batch, task.shard))
+        if not task.pieces:
+            return self._collate(items)
+        first = task.pieces[0].start
+        return [self._collate(items[piece.start - first : piece.stop - first]) for piece in task.pieces]
+
+    @rank.as_zero()
+    def read(self, task: ShardSamples, *, seeded: bool = True) -> list[Any]:
+        """Return the samples uncollated. An exception of the data set gets a note that names the sample."""
         items = []
         for index in task.samples:
             if seeded:
@@ -61,6 +77,4 @@ class Samples:
                 place = f"shard {task.shard} of batch {task.batch} in epoch {task.epoch}"
                 error.add_note(f"(sample {index} of the data set, read for {place})")
                 raise
-        if seeded:
-            seed_sample(seed_of("collate", self.seed, task.epoch, task.batch, task.shard))
-        return self._collate(items)
+        return items

@@ -18,6 +18,7 @@ from torch.utils.data.distributed import DistributedSampler
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.protocol.sample_order import batch_from, batches_in, epoch_order
+from orch_core.worker import rank
 from orch_core.worker.loops.seeds import Generators, seed_of, seed_sample
 
 
@@ -146,6 +147,7 @@ def checksum(samples: Sequence[Any], before: int = 0) -> int:
         return zlib.crc32(repr(samples).encode(), before)
 
 
+@rank.as_zero()
 def _drawn(sampler: Iterable[Any], seed: int, epoch: int) -> list[Any]:
     """Everything that it gives, from the job's seed. Leaves the script's generators as they were."""
     before, value = Generators.now(), seed_of("sampler", seed, epoch)

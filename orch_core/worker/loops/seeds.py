@@ -83,6 +83,15 @@ class Generators(NamedTuple):
     def now(cls) -> "Generators":
         return cls(torch.default_generator.get_state(), np.random.get_state(), random.getstate())
 
+    @classmethod
+    def seeded(cls, seed: int) -> "Generators":
+        """Return the state that the generators would have after seeding, and leave them as they are."""
+        before = cls.now()
+        seed_sample(seed % 2**64)
+        found = cls.now()
+        before.put_back()
+        return found
+
     def moved(self, other: "Generators") -> set[str]:
         """Those that have another state there."""
         same_numpy = all(np.array_equal(one, two) for one, two in zip(self.numpy, other.numpy, strict=True))

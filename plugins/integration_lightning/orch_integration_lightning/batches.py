@@ -1,28 +1,34 @@
-"""The Trainer's training data: one *global batch* for each step, of which each worker computes its part.
+"""The Trainer's training data.
 
-A global batch is what the script has in a step: the loader's `batch_size`, times `accumulate_grad_batches`, times the
-devices that the Trainer asks for. The loader's own batches are its *micro-batches*. A worker's part is cut where a
-micro-batch ends, so that no device has to hold more samples at once than the script says.
+The Trainer's loop runs as ever, with the script's own `accumulate_grad_batches` and limits. In place of each batch of
+the loader it gets a :class:`Placeholder`. The first one of an optimizer step makes this worker compute its share of
+the whole step.
 """
 
+import functools
+import math
+import os
 from collections.abc import Callable, Generator, Iterator
-from dataclasses import dataclass
-from functools import partial
-from itertools import islice
 from typing import Any, NoReturn
 
-import torch
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sampler
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data.distributed import DistributedSampler
 
-from orch_core import Run
+from orch_core.adapters import Training
 from orch_core.contracts.errors import ConfigurationError
 
+ENDLESS = 2**48  # batches
 
-class GlobalBatch:
-    """What the Trainer's loop and its hooks take for the batch of a step."""
 
-    def __init__(self, batch: Any) -> None:
-        self.batch, self.size = batch, int(batch.size)
+class Placeholder:
+    """What the Trainer's loop and its hooks get in place of a batch.
+
+    `number` counts within the step. A step in the middle of an epoch has `accumulate_grad_batches` of them, by which
+    the loop knows when to call the optimizer. Those beyond the end of a short step are padding, and have no `size`.
+    """
+
+    def __init__(self, batch: Any, number: int, size: int) -> None:
+        self.batch, self.number, self.size = batch, number, size
 
     def _refuse(self, *_: Any) -> NoReturn:
         raise ConfigurationError(
@@ -33,115 +39,95 @@ class GlobalBatch:
     __getitem__ = __iter__ = __len__ = __contains__ = _refuse
 
 
-@dataclass(frozen=True, slots=True)
-class Piece:
-    """Samples of one micro-batch that a pass computes at once."""
-
-    inputs: Any
-    size: int
-    share: float  # of that micro-batch
-
-
-class Order(Sampler[int]):
-    """What the script's loader reads in an epoch. It follows from the epoch.
-
-    On one process a shuffled loader draws from the script's own generator, and so does each loader that is gone
-    through, once. That is repeated here: a model that draws nothing itself sees the same batches. `validations`: how
-    many times other loaders have been gone through before an epoch.
-    """
-
-    def __init__(self, sampler: Any, length: int, validations: Callable[[int], int]) -> None:
-        self._sampler, self._length, self._validations = sampler, length, validations
-        self._epoch, self._state = 0, torch.get_rng_state()
-
-    def set_epoch(self, epoch: int) -> None:
-        """orch calls it."""
-        self._epoch = epoch
-        if callable(set_epoch := getattr(self._sampler, "set_epoch", None)):
-            set_epoch(epoch)
-
-    def __len__(self) -> int:
-        return self._length
-
-    def __iter__(self) -> Iterator[int]:
-        torch.set_rng_state(self._state)
-        own = 2 if isinstance(self._sampler, RandomSampler) else 1
-        for _ in range(self._epoch * own + self._validations(self._epoch) + 1):
-            torch.empty((), dtype=torch.int64).random_()
-        return islice(iter(self._sampler), self._length)
-
-
 class TrainBatches:
     """In place of the script's DataLoader.
 
-    `accumulate`, `devices`, `limit`: as the Trainer was given them. `validations`: see :class:`Order`; it gets the
-    length of an epoch, too. `next_epoch`: begins the job's next one, if there is one.
+    Args:
+        devices: The number of devices that the script asks for, by which the batch is multiplied.
+        next_epoch: Begins the job's next epoch, and returns False if there is none.
     """
 
-    sampler: Any
-
     def __init__(
-        self,
-        run: Run,
-        loader: DataLoader[Any],
-        accumulate: int,
-        *,
-        devices: int,
-        limit: int | float,
-        validations: Callable[[int, int], int],
-        next_epoch: Callable[[], bool],
+        self, trainer: Any, training: Training, loader: Any, *, devices: int, next_epoch: Callable[[], bool]
     ) -> None:
-        _check(loader)
-        self._run, self._collate, self._next_epoch = run, loader.collate_fn, next_epoch
-        own = loader.batch_sampler
-        assert isinstance(own, BatchSampler)
-        self.dataset, self.sampler, self.accumulate = loader.dataset, own.sampler, accumulate
-        self._micro_size = own.batch_size * devices
-        self.batch_size = self._micro_size * accumulate
-        self._options: dict[str, Any] = {
-            "batch_size": self.batch_size,
-            "collate_fn": list if accumulate > 1 else loader.collate_fn,
-            "num_workers": loader.num_workers,
-            "pin_memory": loader.pin_memory and accumulate == 1,
-            "persistent_workers": loader.persistent_workers,
-        }
+        self._trainer, self._training, self._plain, self._next_epoch = trainer, training, loader, next_epoch
+        self.accumulate = int(trainer.accumulate_grad_batches)
+        is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
+        self.is_stream = is_plain and isinstance(loader.dataset, IterableDataset)
+        devices = 1 if training.ranks else devices
+        is_indexed = is_plain and not self.is_stream and loader.batch_sampler is not None
+        self.steps = training.loader(
+            loader,
+            self.accumulate,
+            is_plain=is_plain,
+            batch_sampler=_batch_sampler(trainer, loader, training.ranks, devices) if is_indexed else None,
+            size_factor=devices,
+            other_loops=functools.partial(_validations, trainer),
+        )
+        self.batch_size = (getattr(loader, "batch_size", None) or 0) * devices * self.accumulate
+        self._length, limit = self.steps.micro_batches, trainer.limit_train_batches
+        self._limit = limit if isinstance(limit, int) else ENDLESS if limit == 1.0 else int(limit * self._length)
+        if not self.is_stream:
+            self.steps.limit = self._limit = min(self._limit, self._length)
+        elif self._limit < ENDLESS and (not self._limit or self._limit % self.accumulate):
+            raise ConfigurationError(
+                f"limit_train_batches={limit} makes no whole number of steps of this stream: give it a multiple of "
+                f"accumulate_grad_batches={self.accumulate}"
+            )
         self._open: Generator[Any] | None = None
-        self._is_whole = False  # the newest batch is its epoch's last one
-        self.given = 0  # batches of the present epoch, by the job
-        self._options |= self._reading(loader, limit, validations)
+        self._is_whole = False  # the newest step is its epoch's last one
+        self.given = 0  # steps of the present epoch, by the job
 
-    def _reading(self, loader: Any, limit: int | float, validations: Callable[[int, int], int]) -> dict[str, Any]:
-        """Which samples an epoch has, as arguments of `run.batches`."""
-        self.samples = self._limited(len(self.sampler), limit, drop_last=loader.batch_sampler.drop_last)
-        return {"sampler": Order(self.sampler, self.samples, partial(validations, len(self)))}
+    def __len__(self) -> int:
+        if not self._length:
+            raise TypeError("this stream does not know its length")
+        return int(self._length)
 
-    def _limited(self, rows: int, limit: int | float, *, drop_last: bool) -> int:
-        whole = rows - rows % self._micro_size if drop_last else rows
-        count = -(-whole // self._micro_size)
-        most = min(limit, count) if isinstance(limit, int) else int(limit * count)
-        return min(whole, most * self._micro_size)
+    def __getattr__(self, name: str) -> Any:
+        if name in ("state_dict", "load_state_dict"):  # orch knows the place in the data
+            raise AttributeError(name)
+        return getattr(self._plain, name)
+
+    @property
+    def micro_batches(self) -> int:
+        """The most that an epoch has."""
+        return int(self._limit)
 
     @property
     def longest(self) -> int:
-        """No epoch has more batches."""
-        return len(self)
+        """The most steps that an epoch has."""
+        return -(-self.micro_batches // self.accumulate)
 
-    def __len__(self) -> int:
-        return -(-self.samples // self.batch_size)
+    def __iter__(self) -> Iterator[Placeholder]:
+        self._trainer.fit_loop._data_fetcher.prefetch_batches = 0  # it would begin a step before the last one is over
+        return self._placeholders()
 
-    def __iter__(self) -> Iterator[GlobalBatch]:
-        """One epoch. It ends early if there is no other one, or if this worker has joined later."""
+    def _placeholders(self) -> Iterator[Placeholder]:
+        """Yield one epoch. If this worker receives a state from a later one, continue there."""
         self.finish()
         while self._next_epoch():
-            self._open = iter(self._run.batches(self.dataset, **self._options))  # type: ignore[assignment]
-            assert self._open is not None
+            self._open = self._training.batches(self.steps)
             for batch in self._open:
                 self.given, self._is_whole = self.given + 1, batch.is_last
-                yield GlobalBatch(batch)
+                is_last, count = batch.is_last or self.given >= self.longest, self._training.micro_batches
+                sizes = [*self._training.sizes[:count], *[0] * (0 if is_last else self.accumulate - count)]
+                for number, size in enumerate(sizes):
+                    self._announce(is_last=is_last and number == count - 1)
+                    yield Placeholder(batch, number, size)
             self._open = None
 
+    def _announce(self, *, is_last: bool) -> None:
+        """Tell the Trainer whether the next batch ends the epoch, which the length of the data may not."""
+        trainer, fit = self._trainer, self._trainer.fit_loop
+        fit._data_fetcher.length = 0 if is_last else math.inf
+        if self._length or self._limit < ENDLESS:
+            given = fit.epoch_loop.batch_progress.current.ready + 1
+            fit.max_batches = given if is_last else max(min(self._length or ENDLESS, self._limit), given + 1)
+            if isinstance(trainer.val_check_interval, float) and trainer.val_check_interval == 1.0:
+                trainer.val_check_batch = fit.max_batches
+
     def finish(self) -> None:
-        """The Trainer counts batches, and does not ask whether there is another one after the last."""
+        """End the loop over an epoch's steps. The Trainer does not ask for a batch after the last one."""
         before, self._open = self._open, None
         if before is not None:
             if self._is_whole:
@@ -149,37 +135,69 @@ class TrainBatches:
             before.close()
         self.given = 0
 
+
+class RankBatches:
+    """The batches that Lightning gives to torchrun's processes: the first of each rank, then the second, and so on."""
+
+    def __init__(self, loader: Any, ranks: int, *, shuffle: bool) -> None:
+        self.sampler, self._loader, self._ranks = loader.sampler, loader, ranks
+        self._options: dict[str, Any] = {"shuffle": shuffle, "seed": int(os.environ.get("PL_GLOBAL_SEED", "0"))}
+        self._epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self._epoch = epoch
+
+    def _of_rank(self, samples: Any, rank: int) -> BatchSampler:
+        sampler: DistributedSampler[int] = DistributedSampler(samples, self._ranks, rank, **self._options)
+        sampler.set_epoch(self._epoch)
+        return BatchSampler(sampler, self._loader.batch_sampler.batch_size, self._loader.batch_sampler.drop_last)
+
     @property
-    def micro_batches(self) -> int:
-        """In an epoch."""
-        return -(-self.samples // self._micro_size)
+    def _is_replaced(self) -> bool:
+        return isinstance(self.sampler, RandomSampler | SequentialSampler)
 
-    def fullness(self, batch: Any) -> float:
-        """The last batch of an epoch may have fewer micro-batches. The Trainer divides by the usual number."""
-        return -(-int(batch.size) // self._micro_size) / self.accumulate
+    def __len__(self) -> int:
+        return self._ranks * len(self._of_rank(self._loader.dataset if self._is_replaced else self.sampler, 0))
 
-    def pieces(self, batch: Any, data: Any) -> list[Piece]:
-        """Of the present pass, which has this `data`."""
-        part, size = batch.part, self._micro_size
-        if self.accumulate == 1:
-            return [Piece(data, len(part), len(part) / batch.size)]
-        found = []
-        for start in range(part.start - part.start % size, part.stop, size):
-            first, last = max(start, part.start), min(start + size, part.stop)
-            samples = data[first - part.start : last - part.start]
-            found.append(Piece(self._collate(samples), last - first, (last - first) / min(size, batch.size - start)))
-        return found
+    def __iter__(self) -> Iterator[list[Any]]:
+        samples = range(len(self._loader.dataset)) if self._is_replaced else [*self.sampler]
+        rows = zip(*(self._of_rank(samples, rank) for rank in range(self._ranks)), strict=True)
+        return ([samples[position] for position in batch] for row in rows for batch in row)
 
 
-def _check(loader: Any) -> None:
-    """Raises ConfigurationError for data of which nobody could say who reads what."""
-    if not isinstance(loader, DataLoader) or loader.batch_sampler is None:
+def _batch_sampler(trainer: Any, loader: Any, ranks: int, devices: int) -> Any:
+    """Return the batch sampler for several ranks or devices, or the loader's own. Raises ConfigurationError."""
+    own = loader.batch_sampler
+    if not ranks and devices == 1:
+        return own
+    if type(own) is not BatchSampler:
         raise ConfigurationError(
-            f"the Trainer cannot train on orch with a {type(loader).__name__} that has no batch_size: give it one "
-            f"DataLoader that makes batches of single samples"
+            f"orch cannot make the batches of several devices out of those of a {type(own).__name__}: give the "
+            f"DataLoader a batch_size and a sampler, or leave out `devices` and --per-worker-batches"
         )
-    if type(loader.batch_sampler) is not BatchSampler:
+    if not ranks:
+        return BatchSampler(own.sampler, own.batch_size * devices, own.drop_last)
+    if isinstance(own.sampler, DistributedSampler) or not trainer._accelerator_connector.use_distributed_sampler:
         raise ConfigurationError(
-            f"{type(loader.batch_sampler).__name__} makes batches of its own, which the Trainer cannot train on orch: "
-            f"give the DataLoader a batch_size and a sampler"
+            "with --per-worker-batches orch divides the data itself: leave out the DistributedSampler and "
+            "use_distributed_sampler=False"
         )
+    return RankBatches(loader, ranks, shuffle=not trainer.overfit_batches)
+
+
+def _validations(trainer: Any, epoch: int) -> int:
+    """Return how many loops over a validation loader have begun before an epoch."""
+    loader, length = trainer.fit_loop.epoch_loop.val_loop._combined_loader, trainer.strategy.batches.micro_batches
+    if not trainer.enable_validation or loader is None:
+        return 0
+    interval = trainer.val_check_interval
+    between = (
+        interval
+        if isinstance(interval, int)
+        else max(1, int(length * interval))
+        if isinstance(interval, float)
+        else length
+    )
+    every = trainer.check_val_every_n_epoch
+    times = epoch * length // between if every is None else epoch // every * (length // between)
+    return int(times) * len(loader.flattened)

@@ -46,6 +46,7 @@ class Counters:
             "stepped": fit.epoch_loop._batches_that_stepped,
             "fetched": 0 if fit._data_fetcher is None else fit._data_fetcher.fetched,
             "given": self._batches.given,
+            "counts_batches": True,
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
@@ -54,26 +55,31 @@ class Counters:
             part.load_state_dict(saved["parts"][name])
         fit.epoch_loop._batches_that_stepped = saved["stepped"]
         fit._data_fetcher.fetched, self._batches.given = saved["fetched"], saved["given"]
+        if "counts_batches" not in saved:
+            self._count_batches(fit.epoch_loop.batch_progress)
+            fit._data_fetcher.fetched *= self._batches.accumulate
+
+    def _count_batches(self, progress: Any) -> None:
+        """Convert the optimizer steps that checkpoints of commit 566e0ff count into batches of the loader."""
+        batches = self._batches
+        for part in (progress.total, progress.current):
+            epochs, steps = divmod(part.ready, batches.longest)
+            count, unfinished = epochs * batches.micro_batches + steps * batches.accumulate, part.ready - part.completed
+            part.ready = part.started = part.processed = count
+            part.completed = count - unfinished
 
 
-def in_steps(progress: Any, accumulate: int) -> None:
-    """The Trainer counts micro-batches, and so does a checkpoint of it, which was loaded. On orch it counts steps."""
-    now = progress.current
-    steps, open_ones = -(-now.ready // accumulate), now.ready - now.completed
-    now.ready = now.started = now.processed = steps
-    now.completed = steps - open_ones
-
-
-def in_micro_batches(checkpoint: Mapping[str, Any], accumulate: int, most: int) -> None:
-    """The inverse, for a checkpoint that is to be written. `most`: in an epoch."""
-    progress = checkpoint.get("loops", {}).get("fit_loop", {}).get("epoch_loop.batch_progress")
-    if progress is None or accumulate == 1:
-        return
-    steps = -(-most // accumulate)
-    for part in (progress["total"], progress["current"]):
-        epochs, others = divmod(part["ready"], steps)
-        count, open_ones = epochs * most + others * accumulate, part["ready"] - part["completed"]
-        part.update(ready=count, started=count, processed=count, completed=count - open_ones)
+def load_earlier_metrics(module: Any, saved: Mapping[str, Any]) -> None:
+    """Read the states of torchmetrics objects from a checkpoint of commit 566e0ff."""
+    for path, state in saved.items():
+        metric = module.get_submodule(path)
+        for name, value in state["values"].items():
+            setattr(
+                metric,
+                name,
+                [one.to(metric.device) for one in value] if isinstance(value, list) else value.to(metric.device),
+            )
+        metric._update_count, metric._computed = state["updates"], None
 
 
 class Results:
@@ -151,12 +157,3 @@ class Callbacks:
 
 def _read(callback: Any) -> dict[str, Any]:
     return {name: vars(callback)[name] for name in SAVED if name in vars(callback)}
-
-
-def forgetful(trainer: Any, framework: str) -> list[str]:
-    """The script's own callbacks that count or collect something of which a new worker would know nothing."""
-    return [
-        type(callback).__name__
-        for callback in trainer.callbacks
-        if vars(callback) and not callback.state_dict() and not type(callback).__module__.startswith(framework)
-    ]

@@ -1,5 +1,6 @@
 """The entry points ``orch.integration:lightning`` and ``orch.integration:pytorch_lightning``."""
 
+import functools
 from collections.abc import Callable
 
 from orch_core.hookspecs import hookimpl
@@ -12,6 +13,7 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
     after_import("pytorch_lightning.trainer.trainer", lambda: _adopt("pytorch_lightning"))
 
 
+@functools.cache
 def _adopt(framework: str) -> None:
     from orch_integration_lightning import trainer
 

@@ -1,11 +1,12 @@
 """The Strategy with which a Trainer trains on orch.
 
-The Trainer's own loop goes on as ever: it gets one :class:`GlobalBatch` for each optimizer step, and `training_step`
-goes through this worker's passes over it, forward and backward. Afterwards the gradients are the means over the whole
-batch on every worker. So clipping, optimizer, schedulers and callbacks are orch's outer body, and run once per step
-everywhere.
+The Trainer's own loop runs on every worker, over the placeholders of :mod:`.batches`. For the first one of an optimizer
+step, `training_step` runs this worker's passes, forward and backward, and exchanges the gradients. Each placeholder
+then gets the loss, the outputs and the logged values of its batch. Clipping, the optimizer, schedulers and callbacks
+run on every worker as on one process.
 
-The Trainer clears `.grad` between the two. So the gradients are put aside until it asks for the backward pass.
+The Trainer clears `.grad` after the first `training_step`. So the gradients are put aside until it asks for a backward
+pass.
 """
 
 import contextlib
@@ -13,28 +14,25 @@ import fcntl
 import functools
 import importlib
 import os
-import random
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
-import numpy as np
 import torch
-from torch.utils.data import IterableDataset
 
-import orch_core as orch
+from orch_core import adapters
+from orch_core.adapters import EarlierState, Outcome, Piece, Training, say
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_lightning import refused
-from orch_integration_lightning.batches import GlobalBatch, TrainBatches
-from orch_integration_lightning.epochs import JobEpochs, validations
+from orch_integration_lightning import logged, refused
+from orch_integration_lightning.batches import Placeholder, TrainBatches
+from orch_integration_lightning.epochs import JobEpochs
 from orch_integration_lightning.files import Files
-from orch_integration_lightning.kept import Callbacks, Counters, Results, forgetful, in_micro_batches
-from orch_integration_lightning.logged import LOSS, Recorder, StepLogs
-from orch_integration_lightning.metrics import Metrics
-from orch_integration_lightning.streams import StreamBatches
-from orch_integration_lightning.validation import Row, SharedBatches, replay_row
+from orch_integration_lightning.kept import Callbacks, Counters, Results, load_earlier_metrics
+from orch_integration_lightning.validation import Row, SharedBatches
 
-CHANGED = ("accumulate_grad_batches", "limit_train_batches", "val_check_interval")  # in the Trainer, while it trains
+OUTPUT, STOPS = "the output of training_step()", "trainer.should_stop"
+IGNORED = ("_trainer", "_current_fx_name", "_metric_attributes")  # attributes of the module that the Trainer sets
 
 
 @functools.cache
@@ -57,17 +55,19 @@ class OnOrch:
     optimizers: Any
     lr_scheduler_configs: Any
     accelerator: Any
+    training: Training
+    step_arguments: tuple[Any, ...] = ()  # of the newest validation_step, after the batch
 
     def __init__(self, accelerator: Any = None, checkpoint_io: Any = None, precision_plugin: Any = None) -> None:
         options = {"checkpoint_io": checkpoint_io, "precision_plugin": precision_plugin}
         super().__init__(accelerator=accelerator, **options)  # type: ignore[call-arg]
-        self.run = _begin()
+        self.run = adapters.start()
         self.global_rank = int(os.environ.get("RANK", "0"))
         self.cluster_environment = self._part("plugins.environments").LightningEnvironment()
         self.batches: TrainBatches | None = None
         self._epochs: Any = None  # JobEpochs, while it trains
         self._is_training = False
-        self._script_says: dict[str, Any] = {}
+        self._outcomes: Sequence[Outcome] = ()  # of the present step's batches
         self._grads: list[tuple[torch.nn.Parameter, torch.Tensor | None]] = []
         self._replaced: list[tuple[Any, str]] = []
         self._in_pass = False
@@ -79,6 +79,13 @@ class OnOrch:
     @property
     def _trainer(self) -> Any:
         return self.lightning_module.trainer
+
+    def overrides(self, *hooks: str) -> bool:
+        """Return whether the module or a callback has one of these hooks from outside Lightning."""
+        owners = (self.lightning_module, *self._trainer.callbacks)
+        methods = [getattr(type(owner), name, None) for owner in owners for name in hooks]
+        package = self.framework.partition(".")[0]
+        return any(method is not None and method.__module__.partition(".")[0] != package for method in methods)
 
     # ---------------------------------------------------------------- one of several workers
 
@@ -131,7 +138,7 @@ class OnOrch:
     def goes_on(self) -> bool:
         """The job has made steps already, and its state counts."""
         if self.run.step:
-            _say(self.run, f"training goes on from orch's own state of step {self.run.step}, not from ckpt_path")
+            say(self.run, f"training goes on from orch's own state of step {self.run.step}, not from ckpt_path")
         return bool(self.run.step)
 
     def setup(self, trainer: Any) -> None:
@@ -139,10 +146,8 @@ class OnOrch:
             refused.check_version(importlib.import_module(self.framework.partition(".")[0]).__version__)
             refused.check(trainer, self.lightning_module)
             self._replace(self.lightning_module, "_on_before_batch_transfer", self._before_transfer)
-            self._script_says = {name: getattr(trainer, name) for name in CHANGED}
-            trainer.accumulate_grad_batches = 1
-            if self.run.step:
-                trainer.num_sanity_val_steps = 0
+            self.training = Training(self.run, sys._getframe())
+            self.training.merges_results = not self.training.ranks
         super().setup(trainer)  # type: ignore[misc]
         if trainer.state.fn == "fit":
             refused.check_optimizers(self.optimizers)
@@ -156,27 +161,9 @@ class OnOrch:
             return SharedBatches(self, dataloader)
         if self.batches is not None:
             raise ConfigurationError("the Trainer cannot train on orch with several train dataloaders: join their data")
-        said, accumulate = self._script_says, int(self._script_says["accumulate_grad_batches"])
-        interval = said["val_check_interval"]
-        if isinstance(interval, int) and accumulate > 1:
-            if interval % accumulate:
-                raise ConfigurationError(
-                    f"val_check_interval={interval} is within a step: on orch it has to be a multiple of "
-                    f"accumulate_grad_batches={accumulate}"
-                )
-            trainer.val_check_interval = interval // accumulate
-        is_stream = isinstance(getattr(dataloader, "dataset", None), IterableDataset)
-        make = functools.partial(StreamBatches, trainer) if is_stream else TrainBatches
-        self.batches = make(
-            self.run,
-            dataloader,
-            accumulate,
-            devices=self.devices,
-            limit=said["limit_train_batches"],
-            validations=functools.partial(validations, trainer),
-            next_epoch=lambda: self._epochs.next(),
+        self.batches = TrainBatches(
+            trainer, self.training, dataloader, devices=self.devices, next_epoch=lambda: self._epochs.next()
         )
-        trainer.limit_train_batches = 1.0
         return self.batches
 
     def on_train_start(self) -> None:
@@ -188,30 +175,21 @@ class OnOrch:
         run.prepare(module, *self.optimizers, *(config.scheduler for config in self.lr_scheduler_configs))
         if getattr(self.precision_plugin, "scaler", None) is not None:
             run.prepare(self.precision_plugin.scaler)
-        self.metrics = Metrics(module)
-        self.logs = StepLogs(run, module, self.metrics)
         run.keep(trainer=Counters(trainer, self.batches), callbacks=Callbacks(trainer), results=Results(trainer))
-        run.keep(metrics=self.metrics, files=self.files)
-        if not run.step:
-            self._introduce()
-        self._is_training = True
-        self._epochs = JobEpochs(run, trainer, self.batches, continues_other=self.continues_other)
-        self._replace(trainer.fit_loop, "on_advance_end", self._end_epoch)
-        self._replace(trainer._logger_connector, "on_batch_start", self._begin_batch)
-
-    def _introduce(self) -> None:
-        assert self.batches is not None
-        _say(
-            self.run,
-            f"the Trainer trains on orch: each step has {self.batches.batch_size} samples, as without it, and all "
-            f"workers share them; `orch run --no-integrations` leaves the Trainer alone",
+        run.keep(metrics=EarlierState(functools.partial(load_earlier_metrics, module)), files=self.files)
+        self.training.begin(
+            scopes={"": {"self": module, "callbacks": trainer.callbacks, "datamodule": trainer.datamodule}},
+            ignored=[("", "self", name) for name in IGNORED],
+            owners=[module],
         )
-        if names := forgetful(self._trainer, self.framework.partition(".")[0]):
-            _say(
-                self.run,
-                f"{', '.join(names)} of your callbacks will not know what it has counted on a worker that replaces "
-                f"another: give it state_dict() and load_state_dict()",
-            )
+        if not run.step:
+            batch = self.training.batch_message(self.batches.batch_size)
+            say(run, f"the Trainer trains on orch: {batch}; --no-integrations leaves it alone")
+        self._is_training = True
+        self._epochs = JobEpochs(self.training, trainer, self.batches, continues_other=self.continues_other)
+        self._replace(trainer.fit_loop, "on_advance_end", self._end_epoch)
+        self._replace(trainer.fit_loop, "on_run_end", self._end_training)
+        self._replace(trainer._logger_connector, "on_batch_start", self._begin_batch)
 
     def _replace(self, owner: Any, name: str, method: Callable[..., Any]) -> None:
         """Until training is over. `method` gets the owner's first."""
@@ -221,7 +199,7 @@ class OnOrch:
     def _begin_batch(self, begin: Callable[..., None], batch: Any, *args: Any) -> None:
         """The Trainer weighs what hooks log by the number of samples, for which it looks into the batch."""
         begin(batch, *args)
-        if isinstance(batch, GlobalBatch | Row):
+        if isinstance(batch, Placeholder | Row):
             self._trainer._results.batch_size = batch.size
 
     def _end_epoch(self, end: Callable[[], None]) -> None:
@@ -230,83 +208,84 @@ class OnOrch:
             raise StopIteration  # leaves the loop over epochs
         end()
 
-    def on_train_end(self) -> None:
-        super().on_train_end()  # type: ignore[misc]
+    def _end_training(self, call_hooks: Callable[[], None]) -> None:
+        """Wait until all workers are here. A worker that joins now gets the state from before `on_train_end`."""
         assert self.batches is not None
         self.batches.finish()
         self._epochs.close()
         self._is_training = False
-        self.run.log()  # waits until all workers are here: what the script does from now on is its own
+        self.run.log()
+        call_hooks()
 
     def teardown(self) -> None:
-        vars(self._trainer).update(self._script_says)
         for owner, name in self._replaced:
             vars(owner).pop(name, None)
-        self._script_says, self._replaced = {}, []
+        self._replaced = []
         super().teardown()  # type: ignore[misc]
 
     # ---------------------------------------------------------------- a step
 
     def _before_transfer(self, transfer: Callable[..., Any], batch: Any, dataloader_idx: int = 0) -> Any:
         """A hook of the script's gets samples only."""
-        return batch if isinstance(batch, GlobalBatch | Row) else transfer(batch, dataloader_idx)
+        return batch if isinstance(batch, Placeholder | Row) else transfer(batch, dataloader_idx)
 
     def batch_to_device(self, batch: Any, device: Any = None, dataloader_idx: int = 0) -> Any:
-        if isinstance(batch, GlobalBatch | Row):
+        if isinstance(batch, Placeholder | Row):
             return batch
         return super().batch_to_device(batch, device, dataloader_idx)  # type: ignore[misc]
 
     def training_step(self, given: Any, *rest: Any) -> Any:
-        """All of this worker's passes. Returns the loss over the whole batch."""
-        if not isinstance(given, GlobalBatch):
+        """Return the output for one batch of the loader. The first one of a step computes all of them."""
+        if not isinstance(given, Placeholder):
             raise ConfigurationError(
                 "the Trainer trains on orch with one DataLoader: do not put it into a list or dict"
             )
-        batch, parameters = given.batch, [*self.lightning_module.parameters()]
+        if not given.number:
+            self._compute_step(given, rest)
+        if not given.size:
+            return torch.zeros((), device=self.root_device, requires_grad=True)
+        outcome, trainer = self._outcomes[given.number], self._trainer
+        self.training.apply(outcome)
+        shown = logged.replay(self.lightning_module, outcome, outcome.parts if self.training.ranks else ())
+        self.run.log(**{"loss as logged" if name == "loss" else name: value for name, value in shown.items()})
+        trainer.should_stop = trainer.should_stop or any(one.results.get(STOPS) for one in outcome.parts or [outcome])
+        if outcome.loss is None:
+            return None
+        loss = torch.tensor(outcome.loss * trainer.accumulate_grad_batches, device=self.root_device, requires_grad=True)
+        return {"loss": loss, **outcome.results.get(OUTPUT, {})}
+
+    def _compute_step(self, given: Placeholder, rest: tuple[Any, ...]) -> None:
+        parameters = [*self.lightning_module.parameters()]
         for parameter in parameters:
             parameter.grad = None
-        for data in batch:
-            self._in_pass = True
-            try:
-                self._pass(batch, data, rest)
-            finally:
-                self._in_pass = False
+        self._in_pass = True
+        try:
+            self._outcomes = self.training.compute(given.batch, functools.partial(self._compute, rest))
+        finally:
+            self._in_pass = False
         self._grads = [(parameter, parameter.grad) for parameter in parameters]
         for parameter in parameters:
             parameter.grad = None
-        means = batch.means
         self.files.agree()
-        self.logs.tell(batch.size)
-        if LOSS not in means:
-            return None
-        return torch.tensor(means[LOSS], device=self.root_device, requires_grad=True)
 
-    def _pass(self, batch: Any, data: Any, rest: tuple[Any, ...]) -> None:
-        assert self.batches is not None
-        pieces, module, total = self.batches.pieces(batch, data), self.lightning_module, 0.0
-        weight, factor = sum(piece.share for piece in pieces), self.batches.fullness(batch)
-        learns = False
-        self.run.weigh(weight)  # before the backward pass, in which gradients may be sent
-        with self.logs.of_pass() as logged:
-            for piece in pieces:
-                scale, recorder = piece.share / weight, Recorder(module)
-                with recorder.instead():
-                    output = super().training_step(self.moved(piece.inputs), *rest)  # type: ignore[misc]
-                    loss = output.get("loss") if isinstance(output, Mapping) else output
-                    if loss is not None:
-                        learns = True
-                        total += scale * float(loss.detach())
-                        self._learn(loss if scale * factor == 1.0 else loss * (scale * factor))
-                logged.append((piece.size, recorder.found))
-        if learns:
-            self.run.log(**{LOSS: total})
-        else:
-            self.run.weigh(0)
-
-    def _learn(self, loss: torch.Tensor) -> None:
-        """The hooks around it are for the step, and not for a pass."""
-        scaler = getattr(self.precision_plugin, "scaler", None)
-        self.precision_plugin.backward(loss if scaler is None else scaler.scale(loss), self.lightning_module, None)
+    def _compute(
+        self, rest: tuple[Any, ...], piece: Piece, pieces: Sequence[Piece]
+    ) -> tuple[float | None, dict[str, Any]]:
+        """Run forward and backward for one piece. The hooks around the backward pass run later, for the whole batch."""
+        module, trainer, inputs = self.lightning_module, self._trainer, self.moved(piece.inputs)
+        rest, stopped = tuple(index + piece.micro_batch for index in rest[:1]), trainer.should_stop
+        with logged.recorded(module, inputs) as results:
+            output = super().training_step(inputs, *rest)  # type: ignore[misc]
+            loss = output.get("loss") if isinstance(output, Mapping) else output
+            if loss is not None:
+                loss = loss / trainer.accumulate_grad_batches
+                scaled, scaler = loss * piece.scale, getattr(self.precision_plugin, "scaler", None)
+                self.precision_plugin.backward(scaled if scaler is None else scaler.scale(scaled), module, None)
+        if trainer.should_stop != stopped:
+            results[STOPS], trainer.should_stop = True, stopped
+        if isinstance(output, Mapping) and len(output) > 1 and self.overrides("on_train_batch_end"):
+            results[OUTPUT] = {name: value for name, value in output.items() if name != "loss"}
+        return None if loss is None else float(loss.detach()), results
 
     def moved(self, inputs: Any, dataloader_idx: int = 0) -> Any:
         """As the Trainer does it with a batch."""
@@ -317,10 +296,13 @@ class OnOrch:
     def backward(self, closure_loss: torch.Tensor, optimizer: Any, *args: Any, **options: Any) -> torch.Tensor:
         module = self.lightning_module
         loss = self.precision_plugin.pre_backward(closure_loss, module)
+        self._put_gradients_back()
+        return self.precision_plugin.post_backward(loss, module)
+
+    def _put_gradients_back(self) -> None:
         for parameter, grad in self._grads:
             parameter.grad = grad
         self._grads = []
-        return self.precision_plugin.post_backward(loss, module)
 
     def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **options: Any) -> Any:
         """The passes are not within `optimizer.step()`."""
@@ -331,7 +313,8 @@ class OnOrch:
 
     def validation_step(self, given: Any, *rest: Any) -> Any:
         if isinstance(given, Row):
-            replay_row(self, given)
+            self.training.apply(given.outcome)
+            logged.replay(self.lightning_module, replace(given.outcome, counts={"samples": given.size}))
             return None
         self.step_arguments = rest
         return super().validation_step(given, *rest)  # type: ignore[misc]
@@ -339,25 +322,8 @@ class OnOrch:
     # ---------------------------------------------------------------- files
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        if self.batches is not None:
-            in_micro_batches(checkpoint, self.batches.accumulate, self.batches.micro_batches)
         write = functools.partial(self.checkpoint_io.save_checkpoint, checkpoint, storage_options=storage_options)
         self.files.save(write, filepath)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         self.files.once(lambda: self.checkpoint_io.remove_checkpoint(filepath))
-
-
-def _begin() -> orch.Run:
-    """Random numbers go on as the script has seeded them: its data come in the order that they have on one process."""
-    before = torch.get_rng_state(), np.random.get_state(), random.getstate()
-    run = orch.init()
-    torch.set_rng_state(before[0])
-    np.random.set_state(before[1])
-    random.setstate(before[2])
-    return run
-
-
-def _say(run: orch.Run, text: str) -> None:
-    if run.is_main:
-        print(f"orch: {text}", file=sys.stderr, flush=True)

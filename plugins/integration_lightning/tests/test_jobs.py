@@ -84,7 +84,6 @@ def test_an_unchanged_script_survives_the_death_of_all_its_workers_and_a_stop(tm
     assert last.items() <= found.items()
     plain(tmp_path / "plain", steps)
     for place, value in logged(tmp_path / "plain").items():
-        if place[1] != "train_loss_step":  # there it is that of the last micro-batch
-            assert undisturbed[place] == pytest.approx(value, abs=1e-4)
+        assert undisturbed[place] == pytest.approx(value, abs=1e-4)
     files = [sorted(path.name for path in (tmp_path / name / "out" / "best").iterdir()) for name in ("", "undisturbed")]
     assert files[0] == files[1]

@@ -1,63 +1,36 @@
-"""The script's own loop over epochs: ``for epoch in range(n)``.
+"""The script's own loops over a `range`, which a worker that joins later has to enter in the middle.
 
-A worker that joins later has to begin in the job's present epoch, and Python has no way to move a `range` that is
-being read. So the script's modules get a `range` of their own, until it is called for the loop in which prepared data
-are read. That call returns the job's epochs in its place. Any other one returns what it always does.
+Python cannot move a `range` that is being read. So the script's modules get a `range` of their own, which returns
+something else for the loops around a backward pass: the job's epochs, or an iterator whose position is part of the
+job's state. Every other call returns what it always does.
 """
 
 import ast
-import linecache
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
-from functools import lru_cache
-from itertools import islice
-from types import CodeType, FrameType
+from itertools import pairwise
+from types import FrameType
 from typing import Any
+
+from orch_core.adapters import script_frames
+from orch_integration_transformers import loop_source
 
 NAME = "range"
 
 
-@dataclass(frozen=True)
-class EpochLoop:
-    """In the script."""
-
-    frame: FrameType
-    node: ast.For
-
-    @property
-    def counters(self) -> set[str]:
-        """Variables like `completed_steps`, which have the same value on all workers."""
-        return {*_counters(self.node.body)}
-
-    @property
-    def values(self) -> Iterator[object]:
-        """What its body can name at its beginning."""
-        known, others = self.frame.f_locals, self.frame.f_globals
-        for path in sorted(_paths(self.node)):
-            value = known.get(path[0], others.get(path[0]))
-            for name in path[1:]:
-                value = getattr(value, "__dict__", {}).get(name)
-            if value is not None:
-                yield value
-
-
 class Watch:
-    """`take`: is given each loop over a `range` of the script, and returns what to loop over, or None."""
+    """Gives each loop over a `range` that reaches a backward pass what `take` returns for it."""
 
-    def __init__(self, take: Callable[[EpochLoop, range], Iterable[int] | None]) -> None:
+    def __init__(self, take: Callable[[FrameType, ast.For, range], Iterable[int]]) -> None:
         self._take = take
         self._modules: list[dict[str, Any]] = []
 
     def begin(self, frame: FrameType | None) -> None:
-        """In the modules of this function and of those that have called it."""
-        while frame is not None:
-            if NAME not in frame.f_globals:
-                frame.f_globals[NAME] = _Range("range", (), {"watch": self})
-                self._modules.append(frame.f_globals)
-            if frame.f_code.co_name == "<module>":
-                break  # what comes further out is orch
-            frame = frame.f_back
+        """Start watching in the modules of this function and of its callers."""
+        for caller in script_frames(frame):
+            if NAME not in caller.f_globals:
+                caller.f_globals[NAME] = _Range(NAME, (), {"watch": self})
+                self._modules.append(caller.f_globals)
 
     def end(self) -> None:
         for module in self._modules:
@@ -65,13 +38,12 @@ class Watch:
         self._modules.clear()
 
     def called(self, frame: FrameType, found: range) -> Iterable[int]:
-        node = _loop_over(frame.f_code, frame.f_lasti)
-        taken = None if node is None else self._take(EpochLoop(frame, node), found)
-        return found if taken is None else taken
+        loop = loop_source.loop_over_call(frame)
+        return self._take(frame, loop, found) if loop is not None and loop_source.reaches_backward(loop) else found
 
 
 class _Range(type):
-    """Of what is called `range` in the script's modules meanwhile."""
+    """The type of the script's own `range`."""
 
     watch: Watch
 
@@ -82,77 +54,58 @@ class _Range(type):
         return isinstance(value, range)
 
 
-# ---------------------------------------------------------------- the source
+class Sized:
+    """An iterator with the length of the `range` that it stands for, which progress bars ask for."""
+
+    def __init__(self, items: Iterator[int], length: int) -> None:
+        self._items, self._length = items, length
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __iter__(self) -> Iterator[int]:
+        items, self._items = self._items, iter(())  # the loop holds the only reference, so `break` closes a generator
+        return items
 
 
-@lru_cache(maxsize=1000)
-def _loop_over(code: CodeType, instruction: int) -> ast.For | None:
-    """The loop in whose first line this call is."""
-    position = next(islice(code.co_positions(), instruction // 2, None))
-    tree = _parsed(code.co_filename)
-    for node in () if tree is None else ast.walk(tree):
-        if isinstance(node, ast.For):
-            for call in ast.walk(node.iter):
-                if isinstance(call, ast.Call) and position == (
-                    call.lineno,
-                    call.end_lineno,
-                    call.col_offset,
-                    call.end_col_offset,
-                ):
-                    return node
-    return None
+def tracked(found: range, positions: dict[str, int], name: str) -> Iterator[int]:
+    """Yield the numbers of `found`. The next position is `positions[name]`, which a state that arrives may change."""
+    positions[name] = 0
+    while (position := positions[name]) < len(found):
+        positions[name] += 1
+        yield found[position]
 
 
-@lru_cache(maxsize=100)
-def _parsed(path: str) -> ast.Module | None:
-    try:
-        return ast.parse("".join(linecache.getlines(path)))
-    except SyntaxError:
-        return None
+class OtherLoops:
+    """A count of the loops over loaders that do not train. Each draws a seed, which changes later shuffling."""
 
+    def __init__(self) -> None:
+        self.begin(0)
 
-def _paths(node: ast.AST) -> set[tuple[str, ...]]:
-    return {path for part in ast.walk(node) if (path := _path(part))}
+    def begin(self, first: int) -> None:
+        """Start counting, with `first` as the script's first epoch."""
+        self._first = first
+        self._counted = 0
+        self._epoch = first - 1  # the last one that has begun
+        self._rates: dict[int, int] = {}  # from which epoch on how many loops come before each; only changes are noted
 
+    def count(self) -> None:
+        self._counted += 1
 
-def _path(node: ast.AST) -> tuple[str, ...]:
-    """`a.b.c`; empty if it is something else."""
-    match node:
-        case ast.Name(name):
-            return (name,)
-        case ast.Attribute(value, name) if path := _path(value):
-            return (*path, name)
-    return ()
+    def begin_epoch(self, epoch: int) -> None:
+        if epoch > self._epoch:
+            if self._counted - self.before(epoch - 1) != self.before(epoch) - self.before(epoch - 1):
+                self._rates[epoch] = self._counted - self.before(epoch - 1)
+            self._epoch = epoch
 
+    def before(self, epoch: int) -> int:
+        """Return the number of loops before the first batch of an epoch."""
+        starts = [start for start in self._rates if start <= epoch]
+        return sum(self._rates[start] * (stop - start) for start, stop in pairwise([*starts, epoch + 1]))
 
-def _counters(body: Iterable[ast.AST]) -> Iterator[str]:
-    """What is counted by whole numbers, unless that depends on the samples."""
-    for node in body:
-        match node:
-            case ast.AugAssign(ast.Name(name), ast.Add(), ast.Constant(int())):
-                yield name
-            case ast.If(test, then, otherwise):
-                if "sync_gradients" in ast.unparse(test):
-                    yield from _counters([*then, *otherwise])
-            case ast.For() | ast.With():
-                yield from _counters(node.body)
+    def state(self) -> tuple[int, int, dict[int, int]]:
+        return self._counted, self._epoch, dict(self._rates)
 
-
-# ---------------------------------------------------------------- what only the main process does
-
-
-def is_for_main(frame: FrameType | None) -> bool:
-    """The script is in an `if accelerator.is_main_process:`."""
-    while frame is not None:
-        tree = _parsed(frame.f_code.co_filename)
-        for node in () if tree is None else ast.walk(tree):
-            if (
-                isinstance(node, ast.If)
-                and node.body[0].lineno <= frame.f_lineno <= (node.body[-1].end_lineno or 0)
-                and "main_process" in ast.unparse(node.test)
-            ):
-                return True
-        if frame.f_code.co_name == "<module>":
-            break
-        frame = frame.f_back
-    return False
+    def load(self, state: Any, usual: int) -> None:
+        """Restore a state. Checkpoints of commit 566e0ff have none, and `usual` loops in each epoch."""
+        self._counted, self._epoch, self._rates = state or (0, sys.maxsize, {self._first + 1: usual})

@@ -1,137 +1,91 @@
-"""Evaluations during training: the workers share the batches, and each gets what the model says to all of them.
+"""The Trainer's evaluations during training: the workers share the batches, and each gets all results.
 
-So `compute_metrics` sees all rows on every worker, and all decide the same. The Trainer's own loop over the data runs
-afterwards, over row numbers, and finds the results there. It makes the same of them as on one process.
+So `compute_metrics` sees all rows on every worker. The Trainer's own loop runs afterwards over row numbers, and finds
+the result of each batch ready. If `prediction_step` changes the script's objects, every worker evaluates everything.
 """
 
-import contextlib
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from accelerate.data_loader import DataLoaderShard
+from accelerate.utils import send_to_device
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 from transformers import Trainer
 
-from orch_core import Run
+from orch_core import adapters
+from orch_core.adapters import Outcome, Training
+from orch_integration_transformers import trl_metrics
 
 ROWS = "orch's row numbers"
-RANGES = 4  # for each shard: who is done early gets the next share when somebody has died
-CLOCKED = ("_runtime", "_per_second", "_time")  # how names of what depends on the worker's clock end
-
-
-def is_clocked(name: str) -> bool:
-    return name.endswith(CLOCKED)
+CLOCKED = ("_runtime", "_per_second", "_time")  # the endings of metrics that depend on a worker's clock
 
 
 class Evaluates(Trainer):
-    """What a Trainer on orch does otherwise when it evaluates."""
+    """The part of a Trainer on orch that evaluates."""
 
-    run: Run
+    _orch: Any
     preprocess_logits_for_metrics: Any
-    _metrics: dict[str, dict[str, list[float]]]  # of TRL's trainers
-    _results: list[Any] | None = None  # by batch
 
     @property
     def is_shared(self) -> bool:
-        """The workers wait for each other."""
+        """Whether the workers wait for each other here."""
         raise NotImplementedError
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **options: Any) -> Any:
-        if not self.is_shared or not _can_be_shared(dataloader) or "inputs" in self.args.include_for_metrics:
+        training: Training = self._orch.training
+        if not (self.is_shared and training.shares_evaluations and _can_be_shared(dataloader, self.args)):
             return super().evaluation_loop(dataloader, *args, **options)
-        rows = DataLoader(_Rows(len(dataloader.dataset)), dataloader.batch_sampler.batch_size, collate_fn=_numbers)
+        rows = DataLoader(range(len(dataloader.dataset)), dataloader.batch_sampler.batch_size, collate_fn=_numbers)  # type: ignore[arg-type, var-annotated]
         preprocess, self.preprocess_logits_for_metrics = self.preprocess_logits_for_metrics, None
-        self._evaluated, self._preprocess = dataloader, preprocess
+        self._orch.evaluation = _Evaluation(dataloader, preprocess)
         try:
             return super().evaluation_loop(self.accelerator.prepare(rows), *args, **options)
         finally:
-            self.preprocess_logits_for_metrics, self._results = preprocess, None
+            self.preprocess_logits_for_metrics, self._orch.evaluation = preprocess, None
             self.accelerator._dataloaders.pop()
 
     def prediction_step(self, model: Any, inputs: Any, prediction_loss_only: bool, ignore_keys: Any = None) -> Any:
-        if ROWS not in inputs:
-            return super().prediction_step(model, inputs, prediction_loss_only, ignore_keys)
-        if self._results is None:  # everything is ready for the first batch
-            self._results = self._shared(model, prediction_loss_only, ignore_keys)
-        size = self._evaluated.batch_sampler.batch_size
-        result, metrics = self._results[int(inputs[ROWS][0]) // size]
-        self._add_metrics(metrics)
-        return tuple(_moved(part, self.args.device) for part in result)
+        evaluation, plain = self._orch.evaluation, super().prediction_step
+        if evaluation is None or ROWS not in inputs:
+            return plain(model, inputs, prediction_loss_only, ignore_keys)
 
-    def _shared(self, model: Any, prediction_loss_only: bool, ignore_keys: Any) -> list[Any]:
-        """What the model says to each batch, computed by some worker."""
-        loader = self._evaluated
-        batches = list(loader.batch_sampler)
-        count = min(len(batches), RANGES * self.run.shards)
-        edges = [len(batches) * index // count for index in range(count + 1)]
+        def predict(batch: Any, number: int) -> dict[str, Any]:
+            loss, logits, labels = plain(model, batch, prediction_loss_only, ignore_keys)
+            if logits is not None and evaluation.preprocess is not None:
+                logits = evaluation.preprocess(logits, labels)
+            return {"prediction": (loss, logits, labels), **trl_metrics.take_token_count(self, "eval")}
 
-        def evaluate(index: int) -> list[Any]:
-            mine = DataLoader(
-                loader.dataset,
-                batch_sampler=batches[edges[index] : edges[index + 1]],
-                collate_fn=loader.collate_fn,
-                num_workers=loader.num_workers,
-            )
-            return [self._predicted(model, inputs, prediction_loss_only, ignore_keys) for inputs in mine]
-
-        return [result for part in self.run.map(evaluate, range(count)) for result in part]
-
-    def _predicted(self, model: Any, inputs: Any, prediction_loss_only: bool, ignore_keys: Any) -> Any:
-        with self._without_metrics() as metrics:
-            loss, logits, labels = self.prediction_step(model, inputs, prediction_loss_only, ignore_keys)
-        if logits is not None and self._preprocess is not None:
-            logits = self._preprocess(logits, labels)
-        return (loss, logits, labels), metrics
-
-    # ---------------------------------------------------------------- what TRL's trainers collect beside the loss
-
-    @contextlib.contextmanager
-    def _without_metrics(self) -> Iterator[dict[str, list[float]]]:
-        """Yields what is collected meanwhile, which the trainer does not keep."""
-        found: dict[str, list[float]] = defaultdict(list)
-        kept = getattr(self, "_metrics", None)
-        if kept is None:
-            yield found
-            return
-        tokens = getattr(self, "_total_train_tokens", 0)
-        self._metrics = dict.fromkeys(kept, found)  # the model may change between train() and eval() meanwhile
-        try:
-            yield found
-        finally:
-            self._metrics, self._total_train_tokens = kept, tokens
-
-    def _add_metrics(self, metrics: Mapping[str, list[float]]) -> None:
-        for name, values in metrics.items():
-            self._metrics["eval"][name] += values
+        training: Training = self._orch.training
+        loader, rows = evaluation.loader, inputs[ROWS].tolist()
+        if not rows[0]:  # the Trainer has made everything ready for its first batch
+            lists = [trl_metrics.lists_of("eval")]
+            evaluation.outcomes = adapters.share(training, loader, [*loader.batch_sampler], predict, lists)
+        if evaluation.outcomes is None:
+            results = predict(next(adapters.load(loader, [rows])), 0)
+        else:
+            outcome = evaluation.outcomes[rows[0] // loader.batch_sampler.batch_size]
+            training.apply(outcome)
+            results = dict(outcome.results)
+        trl_metrics.put_token_count(self, "eval", results)
+        return send_to_device(results["prediction"], self.args.device)
 
 
-class _Rows(torch.utils.data.Dataset[int]):
-    def __init__(self, length: int) -> None:
-        self._length = length
+class _Evaluation:
+    """The evaluation that is running."""
 
-    def __len__(self) -> int:
-        return self._length
-
-    def __getitem__(self, index: int) -> int:
-        return index
+    def __init__(self, loader: Any, preprocess: Any) -> None:
+        self.loader, self.preprocess = loader, preprocess
+        self.outcomes: Sequence[Outcome] | None = None
 
 
 def _numbers(rows: list[int]) -> dict[str, torch.Tensor]:
     return {ROWS: torch.tensor(rows)}
 
 
-def _can_be_shared(loader: Any) -> bool:
-    dataset: Any = getattr(loader, "dataset", None)
-    sampler = getattr(loader, "batch_sampler", None)
-    return not isinstance(dataset, IterableDataset) and type(sampler) is BatchSampler and len(dataset) > 0
-
-
-def _moved(value: Any, device: torch.device) -> Any:
-    if isinstance(value, torch.Tensor):
-        return value.to(device)
-    if isinstance(value, list | tuple):
-        return type(value)(_moved(item, device) for item in value)
-    if isinstance(value, Mapping):
-        return {key: _moved(item, device) for key, item in value.items()}
-    return value
+def _can_be_shared(loader: Any, args: Any) -> bool:
+    if type(loader) not in (DataLoader, DataLoaderShard) or isinstance(loader.dataset, IterableDataset):
+        return False
+    batches = loader.batch_sampler
+    is_in_order = type(batches) is BatchSampler and type(batches.sampler) is SequentialSampler and not batches.drop_last
+    return is_in_order and len(loader.dataset) > 0 and "inputs" not in args.include_for_metrics

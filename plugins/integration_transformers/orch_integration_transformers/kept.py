@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from transformers.trainer_callback import ExportableState, TrainerCallback
+from transformers.trainer_callback import ExportableState
 
 STATE = (
     "global_step",
@@ -16,8 +16,9 @@ OWN = (
     "_total_loss_scalar",
     "_globalstep_last_logged",
     "_initial_global_step",
+    "current_flos",
 )
-COUNTED = ("num_input_tokens_seen", "total_flos")  # by each worker, and added up while they wait for each other
+COUNTED = ("num_input_tokens_seen", "total_flos")
 
 
 class Counters:
@@ -78,14 +79,3 @@ class History:
         trainer = self._trainer
         trainer.state.log_history[:] = saved["log"]
         vars(trainer.state).update(saved["counted"])
-
-
-def forgetful(callbacks: list[TrainerCallback]) -> list[str]:
-    """The script's own callbacks that count or collect something of which a new worker would know nothing."""
-    return [
-        type(callback).__name__
-        for callback in callbacks
-        if vars(callback)
-        and not isinstance(callback, ExportableState)
-        and type(callback).__module__.partition(".")[0] not in ("transformers", "trl", __package__)
-    ]

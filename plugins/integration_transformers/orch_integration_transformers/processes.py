@@ -1,23 +1,27 @@
-"""What Accelerate knows of this worker: that it is the only process, and its number for logs and files.
+"""A worker's identity in Accelerate: it has its own index, but seeds and divides data as process 0 of 1.
 
-orch does the work of a process group. Accelerate starts one where it finds LOCAL_RANK, which torchrun sets, and which a
-worker of orch has for scripts. So it does not see that variable.
+orch does the work of a process group. Accelerate would start one if it found LOCAL_RANK, so that is hidden from it.
+The index stays, because frameworks and scripts choose by it who writes files.
 """
 
 import contextlib
 import functools
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from accelerate.state import PartialState
+import accelerate.utils.random
+from accelerate.state import PartialState, do_nothing
 
 HIDDEN = "LOCAL_RANK"
 INDICES = ("process_index", "local_process_index")
+DECORATORS = ("on_main_process", "on_local_main_process", "on_last_process", "on_process", "on_local_process")
+
+runs_for_main = False  # a function that only the main process calls is running
 
 
 def stand_alone() -> None:
-    """From now on :class:`PartialState` is made so."""
+    """Patch :class:`PartialState` and `set_seed` for the rest of this process."""
     plain = PartialState.__init__
 
     @functools.wraps(plain)
@@ -33,11 +37,48 @@ def stand_alone() -> None:
             PartialState._shared_state.update(dict.fromkeys(INDICES, number))
 
     PartialState.__init__ = make
+    for name in DECORATORS:
+        setattr(PartialState, name, _for_main(getattr(PartialState, name)))
+    accelerate.utils.set_seed = accelerate.utils.random.set_seed = _same_everywhere(accelerate.utils.set_seed)
+
+
+def _for_main(decorator: Callable[..., Any]) -> Callable[..., Any]:
+    """A single process runs every decorated function. Here the main worker takes its place."""
+
+    @functools.wraps(decorator)
+    def decorate(self: Any, function: Any = None, *args: Any, **options: Any) -> Any:
+        found = decorator(self, function, *args, **options)
+        if function is None:
+            return found
+        return _marked(found) if self.is_main_process else do_nothing
+
+    return decorate
+
+
+def _marked(function: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(function)
+    def call(*args: Any, **options: Any) -> Any:
+        global runs_for_main
+        before, runs_for_main = runs_for_main, True
+        try:
+            return function(*args, **options)
+        finally:
+            runs_for_main = before
+
+    return call
+
+
+def _same_everywhere(set_seed: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(set_seed)
+    def seed(seed: int, device_specific: bool = False, *args: Any, **options: Any) -> None:
+        set_seed(seed, False, *args, **options)
+
+    return seed
 
 
 @contextlib.contextmanager
 def as_main() -> Iterator[None]:
-    """What only the main process writes is written here."""
+    """Let this worker write what only the main process writes."""
     state = PartialState._shared_state
     before = {name: state[name] for name in INDICES}
     state.update(dict.fromkeys(INDICES, 0))

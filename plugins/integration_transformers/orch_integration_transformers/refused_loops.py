@@ -1,17 +1,20 @@
 """What a loop for Accelerate cannot have on orch, each said in a sentence."""
 
-from collections.abc import Mapping
+import ast
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from accelerate.data_loader import DataLoaderDispatcher
-from torch.utils.data import IterableDataset
 
 from orch_core.contracts.errors import ConfigurationError
 
 BACKWARD = (
-    "accelerator.backward() outside of a loop that orch knows: write `for epoch in range(n):`, in it model.train(), "
-    "and then `for batch in loader:` over what accelerator.prepare() has returned, or use run.loader()"
+    "accelerator.backward() was called outside a training loop that orch knows: take the batches from a loader that "
+    "accelerator.prepare() has returned, in a loop in one of the script's own files, with the model in train() mode"
+)
+CYCLE = (
+    "itertools.cycle() repeats the batches of the first epoch, which orch cannot share out: write a generator with "
+    "`while True:` and, in it, `for batch in loader: yield batch`"
 )
 SHARES_OUT = {
     "deepspeed": "DEEPSPEED",
@@ -41,22 +44,20 @@ def check_device(wanted: torch.device, own: torch.device) -> None:
         )
 
 
-def check_epochs(found: range) -> None:
-    """Raises ConfigurationError."""
-    if found.step != 1 or found.start < 0:
-        raise ConfigurationError(f"the loop over epochs is over {found}, and orch counts from 0 or more, by 1")
-
-
-def check_data(loader: Any) -> None:
-    """Raises ConfigurationError."""
-    if not isinstance(loader.dataset, IterableDataset):
-        if isinstance(loader, DataLoaderDispatcher):
-            raise ConfigurationError(
-                "Accelerate cannot train on orch with dispatch_batches=True: leave it out, each worker reads its part"
-            )
-    elif loader.batch_sampler is None:
-        raise ConfigurationError("all workers share each batch: give the loader a batch_size, and single samples")
-    elif loader.skip_batches:
+def check_outer_loops(loops: Sequence[ast.For]) -> None:
+    """Raise ConfigurationError if there are loops around the training steps that a new worker cannot enter midway."""
+    for loop in loops:
         raise ConfigurationError(
-            "skip_first_batches() cannot find the place in a stream that workers share: go on with `orch run --resume`"
+            f"a worker that joins later cannot find its place in the loop over {ast.unparse(loop.iter)} (line "
+            f"{loop.lineno}): write it with `while`, or with range() in the module that calls accelerator.prepare()"
+        )
+
+
+def check_data(loader: Any, *, per_worker_batches: bool) -> None:
+    """Raise ConfigurationError for a loader that skips batches in a way that orch cannot follow."""
+    skips = getattr(loader, "skip_batches", 0) or (per_worker_batches and hasattr(loader.batch_sampler, "skip_batches"))
+    if skips:
+        raise ConfigurationError(
+            "skip_first_batches() cannot find the place in a stream, or with --per-worker-batches: continue the job "
+            "with `orch run --resume`"
         )

@@ -1,15 +1,18 @@
 """What cannot work is said before it trains, and other programs find what they know."""
 
 import os
+import sys
 from types import SimpleNamespace
 
+import accelerate.utils.random
 import pytest
+import torch
 from accelerate.state import PartialState
-from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
+from transformers import Trainer
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_transformers import processes, refused
-from orch_integration_transformers.kept import forgetful
+from orch_integration_transformers import loop_source, processes, refused, refused_loops
+from orch_integration_transformers.epochs import OtherLoops
 
 
 def trainer(kind=Trainer, **given):
@@ -52,16 +55,41 @@ def test_an_ordinary_trainer_is_not_refused():
     refused.check(trainer(), None)
 
 
-def test_callbacks_that_forget_are_named():
-    class Counter(TrainerCallback):
-        def __init__(self):
-            self.steps = 0
+@pytest.mark.parametrize(
+    ("options", "environment"),
+    [({"deepspeed_plugin": object()}, {}), ({"fsdp_plugin": object()}, {}), ({}, {"ACCELERATE_USE_FSDP": "true"})],
+)
+def test_a_model_that_is_shared_out_is_refused_in_a_sentence(options, environment):
+    with pytest.raises(ConfigurationError, match=r"^Accelerate cannot train on orch with \w+: it shares a model out"):
+        refused_loops.check_accelerator(options, environment)
+    refused_loops.check_accelerator({"cpu": True, "fsdp_plugin": None}, {})
 
-    assert forgetful([Counter(), TrainerCallback(), EarlyStoppingCallback(2)]) == ["Counter"]
+
+def test_what_only_the_main_process_does_is_known(monkeypatch):
+    monkeypatch.setattr(loop_source, "script_frames", lambda frame: [frame])
+    accelerator = SimpleNamespace(is_main_process=True)
+    assert not loop_source.is_for_main(sys._getframe())
+    if accelerator.is_main_process:
+        assert loop_source.is_for_main(sys._getframe())
+
+
+def test_other_loops_are_counted_for_each_epoch_and_handed_on():
+    counter, expected = OtherLoops(), []
+    for epoch, loops in enumerate([0, 1, 1, 1, 3, 0, 0, 1]):
+        for _ in range(loops):
+            counter.count()
+        counter.begin_epoch(epoch)
+        expected.append(sum(expected[-1:]) + loops)
+    joiner = OtherLoops()
+    joiner.load(counter.state(), usual=9)
+    assert [joiner.before(epoch) for epoch in range(8)] == expected
 
 
 def test_accelerate_sees_one_process_and_scripts_still_see_their_rank(monkeypatch):
-    monkeypatch.setattr(PartialState, "__init__", PartialState.__init__)
+    for name in ("__init__", *processes.DECORATORS):
+        monkeypatch.setattr(PartialState, name, getattr(PartialState, name))
+    for module in (accelerate.utils, accelerate.utils.random):
+        monkeypatch.setattr(module, "set_seed", module.set_seed)
     monkeypatch.setenv("RANK", "2")
     monkeypatch.setenv("LOCAL_RANK", "2")
     processes.stand_alone()
@@ -71,5 +99,10 @@ def test_accelerate_sees_one_process_and_scripts_still_see_their_rank(monkeypatc
     assert os.environ["LOCAL_RANK"] == "2"
     with processes.as_main():
         assert state.is_main_process
+        assert state.on_main_process(lambda: "ran")() == "ran"
     assert not state.is_main_process
+    assert state.on_main_process(lambda: "ran")() is None
+    assert state.on_process(process_index=0)(lambda: "ran")() is None
+    accelerate.utils.set_seed(5, device_specific=True)
+    assert torch.initial_seed() == 5
     PartialState._reset_state()

@@ -1,0 +1,63 @@
+"""A mode in which PyTorch draws no random numbers, so that a batch can be compared with its parts."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+_NORMAL = {"normal", "normal_", "randn", "randn_like"}
+_UNIFORM = {"rand", "rand_like"}
+_INTEGERS = {"randint", "randint_like"}
+_PRODUCTS = {"mm", "addmm", "bmm", "baddbmm", "convolution", "linear", "matmul"}
+_DROPOUT_ARGUMENTS = {"dropout_p", "dropout"}  # of fused attention and RNN kernels
+
+EXACT, TF32, HALF = 1e-4, 3e-3, 3e-2  # relative errors that rounding can explain
+
+
+class ConstantRandomness(TorchDispatchMode):
+    """Replaces each random number by a constant, so that a sample gets the same one in any batch.
+
+    Operations that it does not know, such as `randperm`, stay random. A comparison then fails, which is the safe
+    result. The mode also notes the precision of the products that it sees, in :attr:`tolerance`.
+    """
+
+    supports_higher_order_operators = True
+    tolerance = EXACT
+
+    def __torch_dispatch__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        given, name = dict(kwargs or {}), getattr(func, "_opname", "")
+        if torch.Tag.nondeterministic_seeded not in getattr(func, "tags", ()):
+            result = func(*args, **given)
+            if name in _PRODUCTS:
+                self.tolerance = max(self.tolerance, HALF if result.itemsize < 4 else EXACT if result.is_cpu else TF32)
+            return result
+        names = [argument.name for argument in func._schema.arguments]
+        values = dict(zip(names, args, strict=False)) | given
+        if name == "native_dropout":
+            return func(args[0], 0.0, False)
+        if dropout := _DROPOUT_ARGUMENTS & values.keys():
+            values |= dict.fromkeys(dropout, 0.0)
+            return func(*[*values.values()][: len(args)], **{key: values[key] for key in given})
+        result = func(*args, **given)
+        if (constant := _constant(name, values)) is not None:
+            result.copy_(constant) if isinstance(constant, Tensor) else result.fill_(constant)
+        return result
+
+
+def _constant(name: str, arguments: Mapping[str, Any]) -> Any:
+    """Return what a random operation gives in place of its numbers, or None if it is not known."""
+    if name in _NORMAL:
+        return arguments.get("mean", 0.0) + 0.5 * arguments.get("std", 1.0)
+    if name in _UNIFORM:
+        return 0.4
+    if name == "uniform_":
+        return 0.6 * arguments.get("from", 0.0) + 0.4 * arguments.get("to", 1.0)
+    if name in _INTEGERS:
+        return (arguments.get("low", 0) + arguments["high"]) // 2
+    if name in ("bernoulli", "bernoulli_"):
+        return arguments.get("p", arguments["self"] if name == "bernoulli" else 0.5) > 0
+    return None

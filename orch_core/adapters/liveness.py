@@ -1,0 +1,107 @@
+"""Which of a function's variables its code may still read after the call that it is in."""
+
+import ast
+import functools
+import linecache
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from types import CodeType, FrameType
+from typing import Any
+
+Access = tuple[Any, ...]  # a variable, then attribute names and constant keys: outputs.logits, batch["labels"]
+Position = tuple[int, int]  # line and column
+
+
+def read_later(frame: FrameType, function: CodeType | None = None) -> frozenset[Access]:
+    """Return what the code after the present call of `frame` reads before it assigns it.
+
+    `function` is the code whose source counts, if `frame` runs a copy of a part of it.
+    """
+    return _read_later(function or frame.f_code, frame.f_code, frame.f_lasti)
+
+
+@functools.cache
+def _read_later(function: CodeType, code: CodeType, instruction: int) -> frozenset[Access]:
+    _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
+    scope = scope_of(function)
+    return frozenset(() if scope is None else _reads(scope.body, (line or 0, column or 0), set()))
+
+
+def scope_of(code: CodeType) -> ast.Module | ast.FunctionDef | None:
+    """Return the source of a module or a function, or None if it cannot be found."""
+    tree = parsed(code.co_filename)
+    if tree is None or code.co_name == "<module>":
+        return tree
+    functions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef) and node.name == code.co_name)
+    starts = ((node, min([node.lineno, *(part.lineno for part in node.decorator_list)])) for node in functions)
+    return next((node for node, start in starts if start == code.co_firstlineno), None)
+
+
+@functools.cache
+def parsed(path: str) -> ast.Module | None:
+    """Return the syntax tree of a source file, or None if it cannot be read."""
+    try:
+        return ast.parse("".join(lines)) if (lines := linecache.getlines(path)) else None
+    except SyntaxError:
+        return None
+
+
+def _reads(statements: Iterable[ast.AST], after: Position, assigned: set[str]) -> Iterator[Access]:
+    """Yield what is read after a position while it is not in `assigned`, to which certain assignments are added."""
+    for statement in statements:
+        if _end(statement) < after:
+            continue
+        match statement:
+            case ast.For(target, iterable, body, otherwise):
+                yield from _loads(iterable, after, assigned)
+                assigned |= _stored(target) if _end(iterable) > after else set()
+                yield from _reads([*body, *otherwise], after, assigned)
+            case ast.With(items, body):
+                for item in items:
+                    yield from _loads(item.context_expr, after, assigned)
+                yield from _reads(body, after, assigned)
+            case ast.If(test, body, otherwise) | ast.While(test, body, otherwise):
+                yield from _loads(test, after, assigned)
+                yield from _reads(body, after, {*assigned})
+                yield from _reads(otherwise, after, {*assigned})
+            case ast.Try(body, handlers, otherwise, final):
+                for block in (body, *(handler.body for handler in handlers), otherwise, final):
+                    yield from _reads(block, after, {*assigned})
+            case ast.Assign(targets):
+                yield from _loads(statement, after, assigned)
+                assigned |= {name for target in targets for name in _stored(target)}
+            case ast.FunctionDef(args=arguments):
+                own = {node.arg for node in ast.walk(arguments) if isinstance(node, ast.arg)}
+                yield from _reads(statement.body, after, assigned | own)
+            case _:
+                yield from _loads(statement, after, assigned)
+
+
+def _loads(node: ast.AST, after: Position, assigned: set[str]) -> Iterator[Access]:
+    if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
+        yield from _loads(ast.copy_location(ast.Name(node.target.id, ast.Load()), node.target), after, assigned)
+    if isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+        assigned = assigned | {name for generator in node.generators for name in _stored(generator.target)}
+    if access := _access(node):
+        if _end(node) > after and access[0] not in assigned:
+            yield access
+        return
+    for child in ast.iter_child_nodes(node):
+        yield from _loads(child, after, assigned)
+
+
+def _access(node: ast.AST) -> Access:
+    match node:
+        case ast.Name(name, ast.Load()):
+            return (name,)
+        case ast.Attribute(value, key, ast.Load()) | ast.Subscript(value, ast.Constant(key), ast.Load()):
+            return (*outer, key) if (outer := _access(value)) else ()
+    return ()
+
+
+def _stored(target: ast.AST) -> set[str]:
+    return {node.id for node in ast.walk(target) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+
+
+def _end(node: ast.AST) -> Position:
+    return getattr(node, "end_lineno", 0), getattr(node, "end_col_offset", 0)

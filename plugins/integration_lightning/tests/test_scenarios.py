@@ -1,0 +1,34 @@
+"""Small LightningModules give the numbers of plain Python on three shards, and batches are split where that is safe."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from orch_core.testing import scenarios
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
+
+SCRIPT = Path(__file__).parent / "scripts" / "module_scenarios.py"
+ENVIRONMENT = {"PYTHONPATH": older} if (older := os.environ.get("LIGHTNING")) else {}
+BATCH = 9
+
+# By scenario: whether the loader's batches are split, and what the one message has to name.
+EXPECTED = {
+    "arguments of log": (True, None),
+    "accumulation": (True, None),
+    "outputs": (True, None),
+    "outputs, three batches": (False, None),
+    "root of a mean": (False, "self.log('root')"),
+    "macro F1": (True, None),
+    "macro F1, two batches": (True, None),
+    "Pearson": (False, "self.trained"),
+    "confusion matrix": (True, None),
+    "buffer": (True, None),
+    "batch sampler": (True, None),
+    "DataLoader subclass": (False, None),
+}
+
+
+def test_a_module_computes_and_logs_what_it_does_under_plain_python(tmp_path):
+    scenarios.check(scenarios.run(SCRIPT, tmp_path, env=ENVIRONMENT), EXPECTED, BATCH)

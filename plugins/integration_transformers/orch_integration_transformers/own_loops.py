@@ -1,0 +1,206 @@
+"""The job's epochs and steps inside a script's own loops for Accelerate.
+
+With ``for epoch in range(n)`` around the loop over the data, that loop is the job's loop over epochs. Otherwise, as in
+``while step < n``, each pass over the training data is an epoch, and a joining worker finds its place by the script's
+variables.
+"""
+
+import ast
+import sys
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from itertools import cycle
+from types import FrameType
+from typing import Any
+
+import torch
+from torch.utils.data import IterableDataset
+
+from orch_core import Run
+from orch_core.adapters import EarlierVariables, Generators, MicroBatchLoader, OwnLoop, Training, readers, say
+from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_integration_transformers import loop_source, refused_loops
+from orch_integration_transformers.epochs import OtherLoops, Sized, Watch, tracked
+from orch_integration_transformers.loop_source import Reader
+from orch_integration_transformers.ranks import batches_of_ranks
+
+ENDLESS = 2**31 - 1  # epochs
+
+
+class OwnLoops:
+    """The loops of one Accelerator's script. It is also the kept object for what Accelerate counts."""
+
+    may_differ = True  # only the main worker may have saved something
+
+    def __init__(self, accelerator: Any, run: Run) -> None:
+        self._accelerator, self._run = accelerator, run
+        self.watch = Watch(self._take)
+        self.training: Training | None = None
+        self.loop: OwnLoop | None = None  # over the training data, while it runs
+        self.was_loaded = False  # the script has called load_state()
+        self.counted: int | None = None  # Accelerate's step when the present batch began, until its backward pass
+        self._in_epochs = False  # of the script's own `for` loop
+        self._implicit: Generator[int] | None = None  # the job's epochs, if the script has no such loop
+        self._empty_loops = 0
+        self._positions: dict[str, int] = {}  # of the other loops over a range
+        self._tracked: set[ast.For] = set()
+        self._loaders: dict[int, tuple[Any, MicroBatchLoader]] = {}  # by the id of the script's
+        self._order: dict[str, Any] = {}
+        self._first_loaders: list[Any] = []
+        self.other_loops = OtherLoops()
+
+    # ---------------------------------------------------------------- epochs
+
+    def _take(self, frame: FrameType, loop: ast.For, found: range) -> Iterable[int]:
+        if self._implicit is None and not self._tracked and loop_source.is_over_epochs(loop):
+            self.watch.end()
+            first = found.start if found.step == 1 and found.start >= 0 else 0
+            self._begin(frame, loop, first)
+            return Sized(self._epochs(found, first), len(found))
+        self._tracked.add(loop)
+        return Sized(tracked(found, self._positions, f"{frame.f_code.co_name} {ast.unparse(loop.target)}"), len(found))
+
+    def _epochs(self, found: range, first: int) -> Iterator[int]:
+        assert self.training is not None
+        epochs, self._in_epochs = self.training.epochs(first + len(found), start=first), True
+        try:
+            for epoch in epochs:
+                yield found[epoch - first]
+        except GeneratorExit:
+            self.training.state.hold()  # a worker that joins now runs the code after the loop itself
+            raise
+        finally:
+            self._in_epochs = False
+            epochs.close()
+
+    def _begin(self, frame: FrameType, loop: ast.For | ast.While, first: int) -> None:
+        accelerator, run = self._accelerator, self._run
+        self.training = training = Training(run, frame)
+        run.prepare(*accelerator._models, *(one.optimizer for one in accelerator._optimizers))
+        run.prepare(*(one.scheduler for one in accelerator._schedulers), *accelerator._custom_objects)
+        run.prepare(*training.with_state_dict(loop_source.names_in(loop), but=_is_accelerates))
+        run.prepare(*filter(None, [accelerator.scaler]), EarlierVariables(training.objects))
+        run.keep(accelerator=self)
+        training.begin()
+        self._first_loaders = [*accelerator._dataloaders]
+        # After load_state() the generators depend on the checkpoint, and a worker that joins may find another one.
+        generators = Generators.seeded(run.seed) if self.was_loaded else Generators.now()
+        first = 0 if self.was_loaded else first
+        self._order = {"generators": generators, "first": first, "other_loops": self.other_loops.before}
+        self.other_loops.begin(first)
+        if not run.step:
+            say(run, f"Accelerate trains on orch: {training.batch_message(0)}; --no-integrations leaves it alone")
+
+    def _begin_implicit_epoch(self, frame: FrameType, reader: Reader) -> bool:
+        """Return False if the job has no further epoch."""
+        assert reader.loop is not None
+        if self._implicit is None:
+            refused_loops.check_outer_loops([loop for loop in reader.around if loop not in self._tracked])
+            self._begin(frame, reader.loop, 0)
+            assert self.training is not None
+            self._implicit = self.training.epochs(ENDLESS)
+            self.training.session.at_script_end.append(self.end)
+        if next(self._implicit, None) is not None:
+            return True
+        self._empty_loops += 1
+        if self._empty_loops > 1 or not reader.is_for:  # the script would ask for batches for ever
+            self._leave_script()
+        return False
+
+    def _leave_script(self) -> None:
+        assert self.training is not None
+        if self.training.is_stopped or not self._run.is_main:
+            say(self._run, "the job was stopped, and the script's loop has no other way to end, so the script exits")
+            sys.exit(0)
+        raise LoopError(
+            "training has finished while the main worker was being replaced, and the new one cannot leave the script's "
+            "loop without a batch, so the code after it has not run: `orch checkpoint export` has the final weights"
+        )
+
+    def end(self) -> None:
+        """End the job's epochs, if the script has no loop over them."""
+        if self._implicit is not None:
+            self._implicit.close()
+
+    # ---------------------------------------------------------------- batches
+
+    def is_training(self, reader: Reader) -> bool:
+        """Return whether the script reads a loader to train on it. Otherwise every worker gets all batches."""
+        accelerator = self._accelerator
+        if self.loop is not None or not accelerator._optimizers or not reader.trains:
+            return False
+        trained = {id(one) for own in accelerator._optimizers for group in own.param_groups for one in group["params"]}
+        models = [model for model in accelerator._models if any(id(one) in trained for one in model.parameters())]
+        return reader.always_trains or (torch.is_grad_enabled() and any(model.training for model in models))
+
+    def batches(self, loader: Any, frame: FrameType, reader: Reader) -> Iterator[Any]:
+        """Yield the batches of one loop over the training data."""
+        if not self._in_epochs and not self._begin_implicit_epoch(frame, reader):
+            return
+        assert self.training is not None
+        self.other_loops.begin_epoch(self._run.epoch)
+        accelerator, ours = self._accelerator, self._loader_for(loader)
+        known = [id(one) for one in self._first_loaders]
+        name = str(known.index(id(loader))) if id(loader) in known else "later"
+        factor = accelerator.gradient_accumulation_steps
+        loop = self.loop = OwnLoop(
+            self.training, ours, name, joins_within=reader.reads_one_iterator, loss_factor=factor
+        )
+        loader.begin()
+        if isinstance(loader.dataset, IterableDataset):
+            loader.set_epoch(self._run.epoch)
+        try:
+            for batch in loop:
+                loader.end_of_dataloader, loader.remainder = loop.is_last, -1
+                if (
+                    loop.is_repeated and self.counted is not None
+                ):  # the script has skipped its part, but others have not
+                    accelerator.step = self.counted
+                self.counted = accelerator.step
+                yield batch
+        finally:
+            self.loop = self.counted = None
+            loader.end()
+            if self._implicit is not None:
+                self.training.state.hold()  # if this was the last epoch, a worker that joins runs the code after it
+
+    def _loader_for(self, loader: Any) -> MicroBatchLoader:
+        assert self.training is not None
+        if id(loader) not in self._loaders:
+            ranks, is_first = self.training.ranks, any(loader is one for one in self._first_loaders)
+            refused_loops.check_data(loader, per_worker_batches=bool(ranks))
+            ours = self.training.loader(
+                loader
+                if loader.batch_sampler is not None or isinstance(loader.dataset, IterableDataset)
+                else loader.base_dataloader,
+                1,
+                is_plain=True,
+                batch_sampler=batches_of_ranks(loader, ranks, self._accelerator),
+                **(self._order if is_first else {"first": self._run.epoch}),
+            )
+            self._loaders = {key: one for key, one in self._loaders.items() if one[0] in self._first_loaders}
+            self._loaders[id(loader)] = loader, ours
+        return self._loaders[id(loader)][1]
+
+    # ---------------------------------------------------------------- as a kept object
+
+    def state_dict(self) -> dict[str, Any]:
+        one = self._accelerator
+        counts = {"step": one.step, "synced": one.sync_gradients, "saved": one.project_configuration.iteration}
+        return counts | {"positions": dict(self._positions), "other_loops": self.other_loops.state()}
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        one = self._accelerator
+        one.step, one.sync_gradients = saved["step"], saved["synced"]
+        one.project_configuration.iteration = saved["saved"]
+        self._positions.update(saved.get("positions", {}))
+        self.other_loops.load(saved.get("other_loops"), usual=len(self._first_loaders) - 1)
+
+
+def check_readers(iterator: object) -> None:
+    """Raise ConfigurationError if `itertools.cycle` reads the iterator: it would repeat the first epoch's batches."""
+    if any(isinstance(reader, cycle) for reader in readers(iterator)):
+        raise ConfigurationError(refused_loops.CYCLE)
+
+
+def _is_accelerates(value: object) -> bool:
+    return type(value).__module__.partition(".")[0] == "accelerate"

@@ -1,0 +1,40 @@
+"""Per-worker batches: the samples and the process count that a script would have under torchrun."""
+
+import sys
+from typing import Any
+
+from accelerate.data_loader import BatchSamplerShard
+
+from orch_core.adapters import Interleaved
+
+
+def batches_of_ranks(loader: Any, ranks: int, accelerator: Any) -> Interleaved | None:
+    """Return the batches that Accelerate would give to `ranks` processes, or None without per-worker batches."""
+    if not ranks or getattr(loader, "batch_sampler", None) is None:
+        return None
+    options = {"split_batches": accelerator.split_batches, "even_batches": accelerator.even_batches}
+    return Interleaved(
+        loader.batch_sampler,
+        lambda sampler: [BatchSamplerShard(sampler, ranks, rank, **options) for rank in range(ranks)],
+    )
+
+
+class CountsRanks:
+    """A mixin for an Accelerator whose `num_processes` is that of torchrun, but not for Accelerate itself.
+
+    Scripts scale schedules and losses by this number. Accelerate would divide data by it, which orch does.
+    """
+
+    ranks = 0
+
+    @property
+    def num_processes(self) -> int:
+        is_accelerate = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] == "accelerate"
+        return 1 if is_accelerate else self.ranks or 1
+
+
+def mix_in(instance: Any, mixin: type) -> None:
+    """Give an object the methods of `mixin` in front of those of its class, under the name of that class."""
+    if not isinstance(instance, mixin):
+        kind = type(instance)
+        instance.__class__ = type(kind.__name__, (mixin, kind), {"__module__": kind.__module__})

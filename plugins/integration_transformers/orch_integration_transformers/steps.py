@@ -1,0 +1,139 @@
+"""The Trainer's optimizer steps, computed by all workers.
+
+The Trainer's loop runs as ever, with the script's own gradient accumulation. In place of each micro-batch it gets a
+:class:`Placeholder`. The first one of a step makes this worker compute its share of the whole step. Each placeholder
+then gives the loop the loss of its micro-batch.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
+from torch.utils.data import DataLoader, IterableDataset
+
+from orch_core.adapters import Outcome, Piece, Training, count_tokens
+from orch_integration_transformers import trl_metrics
+from orch_integration_transformers.ranks import batches_of_ranks
+
+ITEMS, FLOPS = "items", "floating-point operations"
+TOKENS_SEEN = "num_input_tokens_seen"
+
+
+class Placeholder(dict[str, Any]):
+    """What the Trainer's loop gets in place of a micro-batch.
+
+    Every step has `gradient_accumulation_steps` of them, by which the loop knows when to call the optimizer. Those
+    beyond the end of a short step are padding.
+    """
+
+    def __init__(self, batch: Any, number: int, *, is_padding: bool) -> None:
+        super().__init__()
+        self.batch, self.number, self.is_padding = batch, number, is_padding
+
+
+class TrainLoader:
+    """In place of the Trainer's DataLoader: it has the same length, and yields the job's batches."""
+
+    def __init__(self, trainer: Any, training: Training, loader: Any) -> None:
+        self._training, self._plain = training, loader
+        is_plain = type(loader) in (DataLoader, DataLoaderShard, DataLoaderDispatcher)
+        self.is_stream = is_plain and isinstance(loader.dataset, IterableDataset)
+        self.steps = training.loader(
+            loader,
+            trainer.args.gradient_accumulation_steps,
+            is_plain=is_plain,
+            batch_sampler=batches_of_ranks(loader, training.ranks, trainer.accelerator),
+            limit=None if self.is_stream else -(-len(loader) // (training.ranks or 1)),
+        )
+        self.newest: Any = None  # the present epoch's last batch on this worker
+
+    def __len__(self) -> int:
+        if not self.steps.micro_batches:
+            raise TypeError("this stream does not know its length")
+        return self.steps.micro_batches
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._plain, name)
+
+    def set_epoch(self, epoch: int) -> None:
+        if self.is_stream and hasattr(self._plain.dataset, "set_epoch"):
+            self._plain.dataset.set_epoch(epoch)
+
+    def __iter__(self) -> Iterator[Any]:
+        self.newest = None
+        for self.newest in self._training.batches(self.steps):  # noqa: B020 - the attribute is the loop's variable
+            yield self.newest
+
+
+class Steps:
+    """Computes the Trainer's steps. `plain` is the trainer without orch's methods, as `super()` returns it."""
+
+    def __init__(self, trainer: Any, plain: Any, training: Training) -> None:
+        self._trainer, self._plain, self._training = trainer, plain, training
+        self._model: Any = None
+        self._outcomes: Sequence[Outcome] = ()
+        self._uses_items: bool | None = None
+        self.scale = 1.0  # of the loss of the piece that is being computed
+        training.count, training.weigh_rank = self._count, self._weigh_rank
+        training.declared[trl_metrics.TOTAL] = ["add changes"]
+
+    def loss(self, model: Any, placeholder: Placeholder) -> torch.Tensor:
+        """Return the loss of a micro-batch. After the first one `.grad` holds the gradient of the whole step."""
+        trainer, outcome = self._trainer, Outcome()
+        if not placeholder.number:
+            self._model, trainer.current_gradient_accumulation_steps = model, self._training.micro_batches
+            self._outcomes = self._training.compute(placeholder.batch, self._compute)
+        if not placeholder.is_padding:
+            outcome = self._outcomes[placeholder.number]
+            self._training.apply(outcome)
+            trainer.current_flos += outcome.counts[FLOPS]
+            trainer.state.num_input_tokens_seen += outcome.results.get(TOKENS_SEEN, 0)
+            trl_metrics.put_token_count(trainer, "train", outcome.results)
+        return torch.tensor(outcome.loss or 0.0, device=trainer.args.device)
+
+    def _count(self, inputs: Any) -> dict[str, float]:
+        items = self._trainer._get_num_items_in_batch([inputs], self._trainer.args.device)
+        counts = count_tokens(inputs) | {FLOPS: float(self._plain.floating_point_ops(inputs))}
+        return counts if items is None else counts | {ITEMS: float(items)}
+
+    def _items(self, pieces: Sequence[Piece]) -> torch.Tensor | None:
+        """Return `num_items_in_batch` for a pass. With its weight in the mean, it gives the loss of the whole step."""
+        if ITEMS not in pieces[0].counts:
+            return None
+        count = int(sum(piece.counts[ITEMS] for piece in pieces))
+        ranks = self._training.ranks if self._trainer.args.average_tokens_across_devices else 0
+        return torch.tensor(count * (ranks or 1), device=self._trainer.args.device)
+
+    def _compute(self, piece: Piece, pieces: Sequence[Piece]) -> tuple[float, dict[str, Any]]:
+        trainer, state = self._trainer, self._trainer.state
+        results, seen = {}, state.num_input_tokens_seen
+        self._plain._track_num_input_tokens(piece.inputs)
+        if state.num_input_tokens_seen != seen:
+            results[TOKENS_SEEN], state.num_input_tokens_seen = state.num_input_tokens_seen - seen, seen
+        self.scale, trainer.accelerator.ranks = piece.scale, self._training.ranks
+        try:
+            loss = self._plain.training_step(self._model, piece.inputs, self._items(pieces))
+        finally:
+            self.scale, trainer.accelerator.ranks = 1.0, 0
+        return float(loss), results | trl_metrics.take_token_count(trainer, "train")
+
+    def _weigh_rank(self, pieces: Sequence[Piece]) -> float:
+        """Under torchrun ranks count equally, unless the loss is divided by the number of items of all of them."""
+        items = self._items(pieces)
+        if items is None or not self._trainer.args.average_tokens_across_devices:
+            return 1.0
+        if self._uses_items is None and items:
+            one, other = (self._probe(pieces[0], factor * items) for factor in (1, 2))
+            self._uses_items = abs(one - other) > 1e-3 * abs(one) if one else None
+        return float(items) if self._uses_items in (True, None) else 1.0
+
+    def _probe(self, piece: Piece, items: torch.Tensor) -> float:
+        trainer = self._trainer
+
+        def compute(piece: Piece, pieces: Sequence[Piece]) -> tuple[float, dict[str, Any]]:
+            with torch.no_grad(), trainer.compute_loss_context_manager():
+                inputs = trainer._prepare_inputs(dict(piece.inputs))
+                return float(trainer.compute_loss(self._model, inputs, num_items_in_batch=items)), {}
+
+        return self._training.probe(piece, compute) or 0.0

@@ -1,0 +1,62 @@
+"""Small trainings give the numbers of plain Python on three shards, and batches are split where that is safe."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from orch_core.testing import scenarios
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
+
+SCRIPTS = Path(__file__).parent / "scripts"
+ENVIRONMENT = {"PYTHONPATH": older} if (older := os.environ.get("TRANSFORMERS")) else {}
+BATCH = 9
+LOSS = "the loss of a batch is not the mean"
+
+# By scenario: whether micro-batches are split, and what the one message has to name.
+TRAINER = {
+    "mean": (True, None),
+    "two micro-batches": (True, None),
+    "four micro-batches": (False, None),
+    "divides by accumulation": (True, None),
+    "tokens": (True, None),
+    "tokens, two micro-batches": (True, None),
+    "totals": (True, None),
+    "totals, two micro-batches": (True, None),
+    "batch sampler": (True, None),
+    "wrapped loader": (False, None),
+    "contrastive": (False, LOSS),
+    "contrastive, three micro-batches": (False, None),
+    "class weights": (False, LOSS),
+    "sum": (False, LOSS),
+    "BatchNorm": (False, "running_mean"),
+    "standard deviation": (False, "trainer.own"),
+}
+LOOPS = {
+    "totals": (True, None),
+    "meter": (False, "losses.total"),
+    "contrastive": (False, LOSS),
+    "in functions": (True, None),
+    "shared function": (True, None),
+    "in eval mode": (True, None),
+    "while": (True, None),
+    "next": (False, "not read by a `for` loop"),
+    "wrapped": (False, "doubled()"),
+}
+
+
+def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path):
+    found = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, env=ENVIRONMENT)
+    dropout, moves = found.pop("dropout"), found.pop("moves weights")
+    scenarios.check(found, TRAINER, BATCH)
+    assert (dropout.error, dropout.messages, dropout.is_split(BATCH)) == ("", [], True)
+    assert "the script changes parameters while it computes the loss" in moves.error
+
+
+def test_a_loop_for_accelerate_computes_what_it_computes_under_plain_python(tmp_path):
+    found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, env=ENVIRONMENT)
+    cycle, folds = found.pop("cycle"), found.pop("folds")
+    scenarios.check(found, LOOPS, BATCH)
+    assert "itertools.cycle() repeats the batches of the first epoch" in cycle.error
+    assert "cannot find its place in the loop over (0.1, 0.2)" in folds.error
