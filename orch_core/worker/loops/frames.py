@@ -8,12 +8,14 @@ making, and Python gives that thread a SystemError if anybody else holds them.
 """
 
 import ctypes
+import dis
+import functools
 import gc
 import itertools
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from inspect import CO_GENERATOR
-from types import FrameType, GeneratorType
+from inspect import CO_GENERATOR, CO_OPTIMIZED, CO_VARARGS, CO_VARKEYWORDS
+from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
@@ -34,7 +36,7 @@ def variables(frame: FrameType) -> dict[str, Any]:
     """A copy of those that have a value."""
     known = frame.f_locals
     found = dict(known)
-    if KEEPS_COPY and known is not frame.f_globals:
+    if KEEPS_COPY and frame.f_code.co_flags & CO_OPTIMIZED:
         known.clear()  # it would keep alive what the function lets go of
     return found
 
@@ -43,7 +45,7 @@ def seen(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
     """Those of them that the function's code can name: its own variables and the module's. Quicker than all."""
     known, others = frame.f_locals, frame.f_globals
     found = {name: known[name] if name in known else others[name] for name in names if name in known or name in others}
-    if KEEPS_COPY and known is not others:
+    if KEEPS_COPY and frame.f_code.co_flags & CO_OPTIMIZED:
         known.clear()
     return found
 
@@ -51,7 +53,7 @@ def seen(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
 def check(frame: FrameType, names: Iterable[str]) -> None:
     """Raise ConfigurationError for a name that the function, its callers and their module have nothing to do with."""
     codes = [one.f_code for one in callers(frame)]
-    known = {name for code in codes for name in (*code.co_varnames, *code.co_cellvars, *code.co_names)}
+    known = {name for code in codes for name in (*_own_variables(code), *code.co_names)}
     for name in names:
         if name not in known and name not in frame.f_globals:
             raise ConfigurationError(
@@ -92,13 +94,38 @@ def _home(frame: FrameType, name: str) -> FrameType | dict[str, Any]:
     """The function or the module of the script that has this variable, as seen from here. Else this module."""
     for one in callers(frame):
         code = one.f_code
-        if name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
+        if name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars) and name in _own_variables(code):
             return one
         if name in one.f_globals:
             return one.f_globals
         if code.co_name == "<module>":
             break  # what comes further out is orch
     return frame.f_globals
+
+
+@functools.cache
+def _own_variables(code: CodeType) -> frozenset[str]:
+    """Return the names of a function's variables. The code of a module or a class has none.
+
+    Since Python 3.12 `co_varnames` also lists the variables of comprehensions, even in a module (PEP 709). So a name
+    counts only if it is a parameter, or if an instruction outside of all comprehensions uses it.
+    """
+    if not code.co_flags & CO_OPTIMIZED:
+        return frozenset()
+    count = code.co_argcount + code.co_kwonlyargcount + (code.co_flags & (CO_VARARGS | CO_VARKEYWORDS)).bit_count()
+    names = {*code.co_varnames[:count], *code.co_freevars}
+    uses = [
+        (instruction, (at.lineno, at.col_offset or 0), (at.end_lineno or at.lineno, at.end_col_offset or 0))
+        for instruction in dis.get_instructions(code)
+        if instruction.opcode in (*dis.haslocal, *dis.hasfree) and (at := instruction.positions) and at.lineno
+    ]
+    comprehensions = {(start, end) for instruction, start, end in uses if instruction.opname == "LOAD_FAST_AND_CLEAR"}
+    hidden = {instruction.argval for instruction, _, _ in uses if instruction.opname == "LOAD_FAST_AND_CLEAR"}
+    for instruction, start, end in uses:
+        used = {*instruction.argval} if isinstance(instruction.argval, tuple) else {instruction.argval}
+        is_inside = any(first <= start and end <= last for first, last in comprehensions)
+        names |= used - hidden if is_inside else used
+    return frozenset(names)
 
 
 def callers(frame: FrameType | None) -> Iterator[FrameType]:

@@ -78,3 +78,39 @@ def test_the_enumerate_around_an_iterator_counts_on_from_another_number(around, 
     other = enumerate(itertools.repeat("y"))
     assert next(around(Source())) == (4, "x")
     assert next(other) == (0, "y")
+
+
+def with_hidden_variable(code, name):
+    """Return the code as Python 3.12 compiles it if a comprehension in it uses this name."""
+    if name in code.co_varnames:
+        return code
+    return code.replace(co_varnames=(*code.co_varnames, name), co_nlocals=code.co_nlocals + 1)
+
+
+def test_a_comprehension_in_a_module_does_not_hide_its_variable():
+    text = "count, other = 1, 2\n[count for count in ()]\nframes.assign(sys._getframe(), {'count': 5})"
+    script = {"frames": frames, "sys": sys}
+    exec(with_hidden_variable(compile(text, "<script>", "exec"), "count"), script)
+    assert (script.get("count"), script.get("other")) == (5, 2)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_own"),
+    [
+        ("global count; [count for count in ()]", False),
+        ("[count for count in ()]", False),
+        ("[lambda: 0 for other, count in () if [count for count in ()]]", False),
+        ("count = 1; [count for count in ()]", True),
+        ("count = sum([count for count in (1,)])", True),
+    ],
+)
+def test_a_comprehension_in_a_function_does_not_hide_a_global(line, is_own):
+    script = {"frames": frames, "sys": sys, "count": 1}
+    exec(
+        f"def train():\n {line}\n found = frames.find(sys._getframe(), ['count'])\n"
+        f" frames.assign(sys._getframe(), {{'count': 5}})\n return found, eval('count')",
+        script,
+    )
+    script["train"].__code__ = with_hidden_variable(script["train"].__code__, "count")
+    assert script["train"]() == ({"count": 1}, 5)
+    assert script["count"] == (1 if is_own else 5)
