@@ -2,8 +2,8 @@
 
 A worker may have to compute several shards of a batch, but the script's loop has one trip for each batch. The code that
 makes a loss of samples is in that loop. So it is compiled again from the script's source, as a function of the samples,
-and run on copies of the variables. It ends with the backward pass: what comes after that belongs to the trip, which
-goes on when all shards are computed. So every trip counts, and what the script counts is right.
+and run with the values that the trip began with. It ends with the backward pass, and its side effects are undone
+(`attributes.py`). The rest of the body belongs to the trip, which continues when all shards are computed.
 
 Before the first step it is certain that this will work, or a LoopError says why it cannot.
 """
@@ -11,11 +11,9 @@ Before the first step it is certain that this will work, or a LoopError says why
 import __future__
 
 import ast
-import copy
 import inspect
 import linecache
 import threading
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, reduce
@@ -23,8 +21,6 @@ from itertools import islice
 from operator import or_
 from types import CodeType, FrameType
 from typing import Any, TypeAlias
-
-from torch import Tensor
 
 from orch_core.contracts.errors import LoopError
 from orch_core.worker.loops import frames
@@ -54,7 +50,7 @@ class Body:
     within: str  # the class in which the function is defined, if it is in one
     counted: bool  # there is an enumerate() around the samples
     _before: Mapping[str, Any] = field(default_factory=dict)  # values when the present trip began
-    _attributes: Attributes = field(default_factory=lambda: Attributes(()))  # the same of objects
+    _attributes: Attributes = field(default_factory=Attributes)  # the contents of objects at that time
     _compiled: dict[tuple[str, ...], Any] = field(default_factory=dict)
 
     @classmethod
@@ -80,7 +76,7 @@ class Body:
             frames.assign(self.frame, values)
         known = frames.seen(self.frame, self._needed)
         if self._handed_on:
-            self._before = {name: self._copied(name, known[name]) for name in self._handed_on if name in known}
+            self._before = {name: known[name] for name in self._handed_on if name in known}
         self._attributes = self._reached.now(known)
 
     @cached_property
@@ -111,15 +107,8 @@ class Body:
 
     @cached_property
     def _reached(self) -> Reached:
-        return Reached(self._named)
-
-    def _copied(self, name: str, value: Any) -> Any:
-        """What a run of the body may change."""
-        if name not in self._changed_inside:
-            return value
-        if isinstance(value, Tensor):
-            return value if value.requires_grad else value.clone()
-        return copy.copy(value) if isinstance(value, list | dict | set | deque) else value
+        temporary = _stored(self.loop.body) - _handed_on(self.loop)
+        return Reached(self._named, changed=self._changed_inside, temporary=temporary)
 
     @property
     def is_under_way(self) -> bool:
@@ -141,13 +130,13 @@ class Body:
         shared, is_module = self.frame.f_globals, isinstance(self.scope, ast.Module)
         changed = self._changed_globals
         before = {name: shared[name] for name in changed if name in shared}
-        begins_with = {**{name: self._copied(name, value) for name, value in self._before.items()}, **values}
+        attributes = self._reached.before_replay(frames.seen(self.frame, self._needed))
+        begins_with = {**self._before, **values}
         for name in self._handed_on - begins_with.keys():  # it had no value
             known.pop(name, None)
             if name in changed:
                 shared.pop(name, None)
         shared.update({name: value for name, value in begins_with.items() if name in changed})
-        attributes = self._attributes.now()
         self._attributes.put()
         try:
             if is_module:
@@ -249,6 +238,9 @@ def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bo
             if not isinstance(reader, enumerate | islice):
                 raise _changed(f"{type(reader).__name__}()", frame)
             counted = counted or isinstance(reader, enumerate)
+        if _delegates(frame):  # as a disabled tqdm does
+            samples = frames.generator(frame)
+            continue
         reading = _reading(frame)
         pair = _pair(reading.loop.target) if counted else None
         item = reading.loop.target if pair is None else pair[1]
@@ -263,6 +255,13 @@ def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bo
         counted = counted and pair is None
         samples = frames.generator(frame)
     raise AssertionError("the outermost frame is no generator")
+
+
+def _delegates(frame: FrameType) -> bool:
+    """Return whether the frame is in a `yield from`, which hands its items on unchanged."""
+    tree = _parsed(frame.f_code, frame.f_globals) if frame.f_code.co_flags & inspect.CO_GENERATOR else None
+    position = _position(frame)
+    return tree is not None and any(isinstance(one, ast.YieldFrom) and _is_at(one, position) for one in ast.walk(tree))
 
 
 def _changed(by: str, frame: FrameType) -> LoopError:
@@ -337,12 +336,14 @@ def _position(frame: FrameType) -> tuple[int | None, ...]:
 def _loop_at(scope: Scope, position: tuple[int | None, ...]) -> ast.For | None:
     """The loop that asks for its next item there. Which part of its first line that is depends on the Python."""
     for node in _own(scope.body):
-        if isinstance(node, ast.For):
-            for part in (node, node.iter):
-                known = (part.lineno, part.end_lineno, part.col_offset, part.end_col_offset)
-                if all(here in (None, there) for here, there in zip(position, known, strict=True)):
-                    return node
+        if isinstance(node, ast.For) and (_is_at(node, position) or _is_at(node.iter, position)):
+            return node
     return None
+
+
+def _is_at(node: ast.stmt | ast.expr, position: tuple[int | None, ...]) -> bool:
+    known = (node.lineno, node.end_lineno, node.col_offset, node.end_col_offset)
+    return all(here in (None, there) for here, there in zip(position, known, strict=True))
 
 
 def _own(body: Iterable[ast.AST]) -> Iterator[ast.AST]:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from orch_core.contracts.errors import LoopError
 from orch_core.worker.accelerator import Streams
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared import NamedBuffer, Prepared
 
 STEPS_BELONG = (
     "call optimizer.step() after the inner loop (`for ... in batch:`), where .grad holds the mean of all shards"
@@ -174,6 +174,12 @@ class Gradients:
 
 # By the id of a prepared model or optimizer, which lives at least as long as its Gradients.
 _GUARDED: "weakref.WeakValueDictionary[int, Gradients]" = weakref.WeakValueDictionary()
+
+
+def prepared_buffers() -> list[NamedBuffer]:
+    """Return the buffers of all prepared models in this process."""
+    jobs = {gradients for reference in _GUARDED.valuerefs() if (gradients := reference()) is not None}
+    return [buffer for gradients in jobs for buffer in gradients._prepared.buffers]
 
 
 def _guard_zero_grad(kind: type) -> None:

@@ -1,8 +1,10 @@
 """The body of a loop runs again for other samples, and leaves the function's variables as they are."""
 
 import linecache
+import queue
 import sys
 import textwrap
+import threading
 
 import pytest
 
@@ -13,12 +15,10 @@ from orch_core.worker.loops.body import Body
 class Source:
     """Gives 1, 2 and 3. In each trip the script calls `again`, which runs the body for ten times as much."""
 
-    __slots__ = ("body", "given", "is_again")  # what an object has in its `__dict__` is put back
-
     def __init__(self):
         self.given = 0
         self.body = None
-        self.is_again = False
+        self.is_again = threading.Event()  # a plain attribute would be restored for the replay
 
     def __iter__(self):
         return self
@@ -34,20 +34,20 @@ class Source:
 
     def again(self):
         assert self.body.is_under_way
-        if not self.is_again:
-            self.is_again = True
+        if not self.is_again.is_set():
+            self.is_again.set()
             self.body.run(10 * self.given, {})
-            self.is_again = False
+            self.is_again.clear()
 
 
 class Said:
-    """No list: the body would get a copy of it."""
+    """A record that no replay undoes, unlike a list."""
 
     def __init__(self):
-        self.words = []
+        self.words = queue.SimpleQueue()
 
     def append(self, word):
-        self.words.append(word)
+        self.words.put(word)
 
 
 def run(text, name="<script>"):
@@ -56,7 +56,7 @@ def run(text, name="<script>"):
     linecache.cache[name] = len(text), None, text.splitlines(keepends=True), name
     said = Said()
     exec(compile(text, name, "exec"), {"source": Source(), "said": said, "__name__": "script"})
-    return said.words
+    return [said.words.get() for _ in range(said.words.qsize())]
 
 
 def test_in_a_module_its_variables_change_for_the_functions_that_read_them():
@@ -103,6 +103,8 @@ def test_what_one_trip_hands_to_the_next_is_as_the_trip_has_found_it():
         "for i, x in enumerate(source):",
         "for i, x in enumerate(wrapped(source), 0):",
         "for i, x in wrapped(enumerate(source)):",
+        "def delegating(items):\n    yield from items\nfor i, x in enumerate(delegating(source)):",
+        "def delegating(items):\n    yield from enumerate(items)\nfor i, x in delegating(source):",
         "for item in enumerate(source):\n    i, x = item",
         "counted = enumerate(source)\nfor i, x in counted:",
         "for i, x in enumerate(\n    source\n):",
