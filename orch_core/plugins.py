@@ -66,6 +66,7 @@ OURS: Mapping[tuple[str, str], str] = {  # kind and name -> the distribution tha
     ("launch", "ray"): "orch-launch-ray",
     ("launch", "slurm"): "orch-launch-slurm",
     ("launch", "ssh"): "orch-launch-ssh",
+    ("integration", "accelerate"): "orch-integration-transformers",
     ("integration", "lightning"): "orch-integration-lightning",
     ("integration", "pytorch_lightning"): "orch-integration-lightning",
     ("integration", "transformers"): "orch-integration-transformers",

@@ -28,7 +28,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.local import environ, journal, lifeline, stacks
 from orch_core.local.sharing import attach
 from orch_core.protocol.member import is_failure
-from orch_core.worker import accelerator, integrations, script_errors
+from orch_core.worker import accelerator, integrations, script_errors, unused
 from orch_core.worker.run import attach as attach_run
 from orch_core.worker.session import Session
 from orch_core.worker.setting import Setting, read_setting
@@ -139,7 +139,8 @@ def _execute(setting: Setting, keeper: Keeper, session: Session, argv: Sequence[
     try:
         run = program(argv)
         try:
-            run()
+            with unused.refused(session):
+                run()
         except SystemExit as error:
             if error.code not in (None, 0, False):
                 raise
