@@ -251,6 +251,7 @@ def test_every_loop_of_the_training_api_trains(loop: str, tmp_path: Path) -> Non
     ended = run_plain(tmp_path, script)
     assert ended.code == 0, ended.output[-3000:]
     assert ended.summary is not None
+    assert "docs/training-api.md" not in ended.output  # as every warning about a loop ends
     assert ended.summary["steps"] == 2 * (256 // (20 if "rnn(" in loop else 64))
 
 

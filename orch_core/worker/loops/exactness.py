@@ -26,7 +26,7 @@ from orch_core.dataplane.tcp import bytes_of
 from orch_core.protocol.checkpoint_parts import News
 from orch_core.protocol.stepper import REHEARSED
 from orch_core.worker import accelerator
-from orch_core.worker.loops.provenance import Left, Provenance
+from orch_core.worker.loops.provenance import Left, Observer, Provenance
 from orch_core.worker.state.plain import tensors_in
 from orch_core.worker.state.prepared import Prepared
 
@@ -71,14 +71,14 @@ class Exactness:
     def begin_step(self) -> None:
         self.learnt = 0
 
-    def watch(self, step: int, data: Any) -> AbstractContextManager[object]:
-        """While the script runs a pass over `data`."""
+    def watch(self, step: int, data: Any, observe: Observer | None = None) -> AbstractContextManager[object]:
+        """Return the context in which the script runs a pass over `data`. `observe` sees it, if it is watched."""
         self._passes += 1
         if not is_watched(step) or self._knows_of_leftovers or self._passes == 1 or _compiles():
             self._left = {}
             return nullcontext()
         trained = [parameter for parameter in self._prepared.parameters if parameter.requires_grad]
-        self._watch = Provenance(self._left, [*tensors_in([data]), *trained], self._restored())
+        self._watch = Provenance(self._left, [*tensors_in([data]), *trained], self._restored(), observe)
         return self._watch
 
     def end_pass(self, shard: Shard, gradients: Sequence[Tensor | None]) -> None:

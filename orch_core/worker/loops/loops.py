@@ -35,6 +35,7 @@ from orch_core.worker.loops.evaluation import Evaluation
 from orch_core.worker.loops.exactness import OTHER_DATA
 from orch_core.worker.loops.iterables import Batch, Batches, Epochs
 from orch_core.worker.loops.loader import Loader
+from orch_core.worker.loops.partial_values import PartialValues
 from orch_core.worker.loops.partly_read import PartlyRead, next_start, why_anew, why_other_kind
 from orch_core.worker.loops.passes import Passes, Said
 from orch_core.worker.loops.seeds import after_seed, epoch_seed, seed_all, step_seed
@@ -95,6 +96,8 @@ class Loops:
         self._learnt = False  # a pass of this worker has had a gradient
         self._watch = Stopwatch()
         self.epoch = 0
+        self.warns_of_partial_values = True  # False where a framework adapter merges such values itself
+        self.partial_values = PartialValues(self)
 
     # ---------------------------------------------------------------- faults
 
@@ -492,6 +495,7 @@ class Loops:
     def passes(self, batch: Batch) -> Iterator[Any]:
         """The script's inner loop."""
         self.enter(batch)
+        self.partial_values.check_loop("run.batches()")
         passes = self.passes_of(batch)
         try:
             while (shard := passes.next()) is not None:
@@ -560,6 +564,7 @@ class Loops:
         return self._pass
 
     def end_pass(self) -> None:
+        self.partial_values.end_pass()
         self._pass = None
 
     # ---------------------------------------------------------------- ordinary loops

@@ -137,7 +137,8 @@ class Passes:
 
     def watched(self, data: Any) -> AbstractContextManager[object]:
         """While the script computes."""
-        return self._steps.exactness.watch(self.step, data)
+        observe = self._loops.partial_values.watch_loss(self.step, data, self._said)
+        return self._steps.exactness.watch(self.step, data, observe)
 
     def end(self) -> None:
         """The script has computed the pass, or has left it out."""

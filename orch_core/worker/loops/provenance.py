@@ -12,25 +12,28 @@ nothing alive.
 import logging
 import sys
 import weakref
-from collections.abc import Iterable, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
 from dataclasses import dataclass
 from functools import cache
 from itertools import islice
 from pathlib import Path
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from orch_core.worker.loops.frames import callers
 from orch_core.worker.state.plain import tensors_in
 
 OWN = 1  # the bit of what the pass has computed; each other one stands for something that was left behind
 LARGE_BYTES = 64 << 20  # where a pass overwrites parts of more memory than this, all of it counts as overwritten
 MOST_ITEMS = 100  # of a list, in which a name is looked for
 REPLACING = ("copy_", "zero_", "fill_")  # they write without reading what was there
+
+Observer: TypeAlias = Callable[[Any, Sequence[Any], Mapping[str, Any], Any], None]
 
 logger = logging.getLogger(__name__)
 
@@ -71,13 +74,16 @@ class Provenance(TorchDispatchMode):
     """Watches one pass. `left`: by the pass before, as :meth:`end` returned it.
 
     `own`: the pass's data and the parameters that are trained. `restored`: what every worker has when a pass begins:
-    parameters and buffers.
+    parameters and buffers. `observe` is called with each operation, its arguments, its keywords and its result.
     """
 
     supports_higher_order_operators = True
 
-    def __init__(self, left: Mapping[int, Left], own: Iterable[Tensor], restored: Iterable[Tensor]) -> None:
+    def __init__(
+        self, left: Mapping[int, Left], own: Iterable[Tensor], restored: Iterable[Tensor], observe: Observer | None
+    ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
+        self._observe = observe
         self._lost = False  # something was computed that could not be followed
         self._notes: dict[int, Note] = {}  # by address
         self._used: list[Leftover] = []
@@ -122,6 +128,8 @@ class Provenance(TorchDispatchMode):
             except Exception as error:  # noqa: BLE001 - there are many kinds of tensors, and watching ends no script
                 logger.warning("event=not-followed operation=%s why=%r", func, str(error) or type(error).__name__)
                 self._lost = True
+        if self._observe is not None and not operation.is_view:
+            self._observe(func, args, kwargs, result)
         return result
 
     def _follow(self, operation: "_Operation", args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> None:
@@ -179,6 +187,7 @@ class _Operation:
     written: tuple[int | str, ...] = ()  # arguments, by position or name
     replaces: bool = False  # it does not read what it overwrites
     draws: bool = False  # random numbers
+    is_view: bool = False
 
 
 @cache
@@ -197,6 +206,7 @@ def _operation(func: Any) -> _Operation:
         written=written,
         replaces=name in REPLACING or draws or any(isinstance(at, str) for at in written),
         draws=draws,
+        is_view=bool(aliased) and not written,
     )
 
 
@@ -255,18 +265,19 @@ def _is_replaced(left: Left, tensor: Tensor) -> bool:
 
 def _describe(tensor: Tensor, address: int) -> Leftover:
     """Call it where the tensor is read: the script's frames are below."""
-    frames = [frame for frame in _frames() if not frame.f_code.co_filename.startswith(_LIBRARIES)]
-    name = next((found for frame in frames if (found := _name_of(address, frame.f_locals))), "")
-    where = f"line {frames[0].f_lineno} of {Path(frames[0].f_code.co_filename).name}" if frames else ""
-    return Leftover(name, f"{str(tensor.dtype).removeprefix('torch.')} tensor of shape {tuple(tensor.shape)}", where)
+    name = next((found for frame in script_frames() if (found := _name_of(address, frame.f_locals))), "")
+    kind = f"{str(tensor.dtype).removeprefix('torch.')} tensor of shape {tuple(tensor.shape)}"
+    return Leftover(name, kind, script_line())
 
 
-def _frames() -> Iterator[FrameType]:
-    """The innermost one first."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
+def script_line() -> str:
+    """Return the line that the script is executing, such as "line 17 of train.py"."""
+    return next((f"line {one.f_lineno} of {Path(one.f_code.co_filename).name}" for one in script_frames()), "")
+
+
+def script_frames() -> Iterator[FrameType]:
+    """Yield the calling frames that belong neither to torch nor to orch, the innermost one first."""
+    return (frame for frame in callers(sys._getframe(1)) if not frame.f_code.co_filename.startswith(_LIBRARIES))
 
 
 def _name_of(address: int, variables: Mapping[str, Any]) -> str:

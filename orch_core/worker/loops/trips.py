@@ -88,6 +88,8 @@ class Trips:
         if self._body is not None:
             is_named = self._variables.names or self._carried.variables
             self._body.begin({**self._variables.take_arrived(), **self._carried.give_variables()} if is_named else {})
+        if not self._given:
+            self._loops.partial_values.check_loop("run.loader()")
         self._count(frame)
         return data
 
@@ -285,5 +287,7 @@ def _watch_backward() -> None:
         else:
             trips.backward(tensors, lambda: plain(tensors, *args, **options))
 
-    backward.is_watched = True  # type: ignore[attr-defined]
-    torch.autograd.backward = backward  # type: ignore[assignment]
+    # Inside a compiled function Dynamo would trace every frame of orch that this one calls.
+    untraced: Any = torch.compiler.disable(backward)
+    untraced.is_watched = True
+    torch.autograd.backward = untraced

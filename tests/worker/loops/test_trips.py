@@ -410,3 +410,35 @@ def test_its_defaults_are_those_of_a_dataloader(alone):
     assert (loader.batch_size, len(loader)) == (1, 10)
     with torch.no_grad():
         assert [int(x) for x in loader] == [index**2 for index in range(10)]
+
+
+@pytest.mark.filterwarnings("ignore")  # of torch's compiler
+def test_a_backward_pass_in_a_compiled_function_does_not_have_orch_traced(alone):
+    def train(run, compile):
+        model, forward_passes = initial(nn.Linear(3, 2)), itertools.count()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+        def backend(graph, inputs):
+            return lambda *args: (next(forward_passes), graph(*args))[1]
+
+        def learn(x, y):
+            F.mse_loss(model(x), y).backward()
+
+        step = torch.compile(learn, backend=backend) if compile else learn
+        run.prepare(model, optimizer)
+        for _ in run.epochs(1):
+            for samples in run.loader(data(), BATCH):
+                step(*samples)
+                optimizer.step()
+                optimizer.zero_grad()
+        return model.weight, next(forward_passes)
+
+    torch.compiler.reset()
+    try:
+        weight, compiled_passes = train(alone(shards=2), compile=True)
+        traced = [code() for code in torch._dynamo.convert_frame.input_codes.seen]
+    finally:
+        torch.compiler.reset()
+    assert [code.co_name for code in traced if code is not None and "/orch_core/" in code.co_filename] == []
+    assert compiled_passes == 2 * STEPS // EPOCHS
+    assert torch.equal(weight, train(alone(shards=2), compile=False)[0])
