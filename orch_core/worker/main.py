@@ -138,12 +138,12 @@ def leave(setting: Setting, code: int, reason: str, flush: Callable[[], None]) -
 def _execute(setting: Setting, keeper: Keeper, session: Session, argv: Sequence[str]) -> int:
     try:
         run = program(argv)
-        try:
-            with unused.refused(session):
+        with unused.refused(session):
+            try:
                 run()
-        except SystemExit as error:
-            if error.code not in (None, 0, False):
-                raise
+            except SystemExit as error:
+                if error.code not in (None, 0, False):
+                    raise
         session.settle()
     except KeyboardInterrupt:
         session.failed = True

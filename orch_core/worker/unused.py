@@ -10,11 +10,12 @@ import importlib.util
 import os
 import re
 import sys
-from collections.abc import Iterator
+import traceback
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from importlib.machinery import PathFinder
 from pathlib import Path
-from types import ModuleType
+from types import FrameType, ModuleType
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -50,7 +51,12 @@ def refused(session: Session) -> Iterator[None]:
             raise ConfigurationError(_message(has_adapters=has_adapters))
 
     with register_optimizer_step_pre_hook(before_step):
-        yield
+        try:
+            yield
+        except ValueError as error:
+            if session._begun or not _is_from_framework_without_adapter(error, has_adapters=has_adapters):
+                raise
+            raise ConfigurationError(_message(has_adapters=has_adapters)) from error
     if may_begin is not None and not session._begun:
         raise ConfigurationError(_message(has_adapters=has_adapters))
 
@@ -66,8 +72,19 @@ def _unadapted() -> list[str]:
 
 
 def _is_in_unadapted_framework() -> bool:
-    calling = {str(frame.f_globals.get("__name__")).partition(".")[0] for frame in callers(sys._getframe())}
-    return not calling.isdisjoint(_unadapted())
+    return not _packages(callers(sys._getframe())).isdisjoint(_unadapted())
+
+
+def _is_from_framework_without_adapter(error: ValueError, *, has_adapters: bool) -> bool:
+    """Return whether such a framework took RANK for a sign of torchrun, and failed before any optimizer step."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if not any(frame.f_code.co_name == "init_process_group" for frame in frames):
+        return False
+    return not _packages(frames).isdisjoint({*_unadapted(), *(() if has_adapters else _adapted())})
+
+
+def _packages(frames: Iterable[FrameType]) -> set[str]:
+    return {str(frame.f_globals.get("__name__")).partition(".")[0] for frame in frames}
 
 
 def _message(*, has_adapters: bool) -> str:

@@ -94,3 +94,10 @@ def test_a_framework_script_without_its_adapter_is_told_how_to_get_it(execute, m
         monkeypatch.setattr(unused, "_adapted", set)
     weight, message = execute("from accelerate import Accelerator", integrations=integrations)
     assert (weight, remedy in message) == (1.0, True)
+
+
+def test_a_framework_without_its_adapter_that_looks_for_a_process_group_gets_the_same_message(start):
+    pytest.importorskip("accelerate")
+    process = start("from accelerate import Accelerator\nAccelerator(cpu=True)", integrations=False)
+    _, err = process.communicate(timeout=120)
+    assert (process.returncode, "leave out --no-integrations" in err) == (2, True), err
