@@ -209,7 +209,7 @@ class OwnLoop(Trips):
         self._carried.leave()
         self._loops.end_pass()
         self._end(trip)
-        training.state.release()
+        training.close_step()
         if self._samples and self._loss is not None:
             assert self._before is not None
             after, changed = Snapshot(training.objects), self._before.changes()

@@ -28,6 +28,7 @@ from orch_core.adapters.loaders import IndexedMicroBatches, StreamMicroBatches
 from orch_core.adapters.merging import ADD, CONCATENATE, MEANS, SAMPLES, Parts
 from orch_core.adapters.objects import Path, ScriptObjects, is_own, scopes_of
 from orch_core.adapters.outcomes import Outcome, Piece
+from orch_core.adapters.reports import MissedReports
 from orch_core.adapters.script_state import ScriptState, listed
 from orch_core.adapters.trial import RunPieces, Sandbox, Trial
 from orch_core.worker.loops.iterables import Batch
@@ -73,7 +74,7 @@ class Training:
     def __init__(self, run: Run, frame: FrameType | None) -> None:
         self.run, self.session, self.ranks = run, run._session, ranks_of(run)
         self.objects = ScriptObjects(scopes_of(frame))
-        self.state = ScriptState(self.objects)
+        self.state, self.reports = ScriptState(self.objects), MissedReports(self.session)
         self.count: Callable[[Any], Mapping[str, float]] = outcomes.count_tokens
         self.weigh_rank: Callable[[Sequence[Piece]], float] = lambda pieces: 1.0
         self.declared: dict[str, list[str]] = {}
@@ -128,7 +129,7 @@ class Training:
         objects.extend(scopes or {}, ignored, owners, [*prepared, *prepared.loose, *prepared.kept.values(), *tensors])
         objects.add_modules_of([*owners, *prepared.models, *(scopes or {}).get("", {}).get("callbacks", ())])
         self.state.begin()
-        self.run.keep(script=self.state, division=self)
+        self.run.keep(script=self.state, division=self, reports=self.reports)
         self._carried = self.run.carry(outcomes=None)
         self.session.loops.warns_of_partial_values = False
 
@@ -137,6 +138,7 @@ class Training:
     ) -> Generator[int]:
         """Return the job's loop over epochs. See :meth:`Run.epochs`."""
         yield from self.session.loops.make_epochs(count, steps, start, samples_read)
+        self.report_arrival()
 
     @property
     def is_stopped(self) -> bool:
@@ -174,8 +176,18 @@ class Training:
     def open_step(self, loader: MicroBatchLoader) -> Snapshot:
         """Note that a step of `loader` begins, and return the script's objects as they are now."""
         self._loader = loader
-        self.state.report_losses(lambda text: print(f"orch: {text}", file=sys.stderr, flush=True))
+        self.report_arrival()
         return self.state.hold()
+
+    def report_arrival(self) -> None:
+        """If a state has arrived, name what it lacks, and give the trackers what they have missed."""
+        self.state.report_losses(lambda text: print(f"orch: {text}", file=sys.stderr, flush=True))
+        self.reports.catch_up()
+
+    def close_step(self) -> None:
+        """Note that the exchange of the present step is over."""
+        self.state.release()
+        self.reports.after_exchange()
 
     @property
     def sizes(self) -> Sequence[int]:
@@ -279,7 +291,7 @@ class Training:
         assert self._carried is not None
         division, sent = self.division, [shard["outcomes"] for shard in self._carried if shard["outcomes"] is not None]
         self._carried.outcomes = None
-        self.state.release()
+        self.close_step()
         total = sum(weight for weight, _ in sent)
         parts: dict[int, list[Outcome]] = defaultdict(list)
         for weight, rows in sent:

@@ -30,7 +30,7 @@ from orch_core import failpoints
 from orch_core.contracts.cursor import EVALUATION, GATHERING, SURVEY, UPDATE, Cursor
 from orch_core.contracts.document import Finished, Training
 from orch_core.contracts.errors import ViewBroken
-from orch_core.contracts.ids import Made, Shard, Step
+from orch_core.contracts.ids import Made, Shard, Step, place_and_life
 from orch_core.contracts.job import JobSpec
 from orch_core.dataplane.engine import Engine
 from orch_core.dataplane.group import WAIT_NS, WAITS_LIMIT
@@ -156,6 +156,12 @@ class Steps:
     def members(self) -> int:
         """How many the view has."""
         return 1 if self._stepper.plan is None else len(self._stepper.plan.view.members)
+
+    @property
+    def has_main(self) -> bool:
+        """Whether the main worker is a member of the present view."""
+        plan = self._stepper.plan
+        return plan is not None and any(place_and_life(worker)[0] == "w0" for worker in plan.view.workers)
 
     @property
     def is_first(self) -> bool | None:

@@ -185,6 +185,10 @@ class OnOrch:
         if not run.step:
             batch = self.training.batch_message(self.batches.batch_size)
             say(run, f"the Trainer trains on orch: {batch}; --no-integrations leaves it alone")
+        plain = [logger.log_metrics for logger in trainer.loggers]
+        self.training.reports.deliver = lambda report: plain[report[0]](report[1], report[2])
+        for number, logger in enumerate(trainer.loggers):
+            self._replace(logger, "log_metrics", functools.partial(self._log_metrics, number))
         self._is_training = True
         self._epochs = JobEpochs(self.training, trainer, self.batches, continues_other=self.continues_other)
         self._replace(trainer.fit_loop, "on_advance_end", self._end_epoch)
@@ -195,6 +199,10 @@ class OnOrch:
         """Until training is over. `method` gets the owner's first."""
         vars(owner)[name] = functools.partial(method, getattr(owner, name))
         self._replaced.append((owner, name))
+
+    def _log_metrics(self, number: int, log: Callable[..., None], metrics: Any, step: int | None = None) -> None:
+        self.training.reports.record((number, dict(metrics), step))
+        log(metrics, step)
 
     def _begin_batch(self, begin: Callable[..., None], batch: Any, *args: Any) -> None:
         """The Trainer weighs what hooks log by the number of samples, for which it looks into the batch."""

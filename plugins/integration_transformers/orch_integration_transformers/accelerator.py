@@ -198,11 +198,19 @@ class OnOrch(CountsRanks, Accelerator):
 
     def log(self, values: Any, step: int | None = None, log_kwargs: Any = None) -> None:
         """Values that are logged before the backward pass reach the trackers after it, for the whole batch."""
-        log = functools.partial(super().log, step=step, log_kwargs=log_kwargs or {})
+
+        def log(whole: Any) -> None:
+            if self.loops.training is not None:
+                self.loops.training.reports.record((whole, step, log_kwargs or {}))
+            self.send_to_trackers((whole, step, log_kwargs or {}))
+
         if self.loops.loop is None:
-            log(values)
+            log(dict(values))
         else:
             self.loops.loop.defer("accelerator.log()", dict(values), log)
+
+    def send_to_trackers(self, report: tuple[Any, int | None, Any]) -> None:
+        super().log(*report)
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         if self.ranks and reduction == "sum":

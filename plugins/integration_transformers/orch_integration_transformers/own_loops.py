@@ -6,6 +6,7 @@ variables.
 """
 
 import ast
+import dis
 import sys
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from itertools import cycle
@@ -24,6 +25,10 @@ from orch_integration_transformers.loop_source import Reader
 from orch_integration_transformers.ranks import batches_of_ranks
 
 ENDLESS = 2**31 - 1  # epochs
+LEAVES_LOOP = (
+    "POP_TOP",
+    "POP_ITER",
+)  # the instructions of `break` and `return` that drop an iterator; they cannot raise
 
 
 class OwnLoops:
@@ -55,22 +60,24 @@ class OwnLoops:
             self.watch.end()
             first = found.start if found.step == 1 and found.start >= 0 else 0
             self._begin(frame, loop, first)
-            return Sized(self._epochs(found, first), len(found))
+            return Sized(self._epochs(frame, found, first), len(found))
         self._tracked.add(loop)
         return Sized(tracked(found, self._positions, f"{frame.f_code.co_name} {ast.unparse(loop.target)}"), len(found))
 
-    def _epochs(self, found: range, first: int) -> Iterator[int]:
+    def _epochs(self, frame: FrameType, found: range, first: int) -> Iterator[int]:
         assert self.training is not None
-        epochs, self._in_epochs = self.training.epochs(first + len(found), start=first), True
+        epochs, self._in_epochs, is_over = self.training.epochs(first + len(found), start=first), True, False
         try:
             for epoch in epochs:
                 yield found[epoch - first]
         except GeneratorExit:
             self.training.state.hold()  # a worker that joins now runs the code after the loop itself
-            raise
+            epochs.close()
+            is_over = dis.opname[frame.f_code.co_code[frame.f_lasti]] in LEAVES_LOOP
         finally:
             self._in_epochs = False
-            epochs.close()
+        if is_over:
+            self._run.log()  # waits for the other workers and for the last checkpoint, before the script can fail
 
     def _begin(self, frame: FrameType, loop: ast.For | ast.While, first: int) -> None:
         accelerator, run = self._accelerator, self._run
@@ -81,6 +88,7 @@ class OwnLoops:
         run.prepare(*filter(None, [accelerator.scaler]), EarlierVariables(training.objects))
         run.keep(accelerator=self)
         training.begin()
+        training.reports.deliver = accelerator.send_to_trackers
         self._first_loaders = [*accelerator._dataloaders]
         # After load_state() the generators depend on the checkpoint, and a worker that joins may find another one.
         generators = Generators.seeded(run.seed) if self.was_loaded else Generators.now()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import accelerate.utils.random
-from accelerate.state import PartialState, do_nothing
+from accelerate.state import AcceleratorState, PartialState, do_nothing
 
 HIDDEN = "LOCAL_RANK"
 INDICES = ("process_index", "local_process_index")
@@ -79,10 +79,12 @@ def _same_everywhere(set_seed: Callable[..., None]) -> Callable[..., None]:
 @contextlib.contextmanager
 def as_main() -> Iterator[None]:
     """Let this worker write what only the main process writes."""
-    state = PartialState._shared_state
-    before = {name: state[name] for name in INDICES}
-    state.update(dict.fromkeys(INDICES, 0))
+    states = [state for state in (PartialState._shared_state, AcceleratorState._shared_state) if INDICES[0] in state]
+    before = {name: states[0][name] for name in INDICES}
+    for state in states:
+        state.update(dict.fromkeys(INDICES, 0))
     try:
         yield
     finally:
-        state.update(before)
+        for state in states:
+            state.update(before)

@@ -5,6 +5,7 @@ step together with the other workers. Clipping, the optimizer, the scheduler and
 everywhere. One worker writes checkpoints while the others wait. :mod:`.evaluation` shares evaluations.
 """
 
+import copy
 import functools
 import os
 import sys
@@ -74,6 +75,7 @@ class Job:
             ignored=[("", "trainer", name) for name in IGNORED],
             owners=[trainer],
         )
+        self.training.reports.deliver = self._report
         if self._continues_other:  # a worker that joins later does not know how many steps that checkpoint had
             epoch, done = divmod(state.global_step, length_hint(self.loader.steps, state.max_steps) or state.max_steps)
             read = 0 if trainer.args.ignore_data_skip else self.loader.steps.samples_before(epoch, done)
@@ -81,6 +83,15 @@ class Job:
         else:
             self._epochs = self.training.epochs(steps=state.max_steps)
         self.epoch = next(self._epochs, None)
+
+    def _report(self, report: tuple[int, dict[str, Any]]) -> None:
+        """Give the library's callbacks a row that was logged while there was no main worker."""
+        trainer, (step, logs) = self._trainer, report
+        state = copy.copy(trainer.state)
+        state.global_step = step
+        for callback in trainer.callback_handler.callbacks:
+            if not adapters.is_own(type(callback)):  # the script's own have run, and their state has arrived
+                callback.on_log(trainer.args, state, trainer.control, logs=dict(logs), model=trainer.model)
 
     def move_to(self, epoch: int) -> bool:
         """Return whether the job has steps in this epoch: not if this worker joined later, or if training is over."""
@@ -126,6 +137,10 @@ class Handler(CallbackHandler):
 
     def on_substep_end(self, args: Any, state: Any, control: Any, **options: Any) -> Any:
         return control if self.job.is_padding else super().on_substep_end(args, state, control, **options)
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
+        self.job.training.reports.record((state.global_step, dict(logs)))
+        return super().on_log(args, state, control, logs, **options)
 
     def on_step_end(self, *args: Any, **options: Any) -> Any:
         self.job.count_epochs()

@@ -1,0 +1,40 @@
+"""What a LightningModule keeps besides its weights survives deaths, with shared batches and with per-worker batches."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from orch_core.testing.frameworks import on_orch, reference
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
+
+SCRIPT = Path(__file__).parent / "scripts" / "stateful.py"
+ENVIRONMENT = {"PYTHONPATH": older} if (older := os.environ.get("LIGHTNING")) else {}
+COLD = {**ENVIRONMENT, "ORCH_COLD_START": "1"}
+WAITS = ["--min-workers", "2"]  # so the new worker computes steps, however short the training is
+
+
+@pytest.mark.parametrize(
+    ("deaths", "options", "env"),
+    [
+        pytest.param("1@5,0@10", WAITS, ENVIRONMENT, id="in-the-middle", marks=pytest.mark.thorough),
+        pytest.param("0@15", [], COLD, id="at-the-end-cold"),
+    ],
+)
+def test_a_script_writes_what_it_writes_under_plain_python(tmp_path, deaths, options, env):
+    found, ended = on_orch(tmp_path / "orch", SCRIPT, "1", deaths=deaths, options=options, env=env)
+    assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, "1", env=env), abs=1e-4)
+    assert ended.summary["bit_exact"]
+    assert "cannot be sent" not in ended.output
+
+
+@pytest.mark.thorough
+def test_per_worker_batches_are_those_of_torchrun_whatever_devices_says(tmp_path):
+    expected = reference(tmp_path / "torchrun", SCRIPT, "2", processes=2, env=ENVIRONMENT)
+    options = ["--per-worker-batches", *WAITS]
+    found, killed = on_orch(tmp_path / "killed", SCRIPT, "2", deaths="1@5,0@10", options=options, env=ENVIRONMENT)
+    assert found == pytest.approx(expected, abs=1e-4)
+    options = ["--per-worker-batches", "--shards", "2"]
+    _, alone = on_orch(tmp_path / "alone", SCRIPT, "1", workers=1, options=options, env=ENVIRONMENT)
+    assert killed.summary["weights_sha256"] == alone.summary["weights_sha256"]

@@ -1,0 +1,50 @@
+"""What a script keeps besides its weights survives deaths, with shared batches and with per-worker batches."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from orch_core.testing.frameworks import on_orch, reference
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
+
+SCRIPTS = Path(__file__).parent / "scripts"
+LOOP, TRAINER = SCRIPTS / "stateful_loop.py", SCRIPTS / "stateful_trainer.py"
+ENVIRONMENT = {"PYTHONPATH": older} if (older := os.environ.get("TRANSFORMERS")) else {}
+COLD = {**ENVIRONMENT, "ORCH_COLD_START": "1"}
+WAITS = ["--min-workers", "2"]  # so the new worker computes steps, however short the training is
+thorough = pytest.mark.thorough
+
+
+@pytest.mark.parametrize(
+    ("script", "args", "deaths", "options", "env"),
+    [
+        pytest.param(LOOP, ["epochs"], "1@5,0@13", WAITS, COLD, id="epochs-cold"),
+        pytest.param(LOOP, ["epochs"], "0@23", [], ENVIRONMENT, id="epochs-at-the-end"),
+        pytest.param(LOOP, ["while"], "1@5,0@13", WAITS, ENVIRONMENT, id="while", marks=thorough),
+        pytest.param(LOOP, ["while"], "0@23", [], ENVIRONMENT, id="while-at-the-end", marks=thorough),
+        pytest.param(LOOP, ["next"], "1@5,0@13", WAITS, ENVIRONMENT, id="next", marks=thorough),
+        pytest.param(TRAINER, [], "1@5,0@10", WAITS, COLD, id="trainer-cold", marks=thorough),
+        pytest.param(TRAINER, [], "0@15", [], ENVIRONMENT, id="trainer-at-the-end"),
+    ],
+)
+def test_a_script_writes_what_it_writes_under_plain_python(tmp_path, script, args, deaths, options, env):
+    found, ended = on_orch(tmp_path / "orch", script, *args, deaths=deaths, options=options, env=env)
+    assert found == pytest.approx(reference(tmp_path / "plain", script, *args, env=env), abs=1e-4)
+    assert ended.summary["bit_exact"]
+    assert "cannot be sent" not in ended.output
+
+
+@pytest.mark.parametrize(
+    ("script", "args"),
+    [pytest.param(LOOP, ["epochs"], id="loop"), pytest.param(TRAINER, [], id="trainer", marks=thorough)],
+)
+def test_per_worker_batches_are_those_of_torchrun(tmp_path, script, args):
+    expected = reference(tmp_path / "torchrun", script, *args, processes=2, env=ENVIRONMENT)
+    options = ["--per-worker-batches", *WAITS]
+    found, killed = on_orch(tmp_path / "killed", script, *args, deaths="1@5,0@10", options=options, env=ENVIRONMENT)
+    assert found == pytest.approx(expected, abs=1e-4)
+    options = ["--per-worker-batches", "--shards", "2"]
+    _, alone = on_orch(tmp_path / "alone", script, *args, workers=1, options=options, env=ENVIRONMENT)
+    assert killed.summary["weights_sha256"] == alone.summary["weights_sha256"]
