@@ -12,6 +12,7 @@ The adapters do not infer from a script's settings what its batches, losses and 
 
 from orch_core.adapters.evaluation import load, share
 from orch_core.adapters.liveness import parsed
+from orch_core.adapters.main_first import main_first
 from orch_core.adapters.objects import is_own, is_own_module, script_frames
 from orch_core.adapters.order import Interleaved
 from orch_core.adapters.outcomes import Outcome, Piece, count_tokens
@@ -35,6 +36,7 @@ __all__ = [
     "is_own",
     "is_own_module",
     "load",
+    "main_first",
     "parsed",
     "ranks_of",
     "readers",

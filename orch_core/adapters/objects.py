@@ -256,8 +256,9 @@ class _Walk:
                 self.table.metrics[own] = part
             elif getattr(part, "_enable_compute_groups", False):  # its metrics would share state from some step on
                 vars(part)["_enable_compute_groups"] = False
-            is_watched = self._objects.is_watched(part)  # of a library's model only the configuration is
-            self._attributes(own, vars(part), _MODULE_INTERNALS if is_watched else vars(part).keys() - {"config"})
+            is_watched = self._objects.is_watched(part)  # of a library's model only the configurations are
+            others = {name for name in vars(part) if not name.endswith("config")}
+            self._attributes(own, vars(part), _MODULE_INTERNALS if is_watched else others)
         if self._complete:
             for name, tensor in (*model.named_parameters(), *model.named_buffers()):
                 if id(tensor) not in self._seen:

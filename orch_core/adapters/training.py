@@ -181,7 +181,7 @@ class Training:
 
     def report_arrival(self) -> None:
         """If a state has arrived, name what it lacks, and give the trackers what they have missed."""
-        self.state.report_losses(lambda text: print(f"orch: {text}", file=sys.stderr, flush=True))
+        self.state.report_losses(lambda text: self.warn(text, on_any_worker=True))
         self.reports.catch_up()
 
     def close_step(self) -> None:
@@ -335,14 +335,15 @@ class Training:
         if outcome.changes and (failed := changes.apply(self.objects.table(), outcome.changes)):
             self.warn(
                 f"{listed([path for path in failed if path[:-1] not in failed])} is set while the loss is computed, "
-                f"but cannot be sent to other workers: each worker has what its own samples have left there"
+                f"but cannot be sent to other workers: each worker has what its own samples have left there",
+                on_any_worker=any(outcome.changes[path][0] != UNSENDABLE for path in failed),
             )
 
-    def warn(self, text: str) -> None:
-        """Print a message on the main worker, once."""
-        if text not in self._warned:
+    def warn(self, text: str, *, on_any_worker: bool = False) -> None:
+        """Print a message once. Unless it is about this worker alone, only the main worker prints it."""
+        if text not in self._warned and (on_any_worker or self.run.is_main):
             self._warned.add(text)
-            say(self.run, text)
+            print(f"orch: {text}", file=sys.stderr, flush=True)
 
     # ---------------------------------------------------------------- trials
 

@@ -203,6 +203,11 @@ class Session:
                 return other.get_scale()
         return 1.0
 
+    @property
+    def job_runs(self) -> bool:
+        """Whether other workers have begun to train."""
+        return self._handover.job_runs()
+
     def joins(self) -> bool:
         """Whether this worker joins a running job. Then it announces itself, to follow from here on."""
         if not self._handover.job_runs():

@@ -18,7 +18,7 @@ OWN = (
     "_initial_global_step",
     "current_flos",
 )
-COUNTED = ("num_input_tokens_seen", "total_flos")
+COUNTED = ("num_input_tokens_seen", "total_flos", "stateful_callbacks")
 
 
 class Counters:

@@ -13,6 +13,8 @@ from typing import Any
 import accelerate.utils.random
 from accelerate.state import AcceleratorState, PartialState, do_nothing
 
+from orch_core.adapters import main_first
+
 HIDDEN = "LOCAL_RANK"
 INDICES = ("process_index", "local_process_index")
 DECORATORS = ("on_main_process", "on_local_main_process", "on_last_process", "on_process", "on_local_process")
@@ -37,6 +39,7 @@ def stand_alone() -> None:
             PartialState._shared_state.update(dict.fromkeys(INDICES, number))
 
     PartialState.__init__ = make
+    PartialState.main_process_first = PartialState.local_main_process_first = lambda self: main_first()
     for name in DECORATORS:
         setattr(PartialState, name, _for_main(getattr(PartialState, name)))
     accelerate.utils.set_seed = accelerate.utils.random.set_seed = _same_everywhere(accelerate.utils.set_seed)

@@ -82,6 +82,9 @@ class Steps:
         """Return the loss of a micro-batch. After the first one `.grad` holds the gradient of the whole step."""
         trainer, outcome = self._trainer, Outcome()
         if not placeholder.number:
+            model.train()  # as `training_step` does, which a worker without a shard does not run
+            if callable(getattr(trainer.optimizer, "train", None)):
+                trainer.optimizer.train()
             self._model, trainer.current_gradient_accumulation_steps = model, self._training.micro_batches
             self._outcomes = self._training.compute(placeholder.batch, self._compute)
         if not placeholder.is_padding:

@@ -258,9 +258,13 @@ class OnOrch(Evaluates):
             finally:
                 job.is_writing = False
                 state.__dict__.update(identity)
-            return state.best_model_checkpoint
+            return state.best_model_checkpoint, state.stateful_callbacks
 
-        best = state.best_model_checkpoint = job.run.once(write) or state.best_model_checkpoint
+        state.best_model_checkpoint, state.stateful_callbacks = job.run.once(write) or (
+            state.best_model_checkpoint,
+            state.stateful_callbacks,
+        )
+        best = state.best_model_checkpoint
         if self.args.load_best_model_at_end and best is not None and not os.path.isdir(best):
             raise ConfigurationError(
                 f"load_best_model_at_end: {best} is not on this host; put output_dir where all hosts see it"

@@ -86,7 +86,7 @@ def test_other_loops_are_counted_for_each_epoch_and_handed_on():
 
 
 def test_accelerate_sees_one_process_and_scripts_still_see_their_rank(monkeypatch):
-    for name in ("__init__", *processes.DECORATORS):
+    for name in ("__init__", "main_process_first", "local_main_process_first", *processes.DECORATORS):
         monkeypatch.setattr(PartialState, name, getattr(PartialState, name))
     for module in (accelerate.utils, accelerate.utils.random):
         monkeypatch.setattr(module, "set_seed", module.set_seed)

@@ -82,7 +82,7 @@ def main(kind):
             score += 1
     else:
         batches = for_ever(loader)
-        for score in range(STEPS):  # noqa: B007 - it is read after the loop
+        for score in range(STEPS):
             learn(next(batches))
     accelerator.wait_for_everyone()
     if accelerator.is_main_process:

@@ -47,7 +47,7 @@ def main():
     model = GPT2LMHeadModel(GPT2Config(vocab_size=20, n_positions=8, n_embd=8, n_layer=1, n_head=1, **dropout))
     args = TrainingArguments(
         "out", per_device_train_batch_size=4, gradient_accumulation_steps=2, max_steps=16, learning_rate=0.3,
-        optim="sgd", logging_steps=3, save_steps=4, report_to="none", disable_tqdm=True, use_cpu=True,
+        optim="sgd", logging_steps=4, save_steps=4, report_to="none", disable_tqdm=True, use_cpu=True,
         ddp_backend="gloo" if "WORLD_SIZE" in os.environ else None,
     )  # fmt: skip
     callback = Follows()
