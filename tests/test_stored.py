@@ -1,4 +1,4 @@
-"""What users have stored opens in this version: a job folder of f5a2894, and a checkpoint of aa0622f."""
+"""What users have stored opens in this version: a job folder of f5a2894, and checkpoints of aa0622f and 566e0ff."""
 
 import json
 import shutil
@@ -12,6 +12,7 @@ from orch_core.cli.main import main
 from orch_core.contracts import codec
 from orch_core.contracts.document import Document
 from orch_core.contracts.ids import CoordinatorId
+from orch_core.testing.frameworks import check_resumed
 from orch_core.testing.live import LiveJob
 from orch_dashboard_panel.history import History
 from orch_dashboard_panel.store import Store
@@ -86,3 +87,10 @@ def test_a_job_goes_on_from_a_checkpoint(tmp_path: Path) -> None:
     assert ended.code == 0, ended.output[-3000:]
     assert ended.summary is not None
     assert (ended.summary["resumed_at"], ended.summary["steps"]) == (10, 15)
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(("step", "workers"), [(15, 1), pytest.param(14, 2, marks=pytest.mark.thorough)])
+def test_a_loop_over_a_stream_resumes_in_the_middle_of_an_epoch(tmp_path: Path, step: int, workers: int) -> None:
+    stored = STORED.with_name("566e0ff")
+    check_resumed(tmp_path, stored / "stream.py", checkpoints=stored / "stream", step=step, workers=workers)

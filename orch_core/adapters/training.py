@@ -131,6 +131,7 @@ class Training:
         self.state.begin()
         self.run.keep(script=self.state, division=self, reports=self.reports)
         self._carried = self.run.carry(outcomes=None)
+        prepared.internal |= {"keep(script)", "keep(division)", "keep(reports)", "carry()", "variables"}
         self.session.loops.warns_of_partial_values = False
 
     def epochs(

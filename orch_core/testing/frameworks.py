@@ -5,6 +5,7 @@ The script writes its numbers to ``result.json``, and calls :func:`die_at` in ea
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,10 +13,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from orch_core.testing.live import Ended, LiveJob
 from orch_core.testing.scenarios import HANG_S, numbers
 
 DEATHS = "DEATHS"  # rank@step, separated by commas
+ALARMS = ("begins anew", "is left out", "cannot be sent", "may differ")
 
 
 def die_at(step: int) -> None:
@@ -69,6 +73,27 @@ def on_orch(
     assert ended.code == 0, ended.output[-4000:]
     assert len([*folder.glob("died-*")]) == len([*filter(None, deaths.split(","))]), ended.output[-4000:]
     return result_in(folder), ended
+
+
+def check_resumed(folder: Path, script: Path, *args: str, checkpoints: Path, step: int, workers: int = 1) -> None:
+    """Resume the stored checkpoint of `step`, and assert that the job ends like plain Python and warns of nothing."""
+    place = shutil.copytree(checkpoints, folder / "checkpoints")
+    options = ["--coordinators", "1", "--check-every", "1", "--checkpoint", str(place), "--resume-from", str(step)]
+    with LiveJob(folder, script, *args, workers=workers, shards=2, options=options, name="old") as job:
+        expected = reference(folder / "plain", script, *args)
+        ended = job.finish(HANG_S)
+    assert ended.code == 0, ended.output[-4000:]
+    assert ended.summary is not None
+    assert ended.summary["resumed_at"] == step
+    differences = _differences(result_in(folder), expected)
+    assert not differences, differences
+    assert ended.summary["bit_exact"], ended.output[-4000:]
+    assert not [line for line in ended.output.splitlines() if any(alarm in line for alarm in ALARMS)], ended.output
+
+
+def _differences(found: Mapping[str, Any], expected: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
+    pairs = {name: (found.get(name), expected.get(name)) for name in sorted({*found, *expected})}
+    return {name: pair for name, pair in pairs.items() if pair[0] != pytest.approx(pair[1], abs=1e-5)}
 
 
 def result_in(folder: Path) -> dict[str, Any]:

@@ -174,7 +174,7 @@ def _others(
         elif there is None:
             if name.startswith(EXTRA_STATE):
                 raise ConfigurationError(f"it has no {name}; {ADVICE}")
-            told.append(f"{name} begins anew, because the checkpoint has none")
+            told += _missing(prepared, name)
             yield name, other.state_dict()
         elif is_adaptive(other):
             noted = {} if before.options is None else before.options["others"].get(there, {})
@@ -204,7 +204,7 @@ def _kept(prepared: Prepared, before: Before, told: list[str]) -> Iterator[tuple
     for name, obj in sorted(prepared.kept.items()):
         own, label = value_of(obj), f"keep({name})"
         if label not in before.others:
-            told.append(f"{label} begins anew, because the checkpoint has none")
+            told += _missing(prepared, label)
             yield label, own
             continue
         saved = before.others[label]
@@ -217,6 +217,11 @@ def _kept(prepared: Prepared, before: Before, told: list[str]) -> Iterator[tuple
     for label in before.others:
         if label.startswith("keep(") and label[5:-1] not in prepared.kept:
             told.append(f"{label} is left out, because your script does not keep it")
+
+
+def _missing(prepared: Prepared, name: str) -> list[str]:
+    """Return the message about an object that the checkpoint lacks, unless the script does not know that object."""
+    return [] if name in prepared.internal else [f"{name} begins anew, because the checkpoint has none"]
 
 
 def _with_new_keys(obj: Any, own: Any, saved: Any, noted: Sequence[str] | None) -> Any:

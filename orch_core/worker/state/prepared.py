@@ -74,6 +74,7 @@ class Prepared:
         self.optimizers: list[torch.optim.Optimizer] = []
         self.others: list[Any] = []  # schedulers, a GradScaler, whatever has state_dict and load_state_dict
         self.kept: dict[str, Any] = {}
+        self.internal: set[str] = set()  # names, as in a state, of an adapter's objects that a checkpoint may lack
         self.loose: list[nn.Parameter] = []  # of no model
         self.closed = False
         self.names: list[str] = []

@@ -60,7 +60,10 @@ class Counters:
             fit._data_fetcher.fetched *= self._batches.accumulate
 
     def _count_batches(self, progress: Any) -> None:
-        """Convert the optimizer steps that checkpoints of commit 566e0ff count into batches of the loader."""
+        """Convert the optimizer steps that checkpoints of commit 566e0ff count into batches of the loader.
+
+        The length of a stream's earlier epochs is not stored, so in the total their last steps count as full ones.
+        """
         batches = self._batches
         for part in (progress.total, progress.current):
             epochs, steps = divmod(part.ready, batches.longest)

@@ -1,0 +1,33 @@
+"""Checkpoints that commit 566e0ff wrote in the second epoch resume with everything that the framework counts.
+
+Each folder has two: one of `--checkpoint-every`, and one of a stop a step later.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from orch_core.testing.frameworks import check_resumed
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
+
+STORED = Path(__file__).with_name("stored") / "566e0ff"
+thorough = pytest.mark.thorough
+
+
+@pytest.mark.parametrize(
+    ("name", "step", "workers"),
+    [
+        ("loop", 16, 1),
+        pytest.param("loop", 15, 2, marks=thorough),
+        pytest.param("loop-stream", 16, 1, marks=thorough),
+        ("sft", 9, 1),
+        pytest.param("sft", 8, 2, marks=thorough),
+        pytest.param("trainer", 9, 1, marks=thorough),
+        pytest.param("trainer", 8, 2, marks=thorough),
+        pytest.param("trainer-stream", 9, 1, marks=thorough),
+    ],
+)
+def test_a_resumed_script_ends_as_under_plain_python(tmp_path, name, step, workers):
+    script, *args = name.split("-")
+    check_resumed(tmp_path, STORED / f"{script}.py", *args, checkpoints=STORED / name, step=step, workers=workers)
