@@ -135,7 +135,7 @@ class ScriptObjects:
             scopes: More scopes. They are read first, so an object that is in several has its path in these.
             ignored: Paths that the adapter restores in another way, or that hold no state.
             owners: Library objects that are followed although they hold more than plain data, such as a trainer.
-            prepared: The objects and tensors that orch restores by itself.
+            prepared: The objects, submodules and tensors that orch restores by itself.
         """
         self.scopes = {**scopes, **self.scopes}
         self.ignored.update(ignored)
@@ -176,14 +176,18 @@ class ScriptObjects:
         """Return whether the attributes of a module can hold state: it is the script's own, or a metric."""
         return id(module) in self._owners or is_own(type(module)) or package_of(type(module)) == "torchmetrics"
 
+    def has_own_buffers(self, module: nn.Module) -> bool:
+        """Return whether a module has buffers and is not prepared, like a loss with a running mean."""
+        return bool(module._buffers) and id(module) not in self._prepared
+
     def parts_of(self, model: nn.Module) -> Iterable[tuple[Path, nn.Module]]:
-        """Return the model and its watched submodules, with their paths in it."""
+        """Return the model and its submodules that are watched or have their own buffers, with their paths in it."""
         known = self._parts.get(id(model))
         if known is None or known[0]() is not model:
             parts = [
                 (tuple(name.split(".")) if name else (), weakref.ref(part))
                 for name, part in model.named_modules()
-                if part is model or self.is_watched(part)
+                if part is model or self.is_watched(part) or self.has_own_buffers(part)
             ]
             known = self._parts[id(model)] = weakref.ref(model), parts
         return [(path, part) for path, reference in known[1] if (part := reference()) is not None]
@@ -259,6 +263,8 @@ class _Walk:
             is_watched = self._objects.is_watched(part)  # of a library's model only the configurations are
             others = {name for name in vars(part) if not name.endswith("config")}
             self._attributes(own, vars(part), _MODULE_INTERNALS if is_watched else others)
+            if self._objects.has_own_buffers(part):
+                self.visit((*own, "_buffers"), part._buffers)
         if self._complete:
             for name, tensor in (*model.named_parameters(), *model.named_buffers()):
                 if id(tensor) not in self._seen:

@@ -125,8 +125,8 @@ class Training:
     ) -> None:
         """Start watching the script's objects. Call it after ``run.prepare``. See :class:`ScriptObjects`."""
         prepared, objects = self.session.prepared, self.objects
-        tensors = [tensor for model in prepared.models for tensor in (*model.parameters(), *model.buffers())]
-        objects.extend(scopes or {}, ignored, owners, [*prepared, *prepared.loose, *prepared.kept.values(), *tensors])
+        parts = [one for model in prepared.models for one in (*model.modules(), *model.parameters(), *model.buffers())]
+        objects.extend(scopes or {}, ignored, owners, [*prepared, *prepared.loose, *prepared.kept.values(), *parts])
         objects.add_modules_of([*owners, *prepared.models, *(scopes or {}).get("", {}).get("callbacks", ())])
         self.state.begin()
         self.run.keep(script=self.state, division=self, reports=self.reports)

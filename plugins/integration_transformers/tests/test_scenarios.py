@@ -40,6 +40,7 @@ LOOPS = {
     "in functions": (True, None),
     "shared function": (True, None),
     "in eval mode": (True, None),
+    "loss with a buffer": (True, None),
     "while": (True, None),
     "next": (False, "not read by a `for` loop"),
     "wrapped": (False, "doubled()"),

@@ -125,6 +125,28 @@ def contrastive():
     return weights(model)
 
 
+class Centered(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", torch.zeros(3))
+
+    def forward(self, logits, y):
+        loss = F.cross_entropy(logits - self.center, y)
+        self.center = 0.9 * self.center + 0.1 * logits.detach().mean(0)
+        return loss
+
+
+def loss_with_buffer():
+    accelerator, model, optimizer, data, _ = begin()
+    criterion = Centered()
+    for _epoch in range(2):
+        for x, y in data:
+            accelerator.backward(criterion(model(x), y))
+            optimizer.step()
+            optimizer.zero_grad()
+    return {"center": criterion.center, "weights": weights(model)}
+
+
 def step(accelerator, model, optimizer, batch):
     x, y = batch
     logits = model(x)
@@ -242,6 +264,7 @@ SCENARIOS = {
     "in functions": in_functions,
     "shared function": shared_function,
     "in eval mode": in_eval_mode,
+    "loss with a buffer": loss_with_buffer,
     "while": while_loop,
     "next": with_next,
     "wrapped": wrapped,
