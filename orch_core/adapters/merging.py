@@ -8,6 +8,7 @@ script's objects, a logged number, an output of `training_step`.
 import functools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -77,22 +78,29 @@ def merge(
 
     Args:
         known: The rules that trials have found, by name.
-        fallback: The rules to try if none is known. `doubt` is then called with the name.
+        fallback: The rules to try if none is known.
+        doubt: Is called with the name if no rule is known, or if the known ones give different values. Trials cannot
+            tell a sum from a mean while a value is zero.
     """
     if len(parts.values) == 1:
         return parts.values[0]
     if not known.get(parts.name) and (keys := parts.keys()) is not None:
         items = {key: merge(parts.item(key), known, fallback, doubt) for key in keys}
         return items if isinstance(parts.values[0], dict) else type(parts.values[0])(items.values())
-    for rules in (known.get(parts.name, ()), fallback):
-        if rules is fallback:
-            doubt(parts.name)
-        for rule in rules:
-            try:
-                return _combine(rule, parts)
-            except _MISMATCH:
-                continue
-    return parts.values[0]
+    found = [*_candidates(known.get(parts.name, ()), parts)]
+    if not found or not all(is_close(one, found[0], 1e-3 * magnitude(found[0])) for one in found[1:]):
+        doubt(parts.name)
+    return found[0] if found else next(_candidates(fallback, parts), parts.values[0])
+
+
+def _candidates(rules: Sequence[str], parts: Parts) -> Iterator[Any]:
+    """Yield the value by each rule that fits. Of the means only the first one counts."""
+    has_mean = False
+    for rule in rules:
+        if not (has_mean and rule in MEANS):
+            with suppress(*_MISMATCH):
+                yield _combine(rule, parts)
+                has_mean |= rule in MEANS
 
 
 def _combine(rule: str, parts: Parts) -> Any:

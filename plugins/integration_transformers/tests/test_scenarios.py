@@ -58,6 +58,8 @@ def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path):
 def test_a_loop_for_accelerate_computes_what_it_computes_under_plain_python(tmp_path):
     found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, env=ENVIRONMENT)
     cycle, folds = found.pop("cycle"), found.pop("folds")
+    (doubt,) = found.pop("zero at first").messages
+    assert doubt.startswith("hits was computed on parts of a batch")
     scenarios.check(found, LOOPS, BATCH)
     assert "itertools.cycle() repeats the batches of the first epoch" in cycle.error
     assert "cannot find its place in the loop over (0.1, 0.2)" in folds.error

@@ -147,6 +147,20 @@ def loss_with_buffer():
     return {"center": criterion.center, "weights": weights(model)}
 
 
+def zero_at_first():
+    """No trial shows whether `hits` is a sum or a mean."""
+    accelerator, model, optimizer, data, _ = begin()
+    total = 0.0
+    for _epoch in range(1):
+        for number, (x, y) in enumerate(data):
+            hits = (y >= 0).float().sum() * (number > 3)
+            accelerator.backward(F.cross_entropy(model(x), y))
+            optimizer.step()
+            optimizer.zero_grad()
+            total += hits.item()
+    return total
+
+
 def step(accelerator, model, optimizer, batch):
     x, y = batch
     logits = model(x)
@@ -265,6 +279,7 @@ SCENARIOS = {
     "shared function": shared_function,
     "in eval mode": in_eval_mode,
     "loss with a buffer": loss_with_buffer,
+    "zero at first": zero_at_first,
     "while": while_loop,
     "next": with_next,
     "wrapped": wrapped,
