@@ -6,6 +6,7 @@ then gives the loop the loss of its micro-batch.
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -17,7 +18,7 @@ from orch_integration_transformers import trl_metrics
 from orch_integration_transformers.ranks import batches_of_ranks
 
 ITEMS, FLOPS = "items", "floating-point operations"
-TOKENS_SEEN = "num_input_tokens_seen"
+TOKENS_SEEN, LOGGED = "num_input_tokens_seen", "what compute_loss() logs"
 
 
 class Placeholder(dict[str, Any]):
@@ -75,6 +76,7 @@ class Steps:
         self._outcomes: Sequence[Outcome] = ()
         self._uses_items: bool | None = None
         self.scale = 1.0  # of the loss of the piece that is being computed
+        self.logged: list[dict[str, float]] | None = None  # by that piece, for the Trainer to log later
         training.count, training.weigh_rank = self._count, self._weigh_rank
         training.declared[trl_metrics.TOTAL] = ["add changes"]
 
@@ -93,6 +95,8 @@ class Steps:
             trainer.current_flos += outcome.counts[FLOPS]
             trainer.state.num_input_tokens_seen += outcome.results.get(TOKENS_SEEN, 0)
             trl_metrics.put_token_count(trainer, "train", outcome.results)
+            for logs in outcome.results.get(LOGGED, ()):
+                trainer.log(dict(logs))
         return torch.tensor(outcome.loss or 0.0, device=trainer.args.device)
 
     def _count(self, inputs: Any) -> dict[str, float]:
@@ -116,10 +120,20 @@ class Steps:
             results[TOKENS_SEEN], state.num_input_tokens_seen = state.num_input_tokens_seen - seen, seen
         self.scale, trainer.accelerator.ranks = piece.scale, self._training.ranks
         try:
-            loss = self._plain.training_step(self._model, piece.inputs, self._items(pieces))
+            with self._recording() as logged:
+                loss = self._plain.training_step(self._model, piece.inputs, self._items(pieces))
         finally:
             self.scale, trainer.accelerator.ranks = 1.0, 0
+        results |= {LOGGED: logged} if logged else {}
         return float(loss), results | trl_metrics.take_token_count(trainer, "train")
+
+    @contextmanager
+    def _recording(self) -> Iterator[list[dict[str, float]]]:
+        self.logged = []
+        try:
+            yield self.logged
+        finally:
+            self.logged = None
 
     def _weigh_rank(self, pieces: Sequence[Piece]) -> float:
         """Under torchrun ranks count equally, unless the loss is divided by the number of items of all of them."""
@@ -135,7 +149,7 @@ class Steps:
         trainer = self._trainer
 
         def compute(piece: Piece, pieces: Sequence[Piece]) -> tuple[float, dict[str, Any]]:
-            with torch.no_grad(), trainer.compute_loss_context_manager():
+            with torch.no_grad(), self._recording(), trainer.compute_loss_context_manager():
                 inputs = trainer._prepare_inputs(dict(piece.inputs))
                 return float(trainer.compute_loss(self._model, inputs, num_items_in_batch=items)), {}
 

@@ -271,6 +271,9 @@ class OnOrch(Evaluates):
             )
 
     def log(self, logs: dict[str, float], *args: Any, **options: Any) -> None:
+        if self._orch.steps.logged is not None:
+            self._orch.steps.logged.append(dict(logs))
+            return
         super().log(logs, *args, **options)
         evaluated = {
             name: value

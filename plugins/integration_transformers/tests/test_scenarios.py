@@ -24,6 +24,7 @@ TRAINER = {
     "tokens, two micro-batches": (True, None),
     "totals": (True, None),
     "totals, two micro-batches": (True, None),
+    "logs in compute_loss": (True, None),
     "batch sampler": (True, None),
     "wrapped loader": (False, None),
     "contrastive": (False, LOSS),

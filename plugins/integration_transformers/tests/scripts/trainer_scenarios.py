@@ -108,6 +108,14 @@ class Meters(Trainer):
         return (outputs["loss"], outputs) if return_outputs else outputs["loss"]
 
 
+class Logs(Trainer):
+    def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+        outputs = model(**inputs)
+        if model.training:
+            self.log({"size": outputs["logits"].abs().mean().item()})
+        return (outputs["loss"], outputs) if return_outputs else outputs["loss"]
+
+
 class Events(TrainerCallback):
     def __init__(self):
         self.own = []
@@ -178,6 +186,7 @@ SCENARIOS = {
     "tokens, two micro-batches": lambda: train(Language, texts, gradient_accumulation_steps=2),
     "totals": lambda: train(kind=Counts),
     "totals, two micro-batches": lambda: train(kind=Counts, gradient_accumulation_steps=2),
+    "logs in compute_loss": lambda: train(kind=Logs, gradient_accumulation_steps=2),
     "batch sampler": lambda: train(kind=OwnSampler),
     "wrapped loader": lambda: train(kind=Wraps, gradient_accumulation_steps=3),
     "contrastive": lambda: train(lambda: Net(contrastive)),
