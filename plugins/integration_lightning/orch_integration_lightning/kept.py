@@ -55,6 +55,8 @@ class Counters:
             part.load_state_dict(saved["parts"][name])
         fit.epoch_loop._batches_that_stepped = saved["stepped"]
         fit._data_fetcher.fetched, self._batches.given = saved["fetched"], saved["given"]
+        if not fit.epoch_loop.batch_progress.current.ready:  # between two epochs `given` is still that of the first
+            self._batches.given = 0
         if "counts_batches" not in saved:
             self._count_batches(fit.epoch_loop.batch_progress)
             fit._data_fetcher.fetched *= self._batches.accumulate

@@ -1,6 +1,7 @@
 """Checkpoints that commit 566e0ff wrote in the second epoch resume with their counters, metrics and logged values.
 
-Each folder has two: one of `--checkpoint-every`, and one of a stop a step later.
+Each folder has two: one of `--checkpoint-every`, and one of a stop a step later. Those in between-epochs have one, from
+the end of the first epoch.
 """
 
 from pathlib import Path
@@ -18,11 +19,12 @@ thorough = pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "step", "workers"),
     [
-        ("module", 9, 1),
+        pytest.param("module", 9, 1, marks=thorough),
+        ("between-epochs/module", 6, 1),
         pytest.param("module", 8, 2, marks=thorough),
         pytest.param("module-stream", 9, 1, marks=thorough),
     ],
 )
 def test_a_resumed_script_ends_as_under_plain_python(tmp_path, name, step, workers):
-    script, *args = name.split("-")
+    script, *args = Path(name).name.split("-")
     check_resumed(tmp_path, STORED / f"{script}.py", *args, checkpoints=STORED / name, step=step, workers=workers)

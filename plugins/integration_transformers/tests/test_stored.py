@@ -1,6 +1,7 @@
 """Checkpoints that commit 566e0ff wrote in the second epoch resume with everything that the framework counts.
 
-Each folder has two: one of `--checkpoint-every`, and one of a stop a step later.
+Each folder has two: one of `--checkpoint-every`, and one of a stop a step later. Those in between-epochs have one, from
+the end of the first epoch.
 """
 
 from pathlib import Path
@@ -21,13 +22,15 @@ thorough = pytest.mark.thorough
         ("loop", 16, 1),
         pytest.param("loop", 15, 2, marks=thorough),
         pytest.param("loop-stream", 16, 1, marks=thorough),
+        pytest.param("between-epochs/loop", 11, 1, marks=thorough),
         ("sft", 9, 1),
         pytest.param("sft", 8, 2, marks=thorough),
         pytest.param("trainer", 9, 1, marks=thorough),
         pytest.param("trainer", 8, 2, marks=thorough),
+        pytest.param("between-epochs/trainer", 6, 1, marks=thorough),
         pytest.param("trainer-stream", 9, 1, marks=thorough),
     ],
 )
 def test_a_resumed_script_ends_as_under_plain_python(tmp_path, name, step, workers):
-    script, *args = name.split("-")
+    script, *args = Path(name).name.split("-")
     check_resumed(tmp_path, STORED / f"{script}.py", *args, checkpoints=STORED / name, step=step, workers=workers)

@@ -42,7 +42,7 @@ def main():
         model.eval()
         with torch.no_grad():
             errors = [accelerator.gather_for_metrics(model(x) - y) for x, y in held_out]
-        logged[completed_steps] |= {"epoch": epoch, "error": torch.cat(errors).abs().mean().item()}
+        logged.setdefault(completed_steps, {}).update(epoch=epoch, error=torch.cat(errors).abs().mean().item())
     result = {
         "weights": [one.tolist() for one in model.parameters()],
         "steps": [completed_steps, scheduler.last_epoch],
