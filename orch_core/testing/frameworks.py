@@ -19,7 +19,7 @@ from orch_core.testing.live import Ended, LiveJob
 from orch_core.testing.scenarios import HANG_S, numbers
 
 DEATHS = "DEATHS"  # rank@step, separated by commas
-ALARMS = ("begins anew", "is left out", "cannot be sent", "may differ")
+ALARMS = ("begins anew", "is left out", "cannot be sent", "may differ", "are not split")
 
 
 def die_at(step: int) -> None:

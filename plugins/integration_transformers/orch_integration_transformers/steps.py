@@ -88,6 +88,7 @@ class Steps:
             if callable(getattr(trainer.optimizer, "train", None)):
                 trainer.optimizer.train()
             self._model, trainer.current_gradient_accumulation_steps = model, self._training.micro_batches
+            trl_metrics.take_token_count(trainer, "train")  # or the first pass would seem to remove the last step's
             self._outcomes = self._training.compute(placeholder.batch, self._compute)
         if not placeholder.is_padding:
             outcome = self._outcomes[placeholder.number]
