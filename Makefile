@@ -11,8 +11,8 @@ K8S     := $(VENV)/kubernetes
 STAMP   := $(VENV)/.installed
 PLUGINS := $(patsubst %/pyproject.toml,%,$(sort $(wildcard plugins/*/pyproject.toml)))
 DISTS   := . $(PLUGINS)
-DEFAULT := . plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/sync_allreduce
-CHAOS   := $(addprefix tests/,chaos protocol integration demo ordinary examples) plugins/check plugins/checkpoint_obstore
+DEFAULT := . plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/demo plugins/sync_allreduce
+CHAOS   := $(addprefix tests/,chaos protocol integration ordinary examples) plugins/check plugins/checkpoint_obstore plugins/demo
 PIP     := $(PY) -m pip --disable-pip-version-check --no-input
 HAS_PIP := $(PY) -m pip --version >/dev/null 2>&1
 
@@ -108,7 +108,7 @@ platforms: $(STAMP) ## Train under other Pythons, in containers and on old kerne
 	ORCH_PLATFORMS=full $(PY) -m pytest tests/integration/test_platforms.py $(ARGS)
 
 sim: $(STAMP) ## Simulate SEEDS=10000 jobs with faults and print seeds/s
-	$(PY) -m orch_core.testing.simulator --seeds $(SEEDS) $(ARGS)
+	$(PY) -m tests.simulator --seeds $(SEEDS) $(ARGS)
 
 chaos: $(STAMP) ## Test real jobs with cold starts, and with more kills, power cuts, ends and schedules than `make test`
 	ORCH_CHAOS=full $(PY) -m pytest $(CHAOS) -m "not clock" -n 2 --dist worksteal $(ARGS) || [ $$? = 5 ]

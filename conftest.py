@@ -10,7 +10,7 @@ import hypothesis
 import psutil
 import pytest
 
-from orch_core.testing import warm
+from tests.support import warm
 
 GRACE_S = 5.0  # to finish what is already ending
 HELPERS = ("resource_tracker", "forkserver", warm.NAME)  # there is one of each for the whole session

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from orch_core.agent.environment import LARGE_MODELS
+from orch_core.agent.spawn.environment import LARGE_MODELS
 from orch_core.testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "wide.py"

@@ -48,9 +48,9 @@ from throughput import HANG_S, TORCHRUN, run
 from orch_checkpoint_local.store import LocalStore
 from orch_core.checkpoints import manifests
 from orch_core.contracts.ids import ViewNumber, WorkerId
-from orch_core.protocol.checkpoint_parts import Writers
+from orch_core.protocol.checkpoint.parts import Writers
 from orch_core.testing.live import LiveJob
-from orch_core.worker.state.checkpoint_format import Part, load, write
+from orch_core.worker.checkpoint.storage_format import Part, load, write
 
 SCRIPT = Path(__file__).parent / "workloads" / "saving.py"
 WORKERS, EVERY = 2, 10

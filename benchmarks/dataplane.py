@@ -30,11 +30,11 @@ import torch.distributed as dist
 
 from orch_core.contracts.address import joined
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.group import Group, Link
-from orch_core.dataplane.rounds import Call, Carriers, Operation
-from orch_core.dataplane.transport import Transport, Wishes
-from orch_core.local.neighbours import Window, reach
-from orch_core.protocol.tree import leaf
+from orch_core.dataplane.device.transport import Transport, Wishes
+from orch_core.dataplane.reduce.rounds import Call, Carriers, Operation
+from orch_core.dataplane.wire.group import Group, Link
+from orch_core.local.peer_memory import Window, reach
+from orch_core.protocol.sharding.summation_tree import leaf
 from orch_core.testing import netns
 from orch_core.testing.parent import end_with_parent
 

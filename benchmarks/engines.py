@@ -27,8 +27,8 @@ from typing import Any
 
 from clusters import ENGINES, Engine, is_installed
 
-from orch_core.testing.launched import Launched, members
 from orch_core.testing.netns import Hosts, why_not
+from tests.support.launched import Launched, members
 
 SCRIPT = Path(__file__).parent / "workloads" / "starting.py"
 KUBERNETES = Path(sys.prefix) / "kubernetes" / "bin"  # where `make engines` puts it

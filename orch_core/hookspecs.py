@@ -28,8 +28,8 @@ from typing import TYPE_CHECKING, Any
 import pluggy
 
 from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.cluster_state import View
 from orch_core.contracts.consensus import Consensus, ReplicaSpec
-from orch_core.contracts.document import View
 from orch_core.contracts.exporter import Dashboard, Exporter, ProcessResource
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.launch import AgentCommand, Launcher

@@ -71,6 +71,7 @@ OURS: Mapping[tuple[str, str], str] = {  # kind and name -> the distribution tha
     ("integration", "pytorch_lightning"): "orch-integration-lightning",
     ("integration", "transformers"): "orch-integration-transformers",
     ("command", "check"): "orch-check",
+    ("command", "demo"): "orch-demo",
 }
 CORE_ALONE = f'{CORE} is installed without plugins, and a job needs some: install "{CORE}[all]" in the same way'
 BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")

@@ -41,7 +41,7 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "sudo": "it needs systemd, which checks the unit itself",
     "journalctl": "it needs systemd",
     "orch check ": "the tests of plugins/check run it",
-    "orch demo": "tests/demo runs all of them",
+    "orch demo": "the tests of plugins/demo run all of them",
     "ORCH_HOME=orch-demo": "it opens the page of an ended job, as tests/integration/test_dashboard.py does",
     "cd orch-demo": "test_night.py of plugins/dashboard_panel asks that job",
     "sync largest": "it needs a package that pip installs; the fixture `author` does without pip",
@@ -165,7 +165,7 @@ class Reader:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        fast = {"OMP_NUM_THREADS": "1", "ORCH_SEED": "7"}  # see orch_core.testing.warm
+        fast = {"OMP_NUM_THREADS": "1", "ORCH_SEED": "7"}  # see tests.support.warm
         self.env = os.environ | fast | {"ORCH_HOME": str(folder / "home")}
         for page in [*MANUAL, TREE / "docs" / "quick-start.md"]:  # pages on frameworks have a train.py, too
             for name, text in blocks(page).items():

@@ -10,12 +10,12 @@ import pytest
 from orch_consensus_raft.wal import WriteAheadLog
 from orch_core.cli.main import main
 from orch_core.contracts import codec
-from orch_core.contracts.document import Document
+from orch_core.contracts.cluster_state import Document
 from orch_core.contracts.ids import CoordinatorId
-from orch_core.testing.frameworks import check_resumed
 from orch_core.testing.live import LiveJob
 from orch_dashboard_panel.history import History
 from orch_dashboard_panel.store import Store
+from tests.support.frameworks import check_resumed
 
 STORED = Path(__file__).with_name("stored") / "f5a2894"
 CHECKPOINTS = STORED.with_name("aa0622f") / "checkpoints"

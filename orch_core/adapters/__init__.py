@@ -19,8 +19,8 @@ from orch_core.adapters.outcomes import Outcome, Piece, count_tokens
 from orch_core.adapters.own_loop import OwnLoop
 from orch_core.adapters.script_state import EarlierState, EarlierVariables
 from orch_core.adapters.training import MicroBatchLoader, Training, ranks_of, say, start
-from orch_core.worker.loops.frames import readers
-from orch_core.worker.loops.seeds import Generators
+from orch_core.worker.internals.frames import readers
+from orch_core.worker.seeds import Generators
 
 __all__ = [
     "EarlierState",

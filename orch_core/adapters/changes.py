@@ -15,7 +15,7 @@ from torch import Tensor
 
 from orch_core.adapters.objects import COLLECTIONS, SCALARS, Entry, Kind, Path, ScriptObjects, Table, new_dictionary
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.worker.state.plain import Packer, copied
+from orch_core.worker.state.packing import Packer, copied
 
 #: By path: one of the operations below, and its value.
 Changes: TypeAlias = dict[Path, tuple[str, Any]]

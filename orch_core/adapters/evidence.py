@@ -7,7 +7,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from orch_core.adapters.merging import COUNTS
-from orch_core.protocol.sample_order import cut
+from orch_core.protocol.sharding.sample_order import cut
 
 FIRST_TRIALS = 3  # conclusive trials before a batch is divided. One is not enough: totals begin at zero
 MAX_ATTEMPTS = 30  # trials without a usable gradient, after which the batch stays whole

@@ -13,11 +13,11 @@ from orch_core.adapters.evidence import Division, Span, divide
 from orch_core.adapters.order import EpochOrder, OpaqueOrder
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Shard
-from orch_core.protocol.sample_order import cut
-from orch_core.worker.loops.loader import Loader, moved, taste
-from orch_core.worker.loops.samples import ShardSamples
-from orch_core.worker.loops.sampling import ReadingOrder, checksum
-from orch_core.worker.loops.seeds import Generators, seed_of, seed_sample
+from orch_core.protocol.sharding.sample_order import cut
+from orch_core.worker.data.loader import Loader, moved, taste
+from orch_core.worker.data.samples import ShardSamples
+from orch_core.worker.data.sampling import ReadingOrder, checksum
+from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.session import Session
 from orch_core.worker.streams.loader import StreamLoader
 

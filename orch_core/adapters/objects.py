@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from orch_core.worker.loops import frames
+from orch_core.worker.internals import frames
 
 #: A scope's name, then attribute or variable names (str) and keys of items (a tuple of one key).
 Path: TypeAlias = tuple[Any, ...]

@@ -26,8 +26,8 @@ from orch_core.adapters.objects import SCALARS, Variables, scope_name, scopes_of
 from orch_core.adapters.outcomes import Outcome, Piece
 from orch_core.adapters.training import MicroBatchLoader, Training, undoable
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_core.worker.loops import body, frames
-from orch_core.worker.loops.trips import Trips, TripStage, _Trip
+from orch_core.worker.internals import frames, loop_body
+from orch_core.worker.loops.iterations import Trips, TripStage, _Trip
 
 Place = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
 
@@ -79,7 +79,7 @@ class OwnLoop(Trips):
         training.objects.scopes |= scopes_of(frame)
         training.state.begin_loop()
         try:
-            self._body = found = body.Body.of(self, frame)
+            self._body = found = loop_body.Body.of(self, frame)
         except LoopError as error:
             reason = str(error).replace("run.loader()", "the data loader").partition("): ")[0] + ")"
             if training.ranks:
@@ -92,8 +92,8 @@ class OwnLoop(Trips):
             self._steps.history.irregular |= not self._joins_within
             return
         training.site = f"{self._name} {zlib.crc32(ast.dump(found.loop).encode()):08x}"
-        scope, targets = scope_name(found.frame), body._stored([found.loop.target])
-        assigned = body._stored(found._first_part) - body._handed_on(found.loop)
+        scope, targets = scope_name(found.frame), loop_body._stored([found.loop.target])
+        assigned = loop_body._stored(found._first_part) - loop_body._handed_on(found.loop)
         self._temporaries = targets | {name for name in assigned if not training.state.existed((scope, name))}
         training.objects.temporaries |= {(scope, name) for name in self._temporaries}
 
@@ -139,7 +139,7 @@ class OwnLoop(Trips):
         if frame is not None:
             callers = script_frames(frame)
             is_loop = [
-                body.ITEMS in frames.seen(one, [body.ITEMS]) if is_replay else one is self._body.frame
+                loop_body.ITEMS in frames.seen(one, [loop_body.ITEMS]) if is_replay else one is self._body.frame
                 for one in callers
             ]
             if is_replay and self._body.frame.f_code.co_name == "<module>":
@@ -273,7 +273,7 @@ class OwnLoop(Trips):
         self._before, self._loss, self._deferred = Snapshot(self._training.objects), None, {}
         self._stage, self._observed = TripStage.AGAIN, Outcome()
         try:
-            with suppress(body.Done):
+            with suppress(loop_body.Done):
                 self._body.run(piece.inputs, {})
         finally:
             if self._loss is None:  # the script has skipped the batch, or has failed

@@ -22,7 +22,7 @@ from orch_core.adapters.merging import LAST, PART_RULES, SAMPLES, SEQUENCE_RULES
 from orch_core.adapters.objects import shown
 from orch_core.adapters.outcomes import Outcome, Piece
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.worker.loops.seeds import seed_all
+from orch_core.worker.seeds import seed_all
 from orch_core.worker.session import Session
 
 SKETCHED = 256  # elements of each tensor that are compared

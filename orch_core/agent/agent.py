@@ -1,7 +1,7 @@
 """Runs a job on this host: one loop that compares what should run with what runs, until the job is over.
 
 Hints (a death, news from the leader, a signal) only make the loop look at once;
-:func:`orch_core.protocol.children.reconcile` decides what it does. Nothing in the loop waits for a disk, a terminal or
+:func:`orch_core.protocol.agent.children.reconcile` decides what it does. Nothing in the loop waits for a disk, a terminal or
 a plugin: logs, events, hooks and drawing have threads of their own.
 
 In `orch run` there is one agent, which fills all places and runs the coordinators, too. `orch agent` is a host with a
@@ -18,31 +18,37 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from orch_core import telemetry
-from orch_core.agent.audience import Audience, Picture
-from orch_core.agent.chronicle import Chronicle
 from orch_core.agent.coordinators import Coordinators, coordinator_program
 from orch_core.agent.coordinators import Program as CoordinatorProgram
-from orch_core.agent.environment import COLD_START, environment, nursery_environment, nursery_program, worker_program
 from orch_core.agent.fleet import Engine, Fleet
 from orch_core.agent.folder import JobFolder
-from orch_core.agent.logs import LogPump
-from orch_core.agent.nursery import Nursery
-from orch_core.agent.outputs import Outputs
-from orch_core.agent.process import Spawner
-from orch_core.agent.report import EventLog, Reporter, first_failure, stamped
-from orch_core.agent.uplink import Connect, Uplink
+from orch_core.agent.leader_connection import Connect, Uplink
+from orch_core.agent.report.event_reporter import Chronicle
+from orch_core.agent.report.job_display import Audience, Picture
+from orch_core.agent.report.remote_logs import Outputs
+from orch_core.agent.report.status import EventLog, Reporter, first_failure, stamped
+from orch_core.agent.spawn.environment import (
+    COLD_START,
+    environment,
+    nursery_environment,
+    nursery_program,
+    worker_program,
+)
+from orch_core.agent.spawn.fork_client import Nursery
+from orch_core.agent.spawn.log_capture import LogPump
+from orch_core.agent.spawn.process import Spawner
 from orch_core.agent.workers import WorkerProgram, Workers
-from orch_core.contracts.document import Document, Failure
+from orch_core.contracts.cluster_state import Document, Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId, Made
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.status import Offer, Progress
 from orch_core.contracts.summary import Summary
 from orch_core.local.priority import raise_priority
-from orch_core.protocol.children import Intent, inherited, reconcile
-from orch_core.protocol.closing import Closing
-from orch_core.protocol.evidence import HEARTBEAT_S
-from orch_core.protocol.outcome import exit_code, summarize
+from orch_core.protocol.agent.children import Intent, inherited, reconcile
+from orch_core.protocol.agent.shutdown import Closing
+from orch_core.protocol.job_summary import exit_code, summarize
+from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.rpc.misfits import check_fit
 from orch_core.rpc.stream import LeaderStream
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from orch_core.agent.folder import JobFolder
-from orch_core.agent.logs import clean
-from orch_core.agent.process import Child, Spawner
-from orch_core.contracts.document import Failure
+from orch_core.agent.spawn.log_capture import clean
+from orch_core.agent.spawn.process import Child, Spawner
+from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId, WorkerId
 from orch_core.filesystem import free_bytes

@@ -1,7 +1,7 @@
 """The agents of a job on other hosts, for the command that launches them: `orch run --on ENGINE`.
 
 A thread compares again and again what the leader hears and what the engine says with what the job wants;
-:func:`orch_core.protocol.fleet.reconcile` decides. An engine may take seconds to answer, so nothing else waits for it.
+:func:`orch_core.protocol.agent.fleet.reconcile` decides. An engine may take seconds to answer, so nothing else waits for it.
 """
 
 import logging
@@ -11,14 +11,14 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from orch_core.agent.outputs import Outputs
-from orch_core.contracts.document import Document, Failure, LifeState
+from orch_core.agent.report.remote_logs import Outputs
+from orch_core.contracts.cluster_state import Document, Failure, LifeState
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
-from orch_core.protocol.children import Process
-from orch_core.protocol.fleet import Hired, observe, pause_s, reconcile
+from orch_core.protocol.agent.children import Process
+from orch_core.protocol.agent.fleet import Hired, observe, pause_s, reconcile
 
 READ_S = 0.2
 LOOK_S = 1.0

@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from orch_core.agent import previous
-from orch_core.agent.previous import DESCRIPTION
+from orch_core.agent import previous_runs
+from orch_core.agent.previous_runs import DESCRIPTION
 from orch_core.contracts import codec
 from orch_core.contracts.address import joined, split
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
@@ -49,10 +49,10 @@ class InUse(ConfigurationError):
 class JobFolder:
     """A folder that this process holds. Make one with :func:`claim`."""
 
-    def __init__(self, path: Path, lock: int, previous: Path | None = None, *, goes_on: bool = False) -> None:
+    def __init__(self, path: Path, lock: int, previous_runs: Path | None = None, *, goes_on: bool = False) -> None:
         self.path = path
         self.goes_on = goes_on  # its job has not ended
-        self.previous = previous  # where the files of the run before are
+        self.previous = previous_runs  # where the files of the run before are
         self._lock = lock
         self._ports: list[socket.socket] = []
 
@@ -207,7 +207,9 @@ def claim(root: Path, name: JobName, *, goes_on: Callable[[Path], bool] = lambda
             shutil.rmtree(path / LOGS, ignore_errors=True)  # they are made again of what its agents have printed
             (path / LOGS).mkdir(mode=0o700, exist_ok=True)
             return JobFolder(path, lock, goes_on=True)
-        before = previous.make_way(path, LOCK, [*(path / name for name in SUBFOLDERS), *path.glob("coordinator-*")])
+        before = previous_runs.make_way(
+            path, LOCK, [*(path / name for name in SUBFOLDERS), *path.glob("coordinator-*")]
+        )
         for each in SUBFOLDERS:
             (path / each).mkdir(mode=0o700)
         _check_space(path)
@@ -371,12 +373,12 @@ def _try_lock(lock: int) -> bool:
 def bring_back(path: Path) -> None:
     """Checkpoints that an earlier release has moved away, unless a job holds the folder."""
     with contextlib.suppress(OSError):
-        if not previous.keeps_checkpoints(path):
+        if not previous_runs.keeps_checkpoints(path):
             return
         lock = os.open(path / LOCK, os.O_RDWR | os.O_CLOEXEC)
         try:
             if _try_lock(lock):
-                previous.bring_back(path)
+                previous_runs.bring_back(path)
         finally:
             os.close(lock)
 

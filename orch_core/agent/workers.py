@@ -1,6 +1,6 @@
 """The workers of one host: how each life starts, what it leaves behind, and what the agent knows of it meanwhile.
 
-:func:`orch_core.protocol.children.reconcile` decides who runs.
+:func:`orch_core.protocol.agent.children.reconcile` decides who runs.
 """
 
 import logging
@@ -10,27 +10,27 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol, assert_never
 
-from orch_core.agent import guardian
-from orch_core.agent.deathwatch import DeathWatch
-from orch_core.agent.environment import worker_environment
 from orch_core.agent.folder import JobFolder
-from orch_core.agent.journals import Journals
-from orch_core.agent.logs import LogPump
-from orch_core.agent.nursery import Birth, Nursery
-from orch_core.agent.process import Child, Spawner
-from orch_core.agent.report import LastWords, Reporter, read_failure
-from orch_core.agent.slots import Slots
-from orch_core.agent.witness import Witness
-from orch_core.contracts.document import Document, Failure, Stuck
+from orch_core.agent.report.journals import Journals
+from orch_core.agent.report.status import LastWords, Reporter, read_failure
+from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn.deathwatch import DeathWatch
+from orch_core.agent.spawn.environment import worker_environment
+from orch_core.agent.spawn.fork_client import Birth, Nursery
+from orch_core.agent.spawn.local_indices import Slots
+from orch_core.agent.spawn.log_capture import LogPump
+from orch_core.agent.spawn.process import Child, Spawner
+from orch_core.agent.stack_dumps import Witness
+from orch_core.contracts.cluster_state import Document, Failure, Stuck
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Made, ViewNumber, WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Stacks
+from orch_core.local.crash_note import read_note, read_view
 from orch_core.local.journal import VARIABLE as JOURNAL
 from orch_core.local.lifeline import VARIABLE as LIFELINE
 from orch_core.local.lifeline import Lifeline
-from orch_core.local.note import read_note, read_view
-from orch_core.protocol.children import Action, Kill, Process, Signal, Start, observe, prune
+from orch_core.protocol.agent.children import Action, Kill, Process, Signal, Start, observe, prune
 
 WorkerProgram = Callable[[JobSpec], Sequence[str]]
 

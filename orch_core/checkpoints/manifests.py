@@ -1,4 +1,4 @@
-"""What is in a store of checkpoints, without reading any tensor: :mod:`orch_core.worker.state.checkpoint_format`."""
+"""What is in a store of checkpoints, without reading any tensor: :mod:`orch_core.worker.checkpoint.storage_format`."""
 
 import hashlib
 import json
@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
+from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.document import Training
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Made, Step
 from orch_core.contracts.metric import Metric

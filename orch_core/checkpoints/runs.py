@@ -152,7 +152,7 @@ class _Contents:
         return Run(run, latest.name, tuple(names), manifest, manifests.is_end(manifest), spoilt, tuple(newer))
 
     def _start(self, names: Sequence[str]) -> tuple[str, Sequence[str]]:
-        """The newest one from which a job can go on, as :func:`orch_core.protocol.keeping.to_go_on_from` has it; and
+        """The newest one from which a job can go on, as :func:`orch_core.protocol.checkpoint.retention.to_go_on_from` has it; and
         newer ones that are spoilt."""
         spoilt: list[str] = []
         for one in self._good(names):

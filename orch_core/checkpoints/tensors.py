@@ -17,7 +17,7 @@ from typing import IO, Any
 from orch_core.checkpoints import manifests
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.local.names import exported
+from orch_core.local.parameter_names import exported
 
 PIECE = 16 << 20  # bytes that are read at a time. For larger ones the C library fetches new memory each time
 AHEAD = 2  # pieces that are on their way

@@ -15,25 +15,24 @@ from typing import Any
 import click
 
 from orch_core import __version__
-from orch_core.cli import first_process
+from orch_core.cli import container_init
 from orch_core.contracts.errors import ConfigurationError, OrchError
 
 VERBS: Mapping[str, tuple[str, str]] = {  # verb -> module, what `orch --help` says
-    "run": ("orch_core.cli.run", "Train a script on several workers, here or on other hosts."),
-    "status": ("orch_core.cli.status", "Show how a job is doing."),
-    "scale": ("orch_core.cli.scale", "Change the number of workers while a job runs."),
-    "drain": ("orch_core.cli.drain", "Remove a worker without pausing the others."),
-    "evict": ("orch_core.cli.evict", "Declare an unreachable worker dead, or a coordinator's disk lost."),
-    "stop": ("orch_core.cli.stop", "End a job after its current step."),
-    "logs": ("orch_core.cli.logs", "Show what workers have printed."),
-    "checkpoint": ("orch_core.cli.checkpoint", "List, verify, export, delete or request checkpoints."),
-    "dashboard": ("orch_core.cli.dashboard", "Serve a live web page for a job."),
-    "alerts": ("orch_core.cli.alerts", "Check a file of alert rules."),
-    "coordinator": ("orch_core.cli.coordinator", "Run one coordinator of a multi-host job."),
-    "agent": ("orch_core.cli.agent", "Run workers of a multi-host job on this host."),
-    "worker": ("orch_core.cli.worker", "Run a single worker of a multi-host job, for batch schedulers."),
-    "demo": ("orch_core.demo.command", "Run scenarios on this machine that show what orch does."),
-    "plugins": ("orch_core.cli.plugins", "List the installed plugins, or create and check your own."),
+    "run": ("orch_core.cli.commands.run", "Train a script on several workers, here or on other hosts."),
+    "status": ("orch_core.cli.commands.status", "Show how a job is doing."),
+    "scale": ("orch_core.cli.commands.scale", "Change the number of workers while a job runs."),
+    "drain": ("orch_core.cli.commands.drain", "Remove a worker without pausing the others."),
+    "evict": ("orch_core.cli.commands.evict", "Declare an unreachable worker dead, or a coordinator's disk lost."),
+    "stop": ("orch_core.cli.commands.stop", "End a job after its current step."),
+    "logs": ("orch_core.cli.commands.logs", "Show what workers have printed."),
+    "checkpoint": ("orch_core.cli.commands.checkpoint", "List, verify, export, delete or request checkpoints."),
+    "dashboard": ("orch_core.cli.commands.dashboard", "Serve a live web page for a job."),
+    "alerts": ("orch_core.cli.commands.alerts", "Check a file of alert rules."),
+    "coordinator": ("orch_core.cli.commands.coordinator", "Run one coordinator of a multi-host job."),
+    "agent": ("orch_core.cli.commands.agent", "Run workers of a multi-host job on this host."),
+    "worker": ("orch_core.cli.commands.worker", "Run a single worker of a multi-host job, for batch schedulers."),
+    "plugins": ("orch_core.cli.commands.plugins", "List the installed plugins, or create and check your own."),
 }
 FAILED, USAGE, INTERRUPTED = 1, 2, 130
 
@@ -88,7 +87,7 @@ def orch() -> None:
 def main(argv: Sequence[str] | None = None) -> None:
     """The console script. Exits 0 (fine), 1 (failed), 2 (the user must change something) or 130 (interrupted)."""
     if os.getpid() == 1:
-        first_process.make_way()
+        container_init.make_way()
     sys.exit(_run(list(sys.argv[1:] if argv is None else argv)))
 
 

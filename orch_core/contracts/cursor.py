@@ -28,7 +28,7 @@ class Cursor:
     reads: int = 0  # a checksum of what the epoch reads: which samples, in which order
     evaluations: int = 0  # before it, and updates: the protocol counts them as steps, the script does not
     offset: int = 0  # samples of the epoch that come before its batch
-    size: int = 0  # of its batch, in samples. 0: not known, see :mod:`orch_core.worker.loops.partly_read`
+    size: int = 0  # of its batch, in samples. 0: not known, see :mod:`orch_core.worker.resume.partial_epoch`
 
     def made(self, step: Step) -> Made:
         """How many steps the script has made before this one of the protocol, which stands here."""

@@ -1,7 +1,7 @@
 """What starts agents on other hosts, for `orch run --on ENGINE`.
 
 A launcher starts copies of one command, says which of them there are, and ends one. How many there should be is decided
-by :mod:`orch_core.protocol.fleet`, so a lost host, a time limit and `orch scale` are nothing to it.
+by :mod:`orch_core.protocol.agent.fleet`, so a lost host, a time limit and `orch scale` are nothing to it.
 """
 
 from abc import ABC, abstractmethod

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal, TypeAlias
 
+from orch_core.contracts.cluster_state import Failure, Finished, Recovery, Training
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.document import Failure, Finished, Recovery, Training
 from orch_core.contracts.ids import AgentId, Made, PlaceId, Shard, Step, ViewNumber, WorkerId
 
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from orch_core.contracts.document import Failure, Recovery
+from orch_core.contracts.cluster_state import Failure, Recovery
 from orch_core.contracts.ids import JobName, Made, ViewNumber, WorkerId
 from orch_core.contracts.job import JobStatus
 

@@ -19,13 +19,13 @@ from pathlib import Path
 from orch_core import failpoints, plugins
 from orch_core.contracts import codec
 from orch_core.contracts.address import joined, split
+from orch_core.contracts.cluster_state import Document
 from orch_core.contracts.consensus import Consensus, ReplicaSpec
-from orch_core.contracts.document import Document
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import CoordinatorAddress, JobFile
 from orch_core.coordinator.elections import Elections
-from orch_core.coordinator.lead import Leader
+from orch_core.coordinator.leader_loop import Leader
 from orch_core.coordinator.obstacles import Obstacles
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.service import Service

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 
 from orch_core.contracts import codec
-from orch_core.contracts.document import Document
+from orch_core.contracts.cluster_state import Document
 from orch_core.contracts.ids import Term
 from orch_core.contracts.status import Progress
 from orch_core.rpc.wire import Update

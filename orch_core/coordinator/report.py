@@ -6,13 +6,13 @@ from typing import Any
 
 from orch_core.checkpoints import manifests
 from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Document, Event, LifeState, Place
 from orch_core.contracts.consensus import ConsensusStatus
-from orch_core.contracts.document import Document, Event, LifeState, Place
 from orch_core.contracts.ids import Made
 from orch_core.contracts.job import CoordinatorAddress, JobFile
 from orch_core.contracts.status import Progress, WorkerProgress
-from orch_core.protocol.cluster import first_document
-from orch_core.protocol.pace import remaining_s
+from orch_core.protocol.leader.decision import first_document
+from orch_core.protocol.time_estimate import remaining_s
 
 EVENTS_SHOWN = 10
 

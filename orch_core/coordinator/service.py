@@ -12,13 +12,13 @@ import grpc
 import grpc.aio
 
 from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Document
 from orch_core.contracts.consensus import Committed, Consensus
-from orch_core.contracts.document import Document
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost, MalformedMessage
 from orch_core.contracts.ids import WorkerId, place_and_life, worker_id
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
-from orch_core.coordinator.lead import Leader
+from orch_core.coordinator.leader_loop import Leader
 from orch_core.coordinator.obstacles import say
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.report import status_json

@@ -22,7 +22,7 @@ import time
 from typing import Self
 
 from orch_core.local import proc
-from orch_core.local.sharing import Shared, attach
+from orch_core.local.shared_memory import Shared, attach
 
 VARIABLE = "ORCH_LIFELINE"  # the file in which a worker finds its mutex
 _SIZE = mmap.PAGESIZE

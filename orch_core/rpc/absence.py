@@ -8,7 +8,7 @@ present view, and wait.
 
 An agent also reports coordinators that lead although they have lost their logs. Their documents start again from the
 beginning, and processes that know newer documents ignore them. Only a single coordinator takes over what they know:
-:mod:`orch_core.protocol.recall`.
+:mod:`orch_core.protocol.leader.log_recovery`.
 """
 
 from dataclasses import dataclass

@@ -27,7 +27,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Orc
 from orch_core.contracts.status import Status
 from orch_core.network.calls import aio_channel
 from orch_core.network.hosts import read_list
-from orch_core.protocol.recall import Mark, knows, mark
+from orch_core.protocol.leader.log_recovery import Mark, knows, mark
 from orch_core.rpc import wire
 from orch_core.rpc.v1 import control_pb2_grpc
 from orch_core.rpc.wire import Redirect, Update

@@ -4,7 +4,7 @@ import hmac
 from dataclasses import dataclass
 
 from orch_core.contracts import codec
-from orch_core.contracts.document import Document
+from orch_core.contracts.cluster_state import Document
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Term
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus

@@ -20,8 +20,8 @@ import pytest
 
 from orch_core.checkpoints import manifests
 from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.document import Training
 
 WRITERS = 8
 RACES = 20

@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from orch_core.dataplane.collective import gloo
+from orch_core.dataplane.device.collective import gloo
 
 NAME = "fake"
 DEVICE = "fake:0"

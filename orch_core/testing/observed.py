@@ -26,10 +26,10 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.sync import Bucket, Comm, GradientSync
-from orch_core.dataplane.comm import Request
-from orch_core.dataplane.engine import Engine
-from orch_core.dataplane.kept import Results
-from orch_core.dataplane.layout import Layout
+from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.step.step_results import Results
+from orch_core.dataplane.strategy.comm import Request
+from orch_core.dataplane.tensors.layout import Layout
 
 COMPARED_UP_TO = 1 << 12  # elements: of a larger tensor only the version is compared
 DEEPEST = 4  # levels of objects and collections in an attribute
@@ -59,7 +59,7 @@ INPUT_RULE = "copy it first, because it is needed again if a worker dies"
 RANDOM_RULE = "draw with generator=comm.rng(...), so that a shard gets the same numbers on any worker"
 WORKER_RULE = "address shards, never workers"
 
-#: How the engine's sentences about one shard begin: see `orch_core.dataplane.comm.Run.where`.
+#: How the engine's sentences about one shard begin: see `orch_core.dataplane.strategy.comm.Run.where`.
 OF_A_SHARD = re.compile(r"strategy .*?, bucket (?P<bucket>\d+), shard (?P<shard>\d+), step \d+: (?P<it>it )?")
 
 Gradients = Callable[[int, int], Sequence[Tensor | None]]  # (step, shard) -> one per parameter

@@ -16,7 +16,7 @@ from orch_core import plugins
 from orch_core.checkpoints import manifests
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.testing.live import LiveJob, plain_weights
-from orch_core.worker.state.checkpoint_format import load
+from orch_core.worker.checkpoint.storage_format import load
 
 FULL = os.environ.get("ORCH_CHAOS") == "full"
 SHARDS, EPOCHS, PAUSE_S = 2, 20, 0.01  # of `tests/scripts/small.py`; an epoch has five steps

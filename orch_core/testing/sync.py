@@ -27,13 +27,13 @@ from torch import Tensor
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.sync import Bucket, Comm, GradientSync
-from orch_core.dataplane.buffers import BufferLayout
-from orch_core.dataplane.engine import Engine
-from orch_core.dataplane.group import Group, Link
-from orch_core.dataplane.kept import Results
-from orch_core.dataplane.layout import Layout
-from orch_core.dataplane.tcp import Kind
-from orch_core.local.neighbours import Window, reach
+from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.step.step_results import Results
+from orch_core.dataplane.tensors.layout import Layout
+from orch_core.dataplane.tensors.model_buffers import BufferLayout
+from orch_core.dataplane.wire.group import Group, Link
+from orch_core.dataplane.wire.tcp import Kind
+from orch_core.local.peer_memory import Window, reach
 from orch_core.testing.observed import Broken, Gradients, Observation, RuleBroken, observe
 
 T = TypeVar("T")

@@ -23,17 +23,18 @@ from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 from orch_core import failpoints, plugins, telemetry
-from orch_core.contracts.document import Failure
+from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local import environ, journal, lifeline, stacks
-from orch_core.local.sharing import attach
-from orch_core.protocol.member import is_failure
-from orch_core.worker import accelerator, integrations, script_errors, unused
+from orch_core.local.shared_memory import attach
+from orch_core.protocol.worker.member import is_failure
+from orch_core.worker import accelerator, script_errors
+from orch_core.worker.internals import import_hooks, missing_init
 from orch_core.worker.run import attach as attach_run
 from orch_core.worker.session import Session
-from orch_core.worker.setting import Setting, read_setting
-from orch_core.worker.view.handover import Handover
-from orch_core.worker.view.keeper import Keeper, ignore_signal
+from orch_core.worker.settings import Setting, read_setting
+from orch_core.worker.view.control_thread import Keeper, ignore_signal
+from orch_core.worker.view.thread_bridge import Handover
 
 LINGER_S = 5.0  # for threads and exporters that still run when the script has ended
 FLUSH_S = 0.2
@@ -65,7 +66,7 @@ def main(argv: Sequence[str]) -> int:
         _name_its_rank(setting)
         attach_run(session)
         if setting.spec.integrations:
-            integrations.watch(session.seed_all)
+            import_hooks.watch(session.seed_all)
         code = _execute(setting, keeper, session, argv)
         _end_soon(code)
     return code
@@ -138,7 +139,7 @@ def leave(setting: Setting, code: int, reason: str, flush: Callable[[], None]) -
 def _execute(setting: Setting, keeper: Keeper, session: Session, argv: Sequence[str]) -> int:
     try:
         run = program(argv)
-        with unused.refused(session):
+        with missing_init.refused(session):
             try:
                 run()
             except SystemExit as error:
@@ -203,7 +204,12 @@ def _script(path: str, arguments: Sequence[str]) -> Program:
     sys.argv = [path, *arguments]
     sys.path.insert(0, os.path.dirname(os.path.realpath(full)))
     lines = importlib.util.decode_source(source).splitlines(keepends=True)
-    linecache.cache[full] = len(source), None, lines, full  # also for loops/body.py: somebody may edit the file now
+    linecache.cache[full] = (
+        len(source),
+        None,
+        lines,
+        full,
+    )  # also for worker/internals/loop_body.py: somebody may edit the file now
     loader = importlib.machinery.SourceFileLoader("__main__", full)
     module = _main_module(full, None, None, loader)
     return lambda: exec(compile(source, full, "exec", dont_inherit=True), module.__dict__)

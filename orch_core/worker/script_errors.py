@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from orch_core.contracts import codec
-from orch_core.contracts.document import Failure
+from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError, StrategyError
 from orch_core.local.atomic import write_atomically
 

@@ -14,31 +14,31 @@ import torch
 from orch_core import failpoints, plugins
 from orch_core.checkpoints import manifests
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.document import Training
+from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.errors import ConfigurationError, OrchError, PluginError
 from orch_core.contracts.ids import Made, Shard
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.metric import Metric
 from orch_core.contracts.status import Note
-from orch_core.dataplane.buffers import BufferLayout
-from orch_core.dataplane.engine import Engine
-from orch_core.dataplane.layout import Layout
-from orch_core.dataplane.transport import Wishes
-from orch_core.local.note import NoteWriter
-from orch_core.protocol.keeping import Rule
+from orch_core.dataplane.device.transport import Wishes
+from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.tensors.layout import Layout
+from orch_core.dataplane.tensors.model_buffers import BufferLayout
+from orch_core.local.crash_note import NoteWriter
+from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.worker import accelerator, script_errors
-from orch_core.worker.alone import SummaryFile, handover_alone
-from orch_core.worker.loops.gathering import Gathering
+from orch_core.worker.checkpoint.saved_files import FileSaver
+from orch_core.worker.checkpoint.writer import Checkpoints, Policy
+from orch_core.worker.loops.collectives import Gathering
 from orch_core.worker.loops.loops import ONE_TRAINING, Loops
-from orch_core.worker.loops.seeds import fingerprint, seed_all
-from orch_core.worker.loops.steps import Steps
-from orch_core.worker.setting import Setting
+from orch_core.worker.seeds import fingerprint, seed_all
+from orch_core.worker.settings import Setting
+from orch_core.worker.standalone import SummaryFile, handover_alone
 from orch_core.worker.state.carried import Carried, CarriedValues, Values
-from orch_core.worker.state.checkpoint_writer import Checkpoints, Policy
 from orch_core.worker.state.prepared import Prepared
-from orch_core.worker.state.saved_files import FileSaver
 from orch_core.worker.state.variables import LoopVariables, check_names
-from orch_core.worker.view.handover import Announcement, Handover
+from orch_core.worker.step.driver import Steps
+from orch_core.worker.view.thread_bridge import Announcement, Handover
 
 FAILING_S = 10.0  # for checkpoints that are written when the script fails
 

@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from orch_core.dataplane.memory import room_for
-from orch_core.dataplane.sidestream import HostCopy
+from orch_core.dataplane.tensors.buffer_pool import room_for
+from orch_core.dataplane.tensors.side_stream import HostCopy
 from orch_core.testing import fake_device
 from orch_core.worker.state.digests import digests_of
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted

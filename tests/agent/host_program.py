@@ -19,9 +19,9 @@ from pathlib import Path
 
 from orch_core.agent import folder as folders
 from orch_core.agent.agent import Agent
-from orch_core.agent.environment import worker_program
+from orch_core.agent.spawn.environment import worker_program
 from orch_core.contracts import codec
-from orch_core.contracts.document import (
+from orch_core.contracts.cluster_state import (
     Cause,
     Document,
     Finished,

@@ -330,7 +330,7 @@ sys.exit("no space for a vote")
 
 
 def nursery_of(job):
-    return next((pid for pid, command in job.living().items() if "orch_core.worker.nursery" in command), None)
+    return next((pid for pid, command in job.living().items() if "orch_core.worker.fork_server" in command), None)
 
 
 def test_workers_that_were_forked_outlive_the_nursery_and_are_replaced_like_any(run):

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from orch_core.agent.deathwatch import DeathWatch
-from orch_core.agent.process import Spawner
+from orch_core.agent.spawn.deathwatch import DeathWatch
+from orch_core.agent.spawn.process import Spawner
 from orch_core.local import lifeline
 from orch_core.local.lifeline import Lifeline
 

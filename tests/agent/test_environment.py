@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from orch_core.agent.environment import worker_environment
+from orch_core.agent.spawn.environment import worker_environment
 from orch_core.contracts.ids import JobName, WorkerId
 from orch_core.contracts.job import JobSpec
 

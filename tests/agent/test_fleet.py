@@ -9,8 +9,8 @@ import pytest
 
 from orch_core.agent import fleet as module
 from orch_core.agent.fleet import Engine, Fleet
-from orch_core.agent.outputs import Outputs
-from orch_core.contracts.document import Cause, Document, Failure, LifeState, Partition, Place, View, ViewMember
+from orch_core.agent.report.remote_logs import Outputs
+from orch_core.contracts.cluster_state import Cause, Document, Failure, LifeState, Partition, Place, View, ViewMember
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.contracts.ids import JobName, Made, PlaceId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
@@ -86,9 +86,9 @@ class Job:
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("READ_S", 0.005), ("LOOK_S", 0.01), ("FAREWELL_S", 0.05)):
         monkeypatch.setattr(module, name, value)
-    monkeypatch.setattr("orch_core.protocol.fleet.FIRST_PAUSE_S", 0.01)
-    monkeypatch.setattr("orch_core.protocol.fleet.IDLE_S", 0.05)
-    monkeypatch.setattr("orch_core.protocol.fleet.SILENT_S", 0.05)
+    monkeypatch.setattr("orch_core.protocol.agent.fleet.FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr("orch_core.protocol.agent.fleet.IDLE_S", 0.05)
+    monkeypatch.setattr("orch_core.protocol.agent.fleet.SILENT_S", 0.05)
 
 
 @pytest.fixture

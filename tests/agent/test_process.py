@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from orch_core.agent import guardian
-from orch_core.agent.process import Spawner
+from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn.process import Spawner
 from orch_core.local import syscalls
 
 HANG_S = 30.0

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.drained_hosts import survive_drained_hosts
-from orch_core.testing.polite_ends import survive_polite_ends
+from tests.support.drained_hosts import survive_drained_hosts
+from tests.support.polite_ends import survive_polite_ends
 
 FULL = os.environ.get("ORCH_CHAOS") == "full"
 EPOCHS = Path(__file__).parents[1] / "scripts" / "epochs.py"

@@ -12,8 +12,8 @@ from orch_checkpoint_local.store import LocalStore
 from orch_core import plugins
 from orch_core.agent import folder as folders
 from orch_core.checkpoints import manifests
-from orch_core.cli import auto_resume, earlier
-from orch_core.cli.run_options import RunOptions, parse_run
+from orch_core.cli.options.run_options import RunOptions, parse_run
+from orch_core.cli.resume import auto_resume, earlier_runs
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
@@ -50,7 +50,7 @@ def options(*words: str) -> RunOptions:
 def test_a_job_of_which_there_is_nothing_begins(place: list[str], name: list[str]) -> None:
     begun = options(*place, *name, "train.py")
     assert begun.resumed is None
-    assert earlier.told(begun) == ["training begins: there is nothing to continue from yet"]
+    assert earlier_runs.told(begun) == ["training begins: there is nothing to continue from yet"]
 
 
 def test_one_that_was_cut_off_goes_on_and_one_that_had_saved_nothing_begins_anew(home: Path) -> None:
@@ -164,7 +164,7 @@ def test_a_store_that_does_not_answer_is_waited_for(
 def test_a_job_that_has_finished_goes_on_in_case_its_script_has_more_epochs_now(home: Path) -> None:
     path = start(home, saves=10)
     write_empty(LocalStore(path / "checkpoints"), FIRST, 30, header={"over": "steps"})
-    assert earlier.told(options("--job", "mine", "train.py"))[1].startswith(
+    assert earlier_runs.told(options("--job", "mine", "train.py"))[1].startswith(
         "this job has finished: it trains on only if"
     )
 

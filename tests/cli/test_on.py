@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from orch_core.agent import folder as folders
-from orch_core.cli.launch import _goes_on
+from orch_core.cli.multihost.launch import _goes_on
 from orch_core.contracts.job import JobSpec
 
 Orch = Callable[..., tuple[object, str, str]]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.cli import plugins_template
+from orch_core.cli.commands import plugins_template
 
 TREE = Path(__file__).parents[2]
 LONG = "a_name_that_has_40_characters_and_digits"

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from orch_core.agent import folder as folders
-from orch_core.cli.run import sending_to
+from orch_core.cli.commands.run import sending_to
 from orch_core.contracts.job import JobSpec
 
 
@@ -91,7 +91,9 @@ def test_stop_of_a_job_that_is_over_says_so(orch, tmp_path, monkeypatch):
 
 
 def test_the_agent_and_its_command_never_load_torch(tmp_path):
-    modules = "orch_core.agent.agent, orch_core.cli.run, orch_core.cli.display, orch_core.cli.status"
+    modules = (
+        "orch_core.agent.agent, orch_core.cli.commands.run, orch_core.cli.output.display, orch_core.cli.commands.status"
+    )
     program = f"import sys, {modules}\nsys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
     told = subprocess.run([sys.executable, "-c", program], check=False)
     assert told.returncode == 0

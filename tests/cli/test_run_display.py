@@ -6,11 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.agent.audience import Picture
-from orch_core.cli import display
-from orch_core.cli.display import Display, Story, failure_text, summary_text
-from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.document import (
+from orch_core.agent.report.job_display import Picture
+from orch_core.cli.output import display
+from orch_core.cli.output.display import Display, Story, failure_text, summary_text
+from orch_core.contracts.cluster_state import (
     Cause,
     Document,
     Event,
@@ -22,10 +21,11 @@ from orch_core.contracts.document import (
     View,
     ViewMember,
 )
+from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress, WorkerProgress
-from orch_core.protocol.children import Process
-from orch_core.protocol.outcome import summarize
+from orch_core.protocol.agent.children import Process
+from orch_core.protocol.job_summary import summarize
 
 SPEC = JobSpec(name="job", workers=2)
 VIEW = View(1, (ViewMember("w0.1", ""), ViewMember("w1.1", "")), Cause.START, "all are ready", 0, 0.5)

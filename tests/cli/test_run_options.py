@@ -8,8 +8,8 @@ import click
 import pytest
 
 from orch_core import plugins
-from orch_core.cli import run_checks
-from orch_core.cli.run_options import RunOptions, parse_run, split_run
+from orch_core.cli.options import run_checks
+from orch_core.cli.options.run_options import RunOptions, parse_run, split_run
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.options import Option

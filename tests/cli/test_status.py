@@ -3,7 +3,7 @@ import json
 import pytest
 
 from orch_core.agent import folder as folders
-from orch_core.cli import status
+from orch_core.cli.commands import status
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import CoordinatorId, Term
 from orch_core.coordinator.report import status_json

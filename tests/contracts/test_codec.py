@@ -14,8 +14,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from orch_core.contracts.cluster_state import Cause, Document, LifeState, Place, View
 from orch_core.contracts.codec import MESSAGE_LIMIT, decode, encode, from_json, to_json
-from orch_core.contracts.document import Cause, Document, LifeState, Place, View
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import JobName, PlaceId, WorkerId
 from orch_core.contracts.job import JobSpec

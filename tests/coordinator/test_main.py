@@ -26,7 +26,7 @@ from orch_core.coordinator import main as main_module
 from orch_core.rpc import client
 from orch_core.rpc.stream import LeaderStream
 from orch_core.testing.consensus_fake import FakeCluster, FakeConsensus
-from orch_core.testing.control import HANG_S, worker_status
+from tests.support.control import HANG_S, worker_status
 
 TOKEN = "a secret"
 MODULE = "orch_core.coordinator.main"

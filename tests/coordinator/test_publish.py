@@ -3,7 +3,7 @@
 import asyncio
 
 from orch_core.contracts import codec
-from orch_core.contracts.document import Document, Event
+from orch_core.contracts.cluster_state import Document, Event
 from orch_core.contracts.ids import JobName, Step, Term
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Progress

@@ -4,8 +4,8 @@ import json
 from dataclasses import replace
 
 from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Cause, Document, Event, LifeState, Place, View, ViewMember
 from orch_core.contracts.consensus import ConsensusStatus
-from orch_core.contracts.document import Cause, Document, Event, LifeState, Place, View, ViewMember
 from orch_core.contracts.ids import CoordinatorId, JobName, PlaceId, Shard, Step, Term, ViewNumber, WorkerId
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec, JobStatus
 from orch_core.contracts.status import AgentProgress, Progress, WorkerProgress

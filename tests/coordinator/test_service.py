@@ -9,7 +9,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from orch_core.contracts.document import Event
+from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.ids import AgentId, WorkerId
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState
 from orch_core.coordinator import service
@@ -17,7 +17,7 @@ from orch_core.network.calls import aio_channel
 from orch_core.rpc import wire
 from orch_core.rpc.v1 import control_pb2 as pb
 from orch_core.rpc.v1 import control_pb2_grpc
-from orch_core.testing.control import ControlPlane, until, worker_status
+from tests.support.control import ControlPlane, until, worker_status
 
 
 def channel(plane: ControlPlane, name: str = "c0") -> grpc.aio.Channel:

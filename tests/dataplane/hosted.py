@@ -6,9 +6,9 @@ from functools import partial
 import torch
 
 from orch_core.contracts.cursor import Cursor
-from orch_core.dataplane.engine import Engine
-from orch_core.dataplane.layout import Layout
-from orch_core.dataplane.transport import Wishes
+from orch_core.dataplane.device.transport import Wishes
+from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.tensors.layout import Layout
 from orch_core.testing.sync import connect, side_by_side
 from orch_sync_allreduce.strategy import AllReduce
 

@@ -3,8 +3,8 @@ import torch
 from torch import Tensor, nn
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.dataplane import layout as layouts
-from orch_core.dataplane.layout import Layout
+from orch_core.dataplane.tensors import layout as layouts
+from orch_core.dataplane.tensors.layout import Layout
 
 
 def gathered(layout: Layout, grads: list[Tensor | None]) -> list[Tensor]:

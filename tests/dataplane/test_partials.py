@@ -5,9 +5,9 @@ import torch
 
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.partials import Partials
-from orch_core.dataplane.scattered import Scattered, within
-from orch_core.protocol.tree import Subtree
+from orch_core.dataplane.reduce.partials import Partials
+from orch_core.dataplane.tensors.scattered import Scattered, within
+from orch_core.protocol.sharding.summation_tree import Subtree
 
 
 def values(shards: int) -> list[torch.Tensor]:

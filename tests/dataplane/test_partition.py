@@ -11,15 +11,15 @@ import time
 
 import pytest
 
-from orch_core.dataplane.group import Group, Link
-from orch_core.dataplane.tcp import SILENCE_MS, Header, Key, Kind, is_quiet, unreachable
+from orch_core.dataplane.wire.group import Group, Link
+from orch_core.dataplane.wire.tcp import SILENCE_MS, Header, Key, Kind, is_quiet, unreachable
 from orch_core.network.links import configure
 from orch_core.testing.sync import side_by_side
 
 CUT = """
 import fcntl, socket, struct, sys
-from orch_core.dataplane.group import Group, Link, LinkLost
-from orch_core.dataplane.tcp import Header, Key, Kind
+from orch_core.dataplane.wire.group import Group, Link, LinkLost
+from orch_core.dataplane.wire.tcp import Header, Key, Kind
 
 def loopback(up):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -49,7 +49,7 @@ except LinkLost as error:
 """
 QUIET = """
 import fcntl, socket, struct, sys, time
-from orch_core.dataplane.tcp import SILENCE_MS, is_quiet
+from orch_core.dataplane.wire.tcp import SILENCE_MS, is_quiet
 from orch_core.network.links import configure
 
 def loopback(up):

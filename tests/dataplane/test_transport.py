@@ -7,9 +7,9 @@ import weakref
 import pytest
 
 from orch_core.contracts.errors import ViewBroken
-from orch_core.dataplane import rounds
-from orch_core.dataplane.collective import Collective
-from orch_core.dataplane.rounds import Astray
+from orch_core.dataplane.device.collective import Collective
+from orch_core.dataplane.reduce import rounds
+from orch_core.dataplane.reduce.rounds import Astray
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
 
 VIEWS = [

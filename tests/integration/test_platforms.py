@@ -15,7 +15,7 @@ import pytest
 
 from orch_core.testing.live import LiveJob, plain_weights
 from orch_core.testing.netns import Hosts, why_not
-from orch_core.testing.several_hosts import SeveralHosts
+from tests.support.several_hosts import SeveralHosts
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 REFUSE = Path(__file__).with_name("refuse.py")

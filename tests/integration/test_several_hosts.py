@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from orch_core.testing.live import plain_weights
-from orch_core.testing.several_hosts import SeveralHosts
+from tests.support.several_hosts import SeveralHosts
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 ENV = {"EPOCHS": "60", "PAUSE": "0.05", "CRAWL_AT": "280"}  # and until the gate is open

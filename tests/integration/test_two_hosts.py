@@ -46,7 +46,7 @@ NARROW = "tc qdisc replace dev eth0 root tbf rate 400mbit burst 256kb latency 50
 ASK = """
 import json, sys
 from orch_core.agent import folder
-from orch_core.cli.status import read
+from orch_core.cli.commands.status import read
 from orch_core.contracts.errors import OrchError
 for _ in sys.stdin:
     try:
@@ -79,7 +79,7 @@ def commands(page: Path) -> list[tuple[str, list[str]]]:
 
 
 def program(words: list[str]) -> list[str]:
-    """`orch` as tests can start it fast: see :mod:`orch_core.testing.warm`."""
+    """`orch` as tests can start it fast: see :mod:`tests.support.warm`."""
     return [sys.executable, "-m", "orch_core.cli.main", *words[1:]] if words[0] == "orch" else words
 
 

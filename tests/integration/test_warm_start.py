@@ -24,7 +24,7 @@ def nursery_of(job: LiveJob) -> int:
         except OSError:
             return b""
 
-    return next(pid for pid in job.processes() if b"orch_core.worker.nursery" in command(pid))
+    return next(pid for pid in job.processes() if b"orch_core.worker.fork_server" in command(pid))
 
 
 @pytest.mark.cold

@@ -21,7 +21,7 @@ from orch_core.local.journal import (
     Journal,
     Reader,
 )
-from orch_core.local.sharing import Shared, attach
+from orch_core.local.shared_memory import Shared, attach
 
 RECORDS = 6  # of one step, as it is written here
 

@@ -1,9 +1,9 @@
 import pytest
 
-from orch_core.contracts.document import Cause, Document, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, Document, View, ViewMember
 from orch_core.contracts.ids import PlaceId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.protocol.admission import FLAPS_FORGOTTEN_S, LONGEST_HOLD_S, hold_s, times_put_out
+from orch_core.protocol.leader.admission import FLAPS_FORGOTTEN_S, LONGEST_HOLD_S, hold_s, times_put_out
 
 PLACE = PlaceId("w1")
 BOTH, ALONE = (WorkerId("w0.1"), WorkerId("w1.1")), (WorkerId("w0.1"),)

@@ -4,7 +4,7 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_core.contracts.document import (
+from orch_core.contracts.cluster_state import (
     Assignment,
     Cause,
     Document,
@@ -18,9 +18,9 @@ from orch_core.contracts.document import (
 )
 from orch_core.contracts.ids import AgentId, PlaceId, Step, ViewNumber, WorkerId, place_and_life
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.protocol import children
-from orch_core.protocol.children import Intent, Kill, Process, Signal, Start, inherited, observe, prune, reconcile
-from orch_core.protocol.member import EVICTED
+from orch_core.protocol.agent import children
+from orch_core.protocol.agent.children import Intent, Kill, Process, Signal, Start, inherited, observe, prune, reconcile
+from orch_core.protocol.worker.member import EVICTED
 
 SPEC = JobSpec(name="job", workers=2, max_restarts=2)
 DOCUMENT = Document(job=SPEC, started_at=0.0, wanted=2)

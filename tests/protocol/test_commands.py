@@ -4,11 +4,21 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.document import Cause, Document, Ending, Finished, LifeState, Place, Training, View, ViewMember
+from orch_core.contracts.cluster_state import (
+    Cause,
+    Document,
+    Ending,
+    Finished,
+    LifeState,
+    Place,
+    Training,
+    View,
+    ViewMember,
+)
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId, place_and_life
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.protocol.cluster import Observed, command, progress
+from orch_core.protocol.leader.decision import Observed, command, progress
 
 
 def job(*workers, low=1, high=5):

@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_core.contracts.document import Cause, Document, Ending, LifeState, Place, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, Document, Ending, LifeState, Place, View, ViewMember
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.protocol.deal import Position
-from orch_core.protocol.member import (
+from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker.member import (
     CATCHING_DEADLINE_S,
     EVICTED,
     FORMING_DEADLINE_S,

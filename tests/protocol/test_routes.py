@@ -4,9 +4,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orch_core.contracts.ids import WorkerId
-from orch_core.protocol import routes
-from orch_core.protocol.deal import among, carriers, deal
-from orch_core.protocol.tree import maximal, root
+from orch_core.protocol.sharding import routes
+from orch_core.protocol.sharding.shard_assignment import among, carriers, deal
+from orch_core.protocol.sharding.summation_tree import maximal, root
 
 seeded = settings(derandomize=True, max_examples=100)
 

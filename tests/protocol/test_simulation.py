@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.protocol import views
-from orch_core.testing.mutants import MUTANTS, Edit, Mutant
-from orch_core.testing.simulator import Simulation
-from orch_core.testing.simulator.__main__ import main
-from orch_core.testing.simulator.scenarios import SCENARIOS
+from orch_core.protocol.leader import views
+from tests.simulator import Simulation
+from tests.simulator.__main__ import main
+from tests.simulator.mutants import MUTANTS, Edit, Mutant
+from tests.simulator.scenarios import SCENARIOS
 
 SEEDS = 200
 PARTS = 5
@@ -99,7 +99,7 @@ def test_a_seed_is_a_schedule():
 
 
 def test_a_seed_is_the_same_schedule_in_every_process():
-    command = [sys.executable, "-m", "orch_core.testing.simulator", "--seeds", "20", "--processes", "1", "--json"]
+    command = [sys.executable, "-m", "tests.simulator", "--seeds", "20", "--processes", "1", "--json"]
     found = []
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}

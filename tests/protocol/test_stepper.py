@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.document import Cause, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId
-from orch_core.protocol.deal import Position
-from orch_core.protocol.member import make_plan
-from orch_core.protocol.stepper import (
+from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker.member import make_plan
+from orch_core.protocol.worker.stepper import (
     APPROACH_S,
     FORMING_US,
     ApplyBeside,

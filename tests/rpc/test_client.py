@@ -9,7 +9,7 @@ import pytest
 
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.rpc import client
-from orch_core.testing.control import ControlPlane, until
+from tests.support.control import ControlPlane, until
 
 
 def test_the_leaders_answer_is_the_one_that_is_shown() -> None:

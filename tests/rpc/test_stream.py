@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from orch_core.contracts import codec
-from orch_core.contracts.document import Document
+from orch_core.contracts.cluster_state import Document
 from orch_core.contracts.ids import JobName, Term, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
@@ -22,7 +22,7 @@ from orch_core.rpc import stream as stream_module
 from orch_core.rpc import wire
 from orch_core.rpc.stream import LeaderStream
 from orch_core.rpc.v1 import control_pb2_grpc
-from orch_core.testing.control import HANG_S, ControlPlane, until, worker_status
+from tests.support.control import HANG_S, ControlPlane, until, worker_status
 
 TOKEN = "a token"
 

@@ -3,7 +3,7 @@
 import pytest
 
 from orch_core.contracts import codec
-from orch_core.contracts.document import Document
+from orch_core.contracts.cluster_state import Document
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import AgentId, JobName, Term, WorkerId
 from orch_core.contracts.job import JobSpec

@@ -15,8 +15,8 @@ import torch
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
-from orch_core.dataplane.collective import Collective
-from orch_core.dataplane.layout import Layout
+from orch_core.dataplane.device.collective import Collective
+from orch_core.dataplane.tensors.layout import Layout
 from orch_core.testing import fake_device
 
 if sys.argv[2] != "cpu" and not torch.accelerator.is_available():

@@ -11,9 +11,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from orch_core.testing import netns, warm
+from orch_core.testing import netns
 from orch_core.testing.live import LiveJob
 from orch_core.testing.parent import end_with_parent
+from tests.support import warm
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 
@@ -22,7 +23,7 @@ LOOK = """
 import atexit, ctypes, faulthandler, gc, json, locale, logging, multiprocessing, os, random, resource, signal, sys
 import tempfile, threading, warnings
 from importlib import import_module
-from orch_core.testing import template
+from tests.support import template
 import numpy, torch
 for name in template.IMPORTED:
     import_module(name)
@@ -142,7 +143,7 @@ def test_it_ends_in_the_same_way(start, end, code):
 
 KILLED = """
 import subprocess, sys, time
-from orch_core.testing import warm
+from tests.support import warm
 warm.install()
 subprocess.run([sys.executable, sys.argv[1]], check=True)
 print(warm._template._process.pid, flush=True)

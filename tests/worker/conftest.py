@@ -9,10 +9,10 @@ import torch
 from orch_core.contracts import codec
 from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
-from orch_core.worker.alone import handover_alone
 from orch_core.worker.run import Run
 from orch_core.worker.session import Session
-from orch_core.worker.setting import Setting
+from orch_core.worker.settings import Setting
+from orch_core.worker.standalone import handover_alone
 
 
 @pytest.fixture

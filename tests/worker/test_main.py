@@ -8,7 +8,7 @@ import time
 import pytest
 
 from orch_core.contracts import codec
-from orch_core.contracts.document import Failure
+from orch_core.contracts.cluster_state import Failure
 from orch_core.plugins import FLUSH_S
 from orch_core.testing.otlp import Receiver
 

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 from orch_core.contracts.ids import Shard
 from orch_core.worker import accelerator
-from orch_core.worker.loops.loader import Loader
-from orch_core.worker.loops.seeds import Generators, seed_all, seed_of
-from orch_core.worker.loops.totals import Totals
+from orch_core.worker.data.loader import Loader
+from orch_core.worker.seeds import Generators, seed_all, seed_of
 from orch_core.worker.state.carried import Values
+from orch_core.worker.step.logged_totals import Totals
 
 if TYPE_CHECKING:
     from orch_core.worker.loops.loops import Loops

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from orch_core.contracts.ids import Made
-from orch_core.worker.loops.stopwatch import LOSS
+from orch_core.worker.step.stopwatch import LOSS
 
 if TYPE_CHECKING:
     from orch_core.worker.loops.loops import AnyLoader, Loops

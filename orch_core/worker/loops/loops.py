@@ -25,26 +25,26 @@ import torch
 from torch.utils.data import IterableDataset
 
 from orch_core import failpoints
+from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.document import Training
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.ids import Made, Shard, Step
 from orch_core.local.journal import OPTIMIZER, SYNC
-from orch_core.protocol.stepper import REHEARSED
+from orch_core.protocol.worker.stepper import REHEARSED
+from orch_core.worker.data.loader import Loader
+from orch_core.worker.diagnostics.partial_values import PartialValues
+from orch_core.worker.diagnostics.reproducibility import OTHER_DATA
 from orch_core.worker.loops.evaluation import Evaluation
-from orch_core.worker.loops.exactness import OTHER_DATA
 from orch_core.worker.loops.iterables import Batch, Batches, Epochs
-from orch_core.worker.loops.loader import Loader
-from orch_core.worker.loops.partial_values import PartialValues
-from orch_core.worker.loops.partly_read import PartlyRead, next_start, why_anew, why_other_kind
+from orch_core.worker.loops.iterations import Trips
 from orch_core.worker.loops.passes import Passes, Said
-from orch_core.worker.loops.seeds import after_seed, epoch_seed, seed_all, step_seed
-from orch_core.worker.loops.stopwatch import LOSS, Stopwatch
-from orch_core.worker.loops.trips import Trips
+from orch_core.worker.resume.partial_epoch import PartlyRead, next_start, why_anew, why_other_kind
+from orch_core.worker.seeds import after_seed, epoch_seed, seed_all, step_seed
 from orch_core.worker.state.prepared import NamedBuffer
 from orch_core.worker.state.variables import LoopVariables
+from orch_core.worker.step.stopwatch import LOSS, Stopwatch
 from orch_core.worker.streams.loader import StreamLoader
-from orch_core.worker.view.handover import Ended
+from orch_core.worker.view.thread_bridge import Ended
 
 if TYPE_CHECKING:
     from orch_core.worker.session import Session

@@ -18,9 +18,9 @@ from torch import Tensor
 
 from orch_core.contracts.ids import Made, Shard
 from orch_core.local.journal import DATA, FORWARD, SYNC
-from orch_core.worker.loops.samples import FEW, NO_SHARD, ShardSamples
-from orch_core.worker.loops.seeds import pass_seed, seed_all
-from orch_core.worker.loops.stopwatch import Stopwatch
+from orch_core.worker.data.samples import FEW, NO_SHARD, ShardSamples
+from orch_core.worker.seeds import pass_seed, seed_all
+from orch_core.worker.step.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from orch_core.worker.loops.loops import AnyLoader, Loops

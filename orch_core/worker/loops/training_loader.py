@@ -16,7 +16,7 @@ from torch.utils.data.distributed import DistributedSampler
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Shard
-from orch_core.worker.loops.loader import Loader
+from orch_core.worker.data.loader import Loader
 
 if TYPE_CHECKING:
     from orch_core.worker.loops.loops import AnyLoader, Loops

@@ -14,9 +14,9 @@ from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError, LoopError, MalformedMessage
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.tcp import bytes_of
+from orch_core.dataplane.wire.tcp import bytes_of
 from orch_core.worker.state import tensorfile
-from orch_core.worker.state.plain import Packer, unpack
+from orch_core.worker.state.packing import Packer, unpack
 
 Values = Mapping[str, Any]  # by name. Nothing in them ever changes
 

@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass, field, replace
 
+from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor, Cuts
-from orch_core.contracts.document import Training
-from orch_core.protocol.lanes import Progress
+from orch_core.protocol.sharding.stream_lanes import Progress
 
 
 @dataclass(slots=True)

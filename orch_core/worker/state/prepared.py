@@ -1,7 +1,7 @@
 """What recovers: the objects that a script has given to ``run.prepare`` and ``run.keep``, and their names.
 
 The script's own objects are read and written; nothing is wrapped. A parameter's or buffer's name is the one it has in
-its model (:mod:`orch_core.local.names`); with several models the model's number comes before it (``1:weight``), in the
+its model (:mod:`orch_core.local.parameter_names`); with several models the model's number comes before it (``1:weight``), in the
 order of ``run.prepare``.
 """
 
@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_core.dataplane.dtypes import why_not
-from orch_core.local.names import COMPILED, bare, true_names
+from orch_core.dataplane.tensors.dtypes import why_not
+from orch_core.local.parameter_names import COMPILED, bare, true_names
 from orch_core.worker.state.carried import CarriedValues
 from orch_core.worker.state.variables import LoopVariables
 

@@ -1,7 +1,7 @@
 """State(s) in the form in which a worker sends or stores it: everything that is needed to continue with step s, and to
 feed others.
 
-Snapshots are taken in one place, where a batch begins (:mod:`orch_core.worker.loops.held_state`), and given to each
+Snapshots are taken in one place, where a batch begins (:mod:`orch_core.worker.step.held_state`), and given to each
 :class:`Sink`. A member that copies the state to another one within a view uses the same format.
 """
 
@@ -11,14 +11,14 @@ from typing import Any, Protocol
 
 import msgspec
 
+from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor, Cut
-from orch_core.contracts.document import Training
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Made, Shard, Step, ViewNumber
-from orch_core.dataplane.barrier import STATE_LOST
-from orch_core.dataplane.group import Blob
-from orch_core.dataplane.kept import Decision, Results
-from orch_core.protocol.lanes import Progress
+from orch_core.dataplane.step.barrier import STATE_LOST
+from orch_core.dataplane.step.step_results import Decision, Results
+from orch_core.dataplane.wire.group import Blob
+from orch_core.protocol.sharding.stream_lanes import Progress
 from orch_core.worker.state.history import History
 
 VERSION = 6

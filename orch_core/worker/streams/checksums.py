@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from orch_core.dataplane.tcp import bytes_of
+from orch_core.dataplane.wire.tcp import bytes_of
 
 TASTED = 256  # numbers or characters of each value, evenly apart
 DEEPEST = 6

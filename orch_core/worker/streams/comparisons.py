@@ -4,7 +4,7 @@ import time
 from contextlib import closing
 from dataclasses import replace
 
-from orch_core.protocol.lanes import Lane, Progress
+from orch_core.protocol.sharding.stream_lanes import Lane, Progress
 from orch_core.worker.streams.copies import parts_of
 from orch_core.worker.streams.reader import OPENING, Answer, Request
 from orch_core.worker.streams.readers import Readers

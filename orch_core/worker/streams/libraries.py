@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Any
 
-from orch_core.worker.loops.seeds import seed_of
+from orch_core.worker.seeds import seed_of
 
 FORGETS_BUFFER = "state_dict() lacks what is in the buffer of its shuffle(), unlike that of orch.shuffled()"
 

@@ -1,4 +1,4 @@
-"""One loop over a stream: loads the samples that :mod:`orch_core.protocol.lanes` gives to this worker's shards.
+"""One loop over a stream: loads the samples that :mod:`orch_core.protocol.sharding.stream_lanes` gives to this worker's shards.
 
 What readers find travels in the step's barrier, and counts when the step is applied. So every member has the position
 of every lane, and a step that is computed again reads the same samples.
@@ -17,14 +17,14 @@ from torch.utils.data import default_collate
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Shard
-from orch_core.protocol import lanes
-from orch_core.protocol.lanes import Batching, Draw, Progress, Report, Take
-from orch_core.protocol.sample_order import batches_in, check_batch, cut
-from orch_core.worker import rank
-from orch_core.worker.loops.exactness import OTHER_SAMPLES
-from orch_core.worker.loops.loader import Loader, check_processes, moved
-from orch_core.worker.loops.samples import FEW, NO_SHARD, ShardSamples
-from orch_core.worker.loops.seeds import seed_of
+from orch_core.protocol.sharding import stream_lanes
+from orch_core.protocol.sharding.sample_order import batches_in, check_batch, cut
+from orch_core.protocol.sharding.stream_lanes import Batching, Draw, Progress, Report, Take
+from orch_core.worker.data.loader import Loader, check_processes, moved
+from orch_core.worker.data.samples import FEW, NO_SHARD, ShardSamples
+from orch_core.worker.diagnostics.reproducibility import OTHER_SAMPLES
+from orch_core.worker.internals import rank_patches
+from orch_core.worker.seeds import seed_of
 from orch_core.worker.streams import comparisons, libraries, splitting
 from orch_core.worker.streams.copies import parts_of
 from orch_core.worker.streams.order import StreamOrder
@@ -33,7 +33,7 @@ from orch_core.worker.streams.readers import Readers
 from orch_core.worker.streams.source import Stream
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.steps import Steps
+    from orch_core.worker.step.driver import Steps
 
 NOT_SPLIT = """\
 the IterableDataset {name} does not split itself, so every worker reads all of it and keeps its part of each batch. \
@@ -105,14 +105,14 @@ class StreamLoader:
 
     def __len__(self) -> int:
         """Raises TypeError if the data set does not know its length."""
-        with rank.as_zero():
+        with rank_patches.as_zero():
             return batches_in(len(self.dataset), self._batching.size, drop_last=self._batching.drop_last)
 
     @property
     def length(self) -> int:
         """In samples. 0: not known."""
         try:
-            with rank.as_zero():
+            with rank_patches.as_zero():
                 return len(self.dataset)
         except (TypeError, NotImplementedError):
             return 0
@@ -139,15 +139,15 @@ class StreamLoader:
     def whole_batches(self, epoch: int) -> Iterator[Any]:
         """All of the stream, for a script that only computes something of it. It is read as one lane."""
         size, readers = self._batching.size, Readers(replace(self._stream, seed=seed_of("whole", self._seed, epoch)))
-        progress, batching = lanes.beginning(epoch, 0, 1, self._batching), self._batching
+        progress, batching = stream_lanes.beginning(epoch, 0, 1, self._batching), self._batching
         try:
             readers.open(progress, [0])
-            while (batch := lanes.draw(progress, batching)).size:
+            while (batch := stream_lanes.draw(progress, batching)).size:
                 start, stop, sight = batch.start, batch.start + (0 if batch.unseen else batch.size), batch.sights[0]
                 then = Request(stop, stop + size, stop + size, stop + size + sight)
                 readers.ask(progress, 0, Request(start, stop, stop, stop + sight), then)
                 answer = readers.take(0)
-                progress = lanes.informed(batch.before if batch.unseen else batch.after, [answer.report])
+                progress = stream_lanes.informed(batch.before if batch.unseen else batch.after, [answer.report])
                 if not batch.unseen:
                     yield self._moved(answer.data)
         finally:
@@ -193,11 +193,11 @@ class StreamLoader:
         before = batch.before
         said = self._steps.survey(partial(self._look, batch))
         reports, findings = _decoded(said, Report), _decoded(said, Finding)
-        progress, count = lanes.informed(before, reports), len(before.lanes)
+        progress, count = stream_lanes.informed(before, reports), len(before.lanes)
         if _is_unread(before):
             self._compare_openings(count, findings)
             if (wanted := self._choose_lanes(count, reports, findings)) != count:
-                progress = lanes.beginning(before.epoch, before.turn, wanted, self.order.batching)
+                progress = stream_lanes.beginning(before.epoch, before.turn, wanted, self.order.batching)
         self._steps.history.stream = progress
         if not progress.batches and not self.order.next.size:
             raise ConfigurationError(
@@ -220,7 +220,7 @@ class StreamLoader:
         if why and count > self._stream.plain_lanes:
             self._why_plain_lanes = why
             return self._stream.plain_lanes
-        if count > 1 and not lanes.is_split(reports):
+        if count > 1 and not stream_lanes.is_split(reports):
             self._say(NOT_SPLIT.format(name=self._stream.name))
             return 1
         return count
@@ -245,7 +245,7 @@ class StreamLoader:
     def go_past(self, said: Sequence[str] = ()) -> None:
         """The batch is applied, and the members have `said` this in its barrier. Or the script has skipped it."""
         reports = _decoded(said, Report)
-        if lanes.disagree(reports):
+        if stream_lanes.disagree(reports):
             self._steps.exactness.found = OTHER_SAMPLES
         self.order.go_past(reports)
         if not self.order.next.size:
@@ -294,7 +294,7 @@ class StreamLoader:
     @property
     def is_far(self) -> bool:
         """It would take long to find the place in a lane."""
-        return any(lane.read > lanes.SOON_FOUND and not lane.mark.state for lane in self.order.progress.lanes)
+        return any(lane.read > stream_lanes.SOON_FOUND and not lane.mark.state for lane in self.order.progress.lanes)
 
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
         """As many samples as the task has, for a trip whose gradient does not count. They are from the beginning of a
@@ -304,7 +304,7 @@ class StreamLoader:
             known = self.order.progress.lanes
             number = max(range(len(known)), key=lambda one: known[one].seen)
             stop = min(known[number].seen, self.order.batching.sight(1))
-            fresh = lanes.beginning(0, 0, len(known), self._batching)
+            fresh = stream_lanes.beginning(0, 0, len(known), self._batching)
             with closing(Readers(replace(self._stream, lanes=len(known)))) as readers:
                 readers.open(fresh, [number])
                 readers.ask(fresh, number, Request(0, stop, 0, stop, collated=False))
@@ -319,7 +319,7 @@ class StreamLoader:
         moves_to, sight = batch.after.lanes[take.lane].read, batch.sights[take.lane]
         request, then = Request(take.start, take.stop, moves_to, moves_to + sight, shard is not None), None
         if self._stream.processes and shard is not None:
-            start, stop, end = lanes.next_take(batch, shard, self.order.batching)
+            start, stop, end = stream_lanes.next_take(batch, shard, self.order.batching)
             then = Request(start, stop, end, end + sight)
         readers.ask(batch.before, take.lane, request, then)
         return self._note(readers.take(take.lane))

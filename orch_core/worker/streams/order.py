@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from orch_core.protocol import lanes
-from orch_core.protocol.lanes import PLENTY, Batching, Draw, Progress, Report
+from orch_core.protocol.sharding import stream_lanes
+from orch_core.protocol.sharding.stream_lanes import PLENTY, Batching, Draw, Progress, Report
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.steps import Steps
+    from orch_core.worker.step.driver import Steps
 
 
 class StreamOrder:
@@ -48,13 +48,13 @@ class StreamOrder:
             and (known.batches or len(known.spread) == batching.filled)
         ):
             return known
-        return lanes.beginning(*self._loop, batching.filled * self._lanes_each or self._fixed_lanes, batching)
+        return stream_lanes.beginning(*self._loop, batching.filled * self._lanes_each or self._fixed_lanes, batching)
 
     @property
     def next(self) -> Draw:
         progress = self.progress
         if self._next is None or self._next.before is not progress:
-            self._next = lanes.draw(progress, self._batching)
+            self._next = stream_lanes.draw(progress, self._batching)
         return self._next
 
     def draw(self, start: int) -> Draw:
@@ -68,7 +68,7 @@ class StreamOrder:
         return self.draw(start).before.batches
 
     def is_last(self, start: int) -> bool:
-        return lanes.is_last(self.draw(start), self.batching)
+        return stream_lanes.is_last(self.draw(start), self.batching)
 
     def open(self) -> None:
         """The script gets the next batch. It stays as it is, also if the number of shards changes meanwhile."""
@@ -78,4 +78,4 @@ class StreamOrder:
         """The open batch is applied, or the script has skipped it. Only the first time counts."""
         assert self._open is not None
         if not self._is_past:
-            self._is_past, self._steps.history.stream = True, lanes.informed(self._open.after, reports)
+            self._is_past, self._steps.history.stream = True, stream_lanes.informed(self._open.after, reports)

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from torch.utils.data import default_collate
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.protocol.lanes import Lane, Mark, Report
-from orch_core.worker import rank
-from orch_core.worker.loops.seeds import Generators, seed_of, seed_sample
+from orch_core.protocol.sharding.stream_lanes import Lane, Mark, Report
+from orch_core.worker.internals import rank_patches
+from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.streams.checksums import checksum
 from orch_core.worker.streams.source import Source, Stream
 
@@ -181,7 +181,7 @@ def collate(stream: Stream, samples: list[Any], lane: int, start: int) -> Any:
     generators = Generators.now()
     try:
         seed_sample(seed_of("collate", stream.seed, lane, start))
-        with rank.as_zero():
+        with rank_patches.as_zero():
             return stream.collate([_own(sample) for sample in samples])
     finally:
         generators.put_back()

@@ -5,9 +5,9 @@ import time
 from collections.abc import Iterable
 from functools import partial
 
-from orch_core.protocol.lanes import Lane, Mark, Progress
-from orch_core.worker.loops import processes
-from orch_core.worker.loops.processes import ENDS_WITHIN_S, Failed
+from orch_core.protocol.sharding.stream_lanes import Lane, Mark, Progress
+from orch_core.worker.data import loader_process
+from orch_core.worker.data.loader_process import ENDS_WITHIN_S, Failed
 from orch_core.worker.streams.reader import Answer, Reader, Request
 from orch_core.worker.streams.source import Stream
 
@@ -66,7 +66,7 @@ class _Here:
 
 class _Apart:
     def __init__(self, stream: Stream, number: int, lane: Lane) -> None:
-        self._process = processes.start(number, partial(_serve, stream, number, lane))
+        self._process = loader_process.start(number, partial(_serve, stream, number, lane))
         self._process.doing = f"read a lane of {stream.name}"
 
     def ask(self, lane: Lane, request: Request, then: Request | None) -> None:
@@ -84,7 +84,7 @@ class _Apart:
 
 
 def _serve(stream: Stream, number: int, lane: Lane, sock: socket.socket) -> None:
-    requests = processes.requests(sock)
+    requests = loader_process.requests(sock)
     is_asked = False
     try:
         reader, ready = Reader(stream, number, lane), dict[Request, Answer]()
@@ -92,9 +92,9 @@ def _serve(stream: Stream, number: int, lane: Lane, sock: socket.socket) -> None
             is_asked = True
             reader.move_to(lane)
             answer = ready.get(request) or reader.answer(request)
-            processes.reply(sock, answer, number)
+            loader_process.reply(sock, answer, number)
             is_asked = False
             ready = {then: reader.answer(then)} if then and then.moves_to <= answer.report.seen else {}
     except Exception as error:  # noqa: BLE001 - it is raised again in the parent
         if is_asked or next(requests, None):
-            processes.reply(sock, Failed.of(error, number), number)
+            loader_process.reply(sock, Failed.of(error, number), number)

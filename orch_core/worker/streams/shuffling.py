@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.worker.loops.seeds import seed_of
+from orch_core.worker.seeds import seed_of
 from orch_core.worker.streams.source import has_state
 
 

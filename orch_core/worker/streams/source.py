@@ -18,9 +18,9 @@ import torch
 from torch.utils.data import ChainDataset
 from torch.utils.data._utils import worker as torch_worker
 
-from orch_core.dataplane.tcp import bytes_of
-from orch_core.worker import rank
-from orch_core.worker.loops.seeds import Generators, seed_of, seed_sample
+from orch_core.dataplane.wire.tcp import bytes_of
+from orch_core.worker.internals import rank_patches
+from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.state.carried import decode, encode
 from orch_core.worker.streams import libraries, splitting
 from orch_core.worker.streams.copies import check_apart, copy_of, parts_of
@@ -89,7 +89,7 @@ class Source:
 
     @contextmanager
     def surroundings(self) -> Iterator[None]:
-        with _SURROUNDINGS, rank.as_zero():
+        with _SURROUNDINGS, rank_patches.as_zero():
             generators, info = Generators.now(), torch_worker._worker_info
             torch_worker._worker_info = self._info  # type: ignore[assignment]  # it has the same attributes
             if self._generators is None:

@@ -23,14 +23,14 @@ from orch_core.contracts import codec
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.dataplane.group import Link
-from orch_core.dataplane.tcp import SILENT, is_quiet
-from orch_core.local.neighbours import Neighbour, Window, reach
+from orch_core.dataplane.wire.group import Link
+from orch_core.dataplane.wire.tcp import SILENT, is_quiet
+from orch_core.local.peer_memory import Neighbour, Window, reach
 from orch_core.network import links
 from orch_core.network.hosts import leaves_host, to_listen_on
-from orch_core.protocol.member import Hello
-from orch_core.worker.view.feeds import Feeds
+from orch_core.protocol.worker.member import Hello
 from orch_core.worker.view.probe import ANSWER, Probe
+from orch_core.worker.view.state_sender import Feeds
 
 CONNECT_S, REDIAL_S = 0.2, 0.02
 HELLO_S = 2.0  # from an accepted connection to its whole hello

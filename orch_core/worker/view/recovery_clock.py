@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from orch_core.contracts.document import Cause, Recovery, View
+from orch_core.contracts.cluster_state import Cause, Recovery, View
 from orch_core.contracts.ids import ViewNumber
 
 

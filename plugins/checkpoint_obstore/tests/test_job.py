@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from orch_checkpoint_obstore.store import BucketStore
 from orch_core.checkpoints import manifests
-from orch_core.cli.checkpoint import command
+from orch_core.cli.commands.checkpoint import command
 from orch_core.testing.live import HANG_S, LiveJob, plain_weights
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"

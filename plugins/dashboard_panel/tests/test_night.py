@@ -10,10 +10,10 @@ from playwright.sync_api import expect
 
 from browser import CHROMIUM, MISSING, Tab, chromium
 from orch_core.contracts.ids import JobName
-from orch_core.demo.command import load, play
-from orch_core.demo.scenarios.night import NAME, Start
-from orch_core.demo.stage import Stage
 from orch_dashboard_panel.process import DashboardProcess
+from orch_demo.command import load, play
+from orch_demo.scenarios.night import NAME, Start
+from orch_demo.stage import Stage
 
 
 @pytest.mark.live

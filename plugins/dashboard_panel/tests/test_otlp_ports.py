@@ -11,7 +11,7 @@ import grpc
 import pytest
 from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2 as metrics_pb
 
-from orch_core.cli.watched import variables
+from orch_core.cli.multihost.remote_dashboard import variables
 from orch_dashboard_panel.job import Job
 from orch_dashboard_panel.otlp import Intake
 from orch_dashboard_panel.otlp_ports import OtlpPorts

@@ -3,13 +3,13 @@
 from dataclasses import replace
 from typing import Any
 
-from orch_core.contracts.document import Cause as ViewCause
-from orch_core.contracts.document import Document, LifeState, Partition, Place, View, ViewMember
+from orch_core.contracts.cluster_state import Cause as ViewCause
+from orch_core.contracts.cluster_state import Document, LifeState, Partition, Place, View, ViewMember
 from orch_core.contracts.ids import CoordinatorId, PlaceId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobName, JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.protocol import partitions as protocol
-from orch_core.protocol.evidence import Heard, Observed
+from orch_core.protocol.leader import partitions as protocol
+from orch_core.protocol.leader.failure_detector import Heard, Observed
 from orch_dashboard_panel.names import Kind, Metric
 from orch_dashboard_panel.reach import Cut, lasting, partitions, reach
 from orch_dashboard_panel.store import Event, Store
@@ -133,7 +133,7 @@ def test_an_old_status_does_not_know_what_lasts() -> None:
     assert lasting({"partitions": [{"ends": ["w1", "w3"], "since": 1.0}]}) == frozenset({("w1", "w3")})
 
 
-# ---- what orch_core/protocol/partitions.py tells
+# ---- what orch_core/protocol/leader/partitions.py tells
 
 
 def document(*ends: str) -> Document:

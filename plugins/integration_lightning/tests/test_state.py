@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.frameworks import on_orch, reference
+from tests.support.frameworks import on_orch, reference
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing import scenarios
+from tests.support import scenarios
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.frameworks import check_resumed
+from tests.support.frameworks import check_resumed
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 

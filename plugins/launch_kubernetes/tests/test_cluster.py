@@ -13,9 +13,9 @@ import yaml
 
 from control_plane import PROGRAMS, ControlPlane, readme
 from kubelet import NO_IMAGE
-from orch_core.testing.launched import Launched, members
 from orch_core.testing.live import HANG_S, POLL_S
 from orch_core.testing.netns import Hosts, why_not
+from tests.support.launched import Launched, members
 
 MISSING = [program for program in PROGRAMS if shutil.which(program) is None]
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.launched import Launched, members
 from orch_core.testing.netns import Hosts, why_not
 from ray_cluster import RayCluster, runs_an_agent
+from tests.support.launched import Launched, members
 
 HAS_RAY = importlib.util.find_spec("ray") is not None
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from cluster import Cluster
-from orch_core.testing.launched import Launched, members
 from orch_core.testing.netns import Hosts, why_not
+from tests.support.launched import Launched, members
 
 pytestmark = [
     pytest.mark.live,

@@ -13,10 +13,10 @@ from urllib.parse import quote, urlsplit
 
 import pytest
 
-from orch_core.testing.launched import JOB, Launched, members
 from orch_core.testing.live import HANG_S, POLL_S
 from orch_core.testing.netns import Host, Hosts, why_not
 from ssh_servers import SSHD, start_servers
+from tests.support.launched import JOB, Launched, members
 
 pytestmark = [
     pytest.mark.live,

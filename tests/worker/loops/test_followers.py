@@ -6,10 +6,10 @@ import torch.nn.functional as F
 from torch import nn
 
 from orch_core.contracts.ids import WorkerId
-from orch_core.protocol import feeding
-from orch_core.protocol.feeding import feeder_for
-from orch_core.worker.loops.exactness import DIFFERENT
-from orch_core.worker.view import feeds
+from orch_core.protocol.worker import catch_up
+from orch_core.protocol.worker.catch_up import feeder_for
+from orch_core.worker.diagnostics.reproducibility import DIFFERENT
+from orch_core.worker.view import state_sender
 from tests.worker.loops.threaded_job import (
     BATCH,
     EPOCHS,
@@ -70,9 +70,9 @@ class TestFollowing:
     def test_who_follows_too_slowly_is_dropped_and_costs_the_members_nothing(
         self, reference, door, monkeypatch, caplog
     ):
-        monkeypatch.setattr(feeding, "KEPT_RESULTS", 1)
-        monkeypatch.setattr(feeding, "KEPT_LEAST", 1)
-        send = feeds._Feed._send
+        monkeypatch.setattr(catch_up, "KEPT_RESULTS", 1)
+        monkeypatch.setattr(catch_up, "KEPT_LEAST", 1)
+        send = state_sender._Feed._send
 
         def slowly(self, item):
             if item.is_state:
@@ -80,7 +80,7 @@ class TestFollowing:
             else:
                 wait_until(lambda: self.closed)
 
-        monkeypatch.setattr(feeds._Feed, "_send", slowly)
+        monkeypatch.setattr(state_sender._Feed, "_send", slowly)
         late = WorkerId("w2.1")
         job = Job(["w0.1", "w1.1"], happened=joins(late, reluctant=True), door=door)
         same(job.finish(but=late), reference)

@@ -9,7 +9,7 @@ import pytest
 from tqdm import tqdm
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.worker.loops import frames
+from orch_core.worker.internals import frames
 
 total = 1
 

@@ -7,18 +7,18 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from orch_core.contracts.document import Cause, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, JobSpec
-from orch_core.dataplane.group import Blob
-from orch_core.protocol.deal import Position
-from orch_core.protocol.member import make_plan
-from orch_core.protocol.stepper import Instructions
+from orch_core.dataplane.wire.group import Blob
+from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker.member import make_plan
+from orch_core.protocol.worker.stepper import Instructions
 from orch_core.worker.run import Run
 from orch_core.worker.session import Session
-from orch_core.worker.setting import Setting
-from orch_core.worker.view.handover import Handover
+from orch_core.worker.settings import Setting
+from orch_core.worker.view.thread_bridge import Handover
 from tests.worker.loops.threaded_job import (
     BATCH,
     EPOCHS,

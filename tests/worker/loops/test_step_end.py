@@ -8,7 +8,9 @@ import torch
 
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import Step, WorkerId
-from orch_core.dataplane import GradientSync, bucketrounds, rounds
+from orch_core.dataplane import GradientSync
+from orch_core.dataplane.reduce import rounds
+from orch_core.dataplane.strategy import bucket_rounds
 from tests.worker.loops.threaded_job import HANG_S, STEPS, Job, alone, door, joins, reference, same, strategy
 
 __all__ = ["door", "reference", "strategy"]  # fixtures
@@ -111,7 +113,7 @@ class Momentum(GradientSync):
 
 def test_a_death_behind_a_round_that_only_one_has_ended_leaves_one_sum_of_the_step(monkeypatch):
     """Who dies takes strategy state with it, so the sum that is made again has other bits than the one of before."""
-    send, end, killed = rounds.Round._send_partials, bucketrounds.BucketRounds._end_round, []
+    send, end, killed = rounds.Round._send_partials, bucket_rounds.BucketRounds._end_round, []
 
     def at_stake(carriers):
         return carriers.step == 1 and len(carriers.subtrees) == 3
@@ -126,7 +128,7 @@ def test_a_death_behind_a_round_that_only_one_has_ended_leaves_one_sum_of_the_st
         end(self, result)
 
     monkeypatch.setattr(rounds.Round, "_send_partials", send_none_from_2_to_1)
-    monkeypatch.setattr(bucketrounds.BucketRounds, "_end_round", kill_2_once_0_has_the_sum)
+    monkeypatch.setattr(bucket_rounds.BucketRounds, "_end_round", kill_2_once_0_has_the_sum)
     job = Job(["w0.1", "w1.1", "w2.1"], strategy=Momentum())
     done = job.finish()
     assert killed

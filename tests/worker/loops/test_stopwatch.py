@@ -9,7 +9,7 @@ from orch_core import telemetry
 from orch_core.contracts.ids import Step
 from orch_core.local.journal import SYNC, Journal, Reader, StepTold
 from orch_core.timeline import NAMES, cut
-from orch_core.worker.loops.stopwatch import Stopwatch
+from orch_core.worker.step.stopwatch import Stopwatch
 
 
 def told(marks, waits=(), ended=100):

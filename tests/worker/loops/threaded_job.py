@@ -16,21 +16,21 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from orch_core import plugins
-from orch_core.contracts.document import Cause, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import JobName, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.dataplane.group import Group, Link
-from orch_core.protocol.cluster import latest_newcomer
-from orch_core.protocol.member import FORMING_DEADLINE_S, make_plan, stand
-from orch_core.protocol.stepper import Instructions
-from orch_core.worker.alone import handover_alone
+from orch_core.dataplane.wire.group import Group, Link
+from orch_core.protocol.leader.decision import latest_newcomer
+from orch_core.protocol.worker.member import FORMING_DEADLINE_S, make_plan, stand
+from orch_core.protocol.worker.stepper import Instructions
 from orch_core.worker.run import Run
 from orch_core.worker.session import Session
-from orch_core.worker.setting import Setting
-from orch_core.worker.view.following import Following
-from orch_core.worker.view.handover import Ended, Handover
+from orch_core.worker.settings import Setting
+from orch_core.worker.standalone import handover_alone
 from orch_core.worker.view.peers import Listener, Peers
+from orch_core.worker.view.state_receiver import Following
+from orch_core.worker.view.thread_bridge import Ended, Handover
 
 HANG_S = 120.0
 SHARDS, EPOCHS, BATCH, SAMPLES = 5, 3, 10, 40

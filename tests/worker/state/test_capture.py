@@ -7,9 +7,9 @@ import torch
 from torch import nn
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_core.dataplane.group import Blob
+from orch_core.dataplane.wire.group import Blob
 from orch_core.worker.state.capture import Start, capture, install, weights_sha256
-from orch_core.worker.state.plain import SMALL_BYTES, Frozen
+from orch_core.worker.state.packing import SMALL_BYTES, Frozen
 from orch_core.worker.state.prepared import Prepared
 
 

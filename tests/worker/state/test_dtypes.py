@@ -8,13 +8,13 @@ import torch
 from torch import nn
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.dataplane import buffers
-from orch_core.dataplane.buffers import BufferLayout
-from orch_core.dataplane.dtypes import DTYPES
-from orch_core.dataplane.group import Blob, pack_blob, read_specs
-from orch_core.dataplane.memory import room_for
-from orch_core.dataplane.sidestream import HostCopy
-from orch_core.dataplane.tcp import bytes_of
+from orch_core.dataplane.tensors import model_buffers
+from orch_core.dataplane.tensors.buffer_pool import room_for
+from orch_core.dataplane.tensors.dtypes import DTYPES
+from orch_core.dataplane.tensors.model_buffers import BufferLayout
+from orch_core.dataplane.tensors.side_stream import HostCopy
+from orch_core.dataplane.wire.group import Blob, pack_blob, read_specs
+from orch_core.dataplane.wire.tcp import bytes_of
 from orch_core.worker.state.capture import Start, capture, install
 from orch_core.worker.state.digests import raw
 from orch_core.worker.state.prepared import Prepared
@@ -62,8 +62,8 @@ def test_a_buffer_of_any_dtype_is_sent_compared_and_stored(name: str) -> None:
 def test_a_buffer_of_any_dtype_may_change(name: str) -> None:
     start, changed = values(name), values(name, 3)
     [group] = BufferLayout.of([("odd", start)]).groups
-    sums = buffers._reals(changed, group.dtype) + torch.zeros((), dtype=group.dtype)
-    assert raw(buffers._like(start, sums)) == raw(changed)
+    sums = model_buffers._reals(changed, group.dtype) + torch.zeros((), dtype=group.dtype)
+    assert raw(model_buffers._like(start, sums)) == raw(changed)
 
 
 def test_other_programs_can_read_a_file_with_dtypes_that_the_format_lacks() -> None:

@@ -10,8 +10,8 @@ import torch
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local import atomic
-from orch_core.worker.state import saved_files
-from orch_core.worker.state.saved_files import FileSaver
+from orch_core.worker.checkpoint import saved_files
+from orch_core.worker.checkpoint.saved_files import FileSaver
 
 
 def test_a_job_of_one_writes_each_time(tmp_path):

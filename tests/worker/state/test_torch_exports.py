@@ -13,17 +13,17 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from orch_checkpoint_local.store import LocalStore
 from orch_core.checkpoints import exports as weights
 from orch_core.checkpoints import manifests, tensors
+from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.document import Training
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.dataplane.dtypes import DTYPES
-from orch_core.dataplane.group import Blob
-from orch_core.protocol.checkpoint_parts import Writers
+from orch_core.dataplane.tensors.dtypes import DTYPES
+from orch_core.dataplane.wire.group import Blob
+from orch_core.protocol.checkpoint.parts import Writers
 from orch_core.testing.checkpoint import MemoryStore
-from orch_core.worker.state import torch_exports
+from orch_core.worker.checkpoint import torch_exports
+from orch_core.worker.checkpoint.storage_format import complete, part_of, write
 from orch_core.worker.state.capture import Start, capture, raw
-from orch_core.worker.state.checkpoint_format import complete, part_of, write
 from orch_core.worker.state.history import History
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.state.snapshot import Snapshot

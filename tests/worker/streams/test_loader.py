@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader
 
 import orch_core as orch
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.worker.loops.exactness import OTHER_SAMPLES
+from orch_core.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from tests.worker.loops import threaded_job
 from tests.worker.loops.threaded_job import Job, door, initial, joins, strategy
 from tests.worker.streams.sources import Augmented, Numbers, Unrepeatable, Whole, lane

@@ -10,8 +10,8 @@ import torch
 
 import orch_core as orch
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.protocol import lanes
-from orch_core.protocol.lanes import Batching, Lane
+from orch_core.protocol.sharding import stream_lanes
+from orch_core.protocol.sharding.stream_lanes import Batching, Lane
 from orch_core.worker.streams.copies import copy_of
 from orch_core.worker.streams.reader import MARK_EVERY, PROOF, Reader, Request
 from orch_core.worker.streams.source import Stream
@@ -33,7 +33,7 @@ def taken_over(dataset, at):
     """The rest of a lane from its first reader, the answer of another one, and what that has begun with."""
     first = Reader(stream_of(dataset), 0, Lane())
     report = first.answer(Request(0, at, at, at + 1)).report
-    [lane] = lanes.informed(lanes.beginning(0, 0, 1, Batching(1, 1)), [report]).lanes
+    [lane] = stream_lanes.informed(stream_lanes.beginning(0, 0, 1, Batching(1, 1)), [report]).lanes
     expected, Numbers.given = rest(first, at).data, 0
     return expected, rest(Reader(stream_of(dataset), 0, lane._replace(read=at)), at), lane
 

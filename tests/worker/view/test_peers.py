@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from orch_core.contracts.document import Cause, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.protocol.deal import Position
-from orch_core.protocol.member import Hello
-from orch_core.worker.view.feeds import Feeds
+from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker.member import Hello
 from orch_core.worker.view.peers import Listener, Peers
+from orch_core.worker.view.state_sender import Feeds
 
 HANG_S = 60.0
 A, B = WorkerId("w0.1"), WorkerId("w1.1")

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from orch_core.contracts.ids import WorkerId
-from orch_core.worker.view.feeds import Feeds
 from orch_core.worker.view.peers import Listener, Peers
+from orch_core.worker.view.state_sender import Feeds
 
 HANG_S = 60.0
 OTHER = WorkerId("w1.1")

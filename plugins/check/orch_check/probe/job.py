@@ -9,7 +9,7 @@ from orch_check.probe.patching import after_import, wrap
 if TYPE_CHECKING:
     from orch_check.probe.recorder import Recorder
 
-SEEDS = "orch_core.worker.loops.seeds"
+SEEDS = "orch_core.worker.seeds"
 PER_SHARD = ("pass", "collate")  # the kinds of seeds that depend on the shard
 
 

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import numpy as np
 
-from orch_core.demo import site
-from orch_core.demo.relays import Relays
 from orch_core.testing.live import LiveJob, members
 from orch_dashboard_panel.replay import load
+from orch_demo import site
+from orch_demo.relays import Relays
 from recordings import stored
 
 HERE = Path(__file__).parent

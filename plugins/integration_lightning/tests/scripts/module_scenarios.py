@@ -11,9 +11,9 @@ from torch.utils.data import BatchSampler, DataLoader, SequentialSampler, Tensor
 from torchmetrics.classification import MulticlassF1Score
 from torchmetrics.regression import PearsonCorrCoef
 
-from orch_core.testing import scenarios
-from orch_core.testing.scenarios import note_size
 from orch_integration_lightning.trainer import adopt
+from tests.support import scenarios
+from tests.support.scenarios import note_size
 
 BATCH = 9
 

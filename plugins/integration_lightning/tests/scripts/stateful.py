@@ -17,7 +17,7 @@ import torch.nn.functional as F
 from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics.classification import MulticlassF1Score
 
-from orch_core.testing.frameworks import die_at
+from tests.support.frameworks import die_at
 
 
 class Module(L.LightningModule):

@@ -11,9 +11,9 @@ from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics.classification import MulticlassF1Score
 from tqdm import tqdm
 
-from orch_core.testing import scenarios
-from orch_core.testing.scenarios import note_size
 from orch_integration_transformers import plugin
+from tests.support import scenarios
+from tests.support.scenarios import note_size
 
 BATCH = 9
 

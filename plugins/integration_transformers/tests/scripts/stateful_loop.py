@@ -20,7 +20,7 @@ torch.manual_seed(3)
 from accelerate import Accelerator  # noqa: E402
 from accelerate.tracking import GeneralTracker, on_main_process  # noqa: E402
 
-from orch_core.testing.frameworks import die_at  # noqa: E402
+from tests.support.frameworks import die_at  # noqa: E402
 
 STEPS, BATCH = 24, 8
 

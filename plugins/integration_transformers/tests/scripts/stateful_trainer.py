@@ -12,7 +12,7 @@ os.environ["TOKENIZERS_PARALLELISM"] = "false"  # the fork server imports nothin
 
 import torch
 
-from orch_core.testing.frameworks import die_at
+from tests.support.frameworks import die_at
 
 
 def main():

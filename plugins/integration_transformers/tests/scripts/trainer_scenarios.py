@@ -8,9 +8,9 @@ from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
-from orch_core.testing import scenarios
-from orch_core.testing.scenarios import note_size
 from orch_integration_transformers import plugin
+from tests.support import scenarios
+from tests.support.scenarios import note_size
 
 BATCH = 9
 

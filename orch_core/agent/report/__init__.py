@@ -1,0 +1,1 @@
+"""What an agent reports about its job: status, events, logs and terminal output."""

@@ -1,0 +1,60 @@
+"""What agents on other hosts print, as it arrives in one file for each: workers' lines go to the job's logs and to
+people, and an agent's own last line says why it has ended.
+
+All of it is read again when the command that launches agents is started again, so the logs are made anew then. People
+see only what is new.
+"""
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+from orch_core.agent.spawn.log_capture import Lines, Show, clean
+from orch_core.contracts.ids import PlaceId, worker_id
+
+READ_SIZE = 1024 * 1024  # of one file at a time, so that none waits for another
+OF_WORKER = re.compile(r"([ws]\d+)(?:\.(\d+))? \| (.*)")
+OF_ORCH = "orch: "
+
+
+class Outputs:
+    """`folder`: of the files, each called after its agent. `log_of`: a worker's log."""
+
+    def __init__(self, folder: Path, log_of: Callable[[str], Path], show: Show) -> None:
+        self._folder, self._log_of, self._show = folder, log_of, show
+        self._at: dict[Path, int] = {}
+        self._lines: dict[Path, Lines] = {}
+        self._last_words: dict[str, str] = {}
+        self._known = {path: path.stat().st_size for path in folder.glob("*.out")}  # from before
+
+    def read(self) -> bool:
+        """What has come since the last time. Whether there may be more. Raises OSError."""
+        more = False
+        for path in sorted(self._folder.glob("*.out")):
+            with path.open("rb") as file:
+                file.seek(self._at.get(path, 0))
+                data = file.read(READ_SIZE)
+                self._at[path] = file.tell()
+            if data:
+                more |= len(data) == READ_SIZE
+                is_new = self._at[path] > self._known.get(path, 0)
+                self._take(path.stem, self._lines.setdefault(path, Lines()).feed(data, 0.0), is_new=is_new)
+        return more
+
+    def last_words(self, agent: str) -> str:
+        """What it has said last of itself, without a full stop; "": nothing."""
+        return self._last_words.get(agent, "")
+
+    def _take(self, agent: str, text: str, *, is_new: bool) -> None:
+        said: dict[str, list[str]] = {}
+        for line in text.splitlines():
+            if found := OF_WORKER.fullmatch(line):
+                said.setdefault(worker_id(PlaceId(found[1]), int(found[2] or 1)), []).append(found[3])
+            elif line.strip():
+                self._last_words[agent] = clean(line).strip().removeprefix(OF_ORCH).rstrip(".")
+        for worker, lines in said.items():
+            block = "".join(f"{line}\n" for line in lines)
+            with self._log_of(worker).open("a", encoding="utf-8") as log:
+                log.write(block)
+            if is_new:
+                self._show(worker, block)

@@ -1,0 +1,203 @@
+"""The agent's reports: its status for the leader, the events on disk, the summary for the user."""
+
+import json
+import logging
+import math
+import socket
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from orch_core import telemetry
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Document, Event, Failure
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
+from orch_core.contracts.status import AgentStatus, Note, Offer, ProcessReport, ProcessState, Stacks
+from orch_core.contracts.summary import Summary
+from orch_core.local.atomic import write_atomically
+from orch_core.protocol.agent.children import Process, unburied
+from orch_core.protocol.job_summary import summary_json
+
+logger = logging.getLogger(__name__)
+
+
+def first_sequence() -> int:
+    """Higher than any number of an earlier agent of this id: none sends a thousand statuses a second."""
+    return time.time_ns() // 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class LastWords:
+    """What a dead worker has left in files."""
+
+    note: Note | None = None
+    failure: Failure | None = None
+    saw: ViewNumber | None = None  # the newest view that it knew of
+
+
+class Reporter:
+    """Makes each status: whole, with everything that the leader may still need to hear."""
+
+    def __init__(self, host: str = "", agent: AgentId | None = None, offer: Offer | None = None) -> None:
+        self._host = host or socket.gethostname()
+        self.offer = offer
+        self.coming = 0  # see `AgentStatus`
+        self.agent = agent or AgentId(f"agent-{self._host}")
+        self._sequence = first_sequence()
+        self._last_words: dict[WorkerId, LastWords] = {}
+        self._stacks: dict[WorkerId, Stacks] = {}
+
+    def withdraw(self) -> None:
+        """This host offers to run no workers any more."""
+        self.offer = Offer(0)
+
+    def heard(self, worker: WorkerId, words: LastWords) -> None:
+        self._last_words[worker] = words
+
+    def captured(self, worker: WorkerId, stacks: Stacks) -> None:
+        """A stuck worker's stacks. The newest ones are reported as long as its process is."""
+        self._stacks[worker] = stacks
+
+    def status(
+        self, processes: Iterable[Process], document: Document | None, failure: Failure | None, stop: str
+    ) -> AgentStatus:
+        self._sequence += 1
+        told = unburied(tuple(processes), document)
+        self._last_words = {p.worker: self._last_words[p.worker] for p in told if p.worker in self._last_words}
+        self._stacks = {p.worker: self._stacks[p.worker] for p in told if p.worker in self._stacks}
+        return AgentStatus(
+            agent=self.agent,
+            sequence=self._sequence,
+            host=self._host,
+            processes=tuple(self._report(p) for p in told),
+            failure=failure,
+            stop=stop,
+            offer=self.offer,
+            coming=self.coming,
+        )
+
+    def _report(self, process: Process) -> ProcessReport:
+        words = self._last_words.get(process.worker, LastWords())
+        state = ProcessState.STOPPED if process.stopped else ProcessState.RUNNING
+        code = -process.dying_of if process.alive and process.dying_of is not None else process.exit_code
+        return ProcessReport(
+            worker=process.worker,
+            pid=process.pid,
+            state=ProcessState.EXITED if process.ended else state,
+            exit_code=code,
+            note=words.note,
+            failure=words.failure,
+            saw=words.saw,
+            stacks=self._stacks.get(process.worker),
+        )
+
+
+def read_failure(folder: Path, worker: WorkerId) -> Failure | None:
+    """The record that a worker leaves when its script has failed."""
+    path = folder / "failures" / f"{worker}.json"
+    try:
+        return codec.decode(Failure, path.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (OSError, MalformedMessage) as error:
+        logger.warning("event=failure-record-unreadable worker=%s why=%r", worker, str(error))
+        return None
+
+
+class EventLog:
+    """``events.jsonl``: the document's events, once each, and this agent's own. A full disk ends no training.
+
+    Events that are in the file already are from an agent that has ended before the job has.
+    """
+
+    def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
+        self._path = path
+        self._warn = warn
+        self._written = 0
+        self._known_until = _newest(path)  # Unix time, seconds
+        self._warned = False
+
+    def append(self, document: Document, *, tells: bool = True) -> None:
+        """Blocking. Call it for each document, in order, from one thread at a time.
+
+        `tells`: this agent also exports the document's events to telemetry. One agent of a job does.
+        """
+        new = document.events_total - self._written
+        if new <= 0:
+            return
+        self._written = document.events_total
+        events = [event for event in document.events[-new:] if event.at > self._known_until]
+        if tells:
+            for number, event in enumerate(events, document.events_total - len(events)):
+                _tell(event, number)
+        lines = [_line(event) for event in events]
+        if new > len(document.events):
+            lines.insert(
+                0, json.dumps({"kind": "gap", "text": f"{new - len(document.events)} events are missing here"})
+            )
+        self._write(lines)
+
+    def add(self, event: Event) -> None:
+        """Write an event that only this agent has seen. Blocking."""
+        _tell(event, None)
+        self._write([_line(event)])
+
+    def _write(self, lines: list[str]) -> None:
+        try:
+            with self._path.open("a", encoding="utf-8") as file:
+                file.write("".join(f"{line}\n" for line in lines))
+        except OSError as error:
+            if not self._warned:
+                self._warned = True
+                self._warn(
+                    f"events cannot be written to {self._path} ({error.strerror}); training continues without them"
+                )
+
+
+def _newest(path: Path) -> float:
+    """When the last event in the file was."""
+    try:
+        lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
+        return max((float(json.loads(line)["at"]) for line in lines if '"at"' in line), default=-math.inf)
+    except (OSError, ValueError):
+        return -math.inf
+
+
+def _line(event: Event) -> str:
+    return json.dumps(codec.to_json(event), ensure_ascii=False)
+
+
+def _tell(event: Event, number: int | None) -> None:
+    """`number`: among the document's events."""
+    about: dict[str, str | int | float | None] = {
+        "worker": event.worker,
+        "view": event.view,
+        "step": event.step,
+        "took_s": event.took_s,
+        "stacks": event.stacks or None,
+        "ends": ",".join(event.ends) or None,
+    }
+    known = {name: value for name, value in about.items() if value is not None}
+    telemetry.event(event.kind, event.text, at_s=event.at, number=number, **known)
+
+
+def write_summary(summary: Summary, path: Path) -> None:
+    """Raises ConfigurationError."""
+    try:
+        write_atomically(path, summary_json(summary))
+    except OSError as error:
+        raise ConfigurationError(f"the summary cannot be written to {path}: {error.strerror}") from error
+
+
+def first_failure(document: Document | None, found: Iterable[Failure]) -> Failure | None:
+    """The document's, or the earliest that this agent has seen: later ones usually follow from it."""
+    if document is not None and document.failure is not None:
+        return document.failure
+    return min(found, key=lambda f: f.at or float("inf"), default=None)
+
+
+def stamped(failure: Failure, wall: float) -> Failure:
+    """A failure that this agent has found itself."""
+    return replace(failure, at=wall) if not failure.at else failure

@@ -1,0 +1,1 @@
+"""Starting child processes, capturing their output and noticing when they exit."""

@@ -1,0 +1,75 @@
+"""Notices at once that a signal is killing a worker, before its memory is freed: see :mod:`orch_core.local.lifeline`.
+
+The agent then reports the worker as exited, so the survivors get their next view while the dead worker's sockets are
+still open. A new life of the place waits until the process is reaped: until then memory and devices are in use.
+`benchmarks/detection.py` measures it. One thread per worker, which costs nothing while it waits.
+"""
+
+import asyncio
+import logging
+import os
+import threading
+from collections.abc import Callable
+
+from orch_core.agent.spawn.process import Child
+from orch_core.local.lifeline import Lifeline, killed_by
+
+BIRTH_S = 0.1  # how often to look whether a new worker holds its lifeline: it imports torch first
+WAIT_S = 1.0  # how soon the thread notices that it is not needed any more
+JOIN_S = 2.0
+STAT_SIZE = 1024
+
+logger = logging.getLogger(__name__)
+
+Dies = Callable[[Child, int], None]
+
+
+class DeathWatch:
+    """Watches one child. `dies(child, signal)` is called once, in the loop, if a signal is ending it, before it is
+    reaped.
+
+    ``start()`` in the loop's thread.
+    """
+
+    def __init__(self, child: Child, lifeline: Lifeline, dies: Dies) -> None:
+        self._child, self._lifeline, self._dies = child, lifeline, dies
+        self._over = threading.Event()
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.Thread(target=self._run, name=f"orch-watch-{child.name}", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def close(self) -> None:
+        """Call it when the child is reaped, or before: then its lifeline is free, so the thread ends. Idempotent."""
+        self._over.set()
+        self._thread.join(JOIN_S)
+
+    def _run(self) -> None:
+        with self._lifeline:
+            try:
+                stat = os.open(f"/proc/{self._child.pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
+            except OSError:
+                return  # reaped already
+            try:
+                if self._await() and (number := killed_by(os.pread(stat, STAT_SIZE, 0))) is not None:
+                    self._loop.call_soon_threadsafe(self._tell, number)
+            except (OSError, RuntimeError):
+                pass  # reaped meanwhile, or the loop has ended
+            finally:
+                os.close(stat)
+
+    def _await(self) -> bool:
+        """Wait until the lifeline is released. False: closed before that."""
+        while not self._lifeline.held:
+            if self._over.wait(BIRTH_S):
+                return False
+        while not self._lifeline.wait(WAIT_S):
+            if self._over.is_set():
+                return False
+        return True
+
+    def _tell(self, number: int) -> None:
+        if self._child.alive:
+            logger.info("event=worker-dies worker=%s signal=%d", self._child.name, number)
+            self._dies(self._child, number)

@@ -1,0 +1,72 @@
+"""Gets the stacks of workers that the document calls stuck."""
+
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_core.agent.spawn.process import Child
+from orch_core.contracts.cluster_state import Stuck
+from orch_core.contracts.ids import Shard, Step, WorkerId
+from orch_core.contracts.status import Stacks
+from orch_core.local import stacks
+from orch_core.local.crash_note import read_note
+
+ANSWER_S = 1.0  # a process in an uninterruptible call, or a stopped one, does not answer
+SETTLE_S = 0.05  # if nothing was added for this long, the stacks are complete
+
+logger = logging.getLogger(__name__)
+
+Heard = Callable[[Stuck, Stacks], None]
+
+
+@dataclass(slots=True)
+class _Question:
+    step: Step
+    shard: Shard | None
+    asked_at: float
+    began: int  # the file's size before
+    size: int
+    grew_at: float
+    answered: bool = False
+
+
+class Witness:
+    """`heard(entry, stacks)` is called once per entry of the document, with empty stacks if there is no answer."""
+
+    def __init__(self, folder: Path, heard: Heard) -> None:
+        self._folder, self._heard = folder, heard
+        self._questions: dict[WorkerId, _Question] = {}
+
+    def look(self, stuck: Iterable[Stuck], children: Mapping[WorkerId, Child], now: float) -> float | None:
+        """Ask, and read what has been answered. May be called at any time. Returns when to look again."""
+        due = None
+        entries = {entry.worker: entry for entry in stuck if entry.worker in children}
+        self._questions = {w: q for w, q in self._questions.items() if w in entries}
+        for worker, entry in entries.items():
+            question = self._questions.get(worker)
+            if question is None or (question.step, question.shard) != (entry.step, entry.shard):
+                question = self._questions[worker] = self._ask(entry, children[worker], now)
+            if not question.answered and not self._is_answered(entry, question, now):
+                due = now + SETTLE_S
+        return due
+
+    def _ask(self, entry: Stuck, child: Child, now: float) -> _Question:
+        size = stacks.size(stacks.path_of(self._folder, entry.worker))
+        if stacks.answers(child.pid):
+            child.signal(stacks.SIGNAL)
+        logger.info("event=worker-stuck worker=%s step=%d shard=%s", entry.worker, entry.step, entry.shard)
+        return _Question(entry.step, entry.shard, now, size, size, now)
+
+    def _is_answered(self, entry: Stuck, question: _Question, now: float) -> bool:
+        path = stacks.path_of(self._folder, entry.worker)
+        if (size := stacks.size(path)) != question.size:
+            question.size, question.grew_at = size, now
+        settled = question.size > question.began and now - question.grew_at >= SETTLE_S
+        if not settled and now - question.asked_at < ANSWER_S:
+            return False
+        question.answered = True
+        note = read_note(self._folder / "notes" / entry.worker)
+        frame, text = stacks.read(path, question.began)
+        self._heard(entry, Stacks(entry.step, entry.shard, note, frame, text))
+        return True

@@ -1,0 +1,73 @@
+"""`orch agent`: runs workers of a job on several hosts, on this one.
+
+It learns from the coordinators what the job is. It does what `orch run` does on one host, in the same classes, with the
+same exit codes. The leader decides which places its workers fill, unless the command line names them.
+"""
+
+import socket
+from pathlib import Path
+
+import click
+
+from orch_core.cli.multihost import join as joins
+from orch_core.cli.multihost.addresses import option
+from orch_core.cli.options.run_checks import at_least, default_workers
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.status import Offer
+
+
+def execute(
+    join: str,
+    workers: int | None,
+    places: str | None,
+    host: str | None,
+    name: str | None,
+    token_file: Path | None,
+    insecure: bool,
+    script: str | None,
+    summary: Path | None,
+    grace: float | None,
+) -> int:
+    wanted = joins.joining(
+        name or socket.gethostname(),
+        _offer(workers, places),
+        join=join,
+        host=host,
+        token_file=token_file,
+        insecure=insecure,
+        script=script,
+        summary=summary,
+        grace=grace,
+    )
+    return joins.run(wanted)
+
+
+def _offer(workers: int | None, places: str | None) -> Offer:
+    if places is None:
+        return Offer(default_workers() if workers is None else at_least("--workers", workers, 1))
+    if workers is not None:
+        raise ConfigurationError("--workers and --places exclude each other: give one of them")
+    names = [joins.place("--places", name.strip()) for name in places.split(",") if name.strip()]
+    if not names:
+        raise ConfigurationError("--places is empty: name workers, such as w0,w1, or use --workers N")
+    return Offer(len(set(names)), tuple(dict.fromkeys(names)))
+
+
+command = click.Command(
+    "agent",
+    callback=execute,
+    params=[
+        option(
+            "--workers",
+            metavar="N",
+            type=int,
+            help="Number of workers on this host. Default: one per GPU, or min(4, cores) without GPUs.",
+        ),
+        option("--places", metavar="w0,w1,...", help="Run the workers with these names, and no others."),
+        option("--name", metavar="NAME", help="This host's name in logs and events. Default: its hostname."),
+        *joins.shared_options(),
+    ],
+    help="Run workers of a multi-host job on this host. SCRIPT: path of the script on this host, if the coordinators "
+    "were started with another one.",
+    context_settings={"help_option_names": ["-h", "--help"]},
+)

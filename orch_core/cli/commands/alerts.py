@@ -1,0 +1,21 @@
+"""`orch alerts check FILE`: is this a good file of alert rules?"""
+
+from pathlib import Path
+
+import click
+
+from orch_core.cli.commands.dashboard import PLUGIN
+
+
+@click.group("alerts")
+def command() -> None:
+    """Work with alert rules."""
+
+
+@command.command("check")
+@click.argument("file", type=click.Path(path_type=Path))
+def check(file: Path) -> None:
+    """Check the rules in FILE. Exit code 2 if they are wrong."""
+    from orch_core import plugins
+
+    click.echo(plugins.installed().check_alerts(PLUGIN, file))

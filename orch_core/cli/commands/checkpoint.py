@@ -1,0 +1,245 @@
+"""`orch checkpoint`: what a job has stored, whether it is good, and its weights as a file."""
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from orch_core.cli.options.shared import job_option, json_option, location_of, location_option
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+
+if TYPE_CHECKING:
+    from orch_core.checkpoints.tensors import Stored
+    from orch_core.contracts.checkpoint import CheckpointStore
+
+    Exporter = Callable[[CheckpointStore, Mapping[str, Any], Path, Callable[[int], None]], Mapping[str, str] | None]
+
+Verb = TypeVar("Verb", bound=Callable[..., Any])
+
+METRICS_SHOWN = 3
+FORMATS = ("safetensors", "pt", "hf", "dcp")
+ENDINGS = {".safetensors": "safetensors", ".pt": "pt", ".pth": "pt"}
+name_argument = click.argument("name", required=False)
+
+
+def whose(verb: Verb) -> Verb:
+    """Whose checkpoints: the options --job and --checkpoint."""
+    return click.option("--job", metavar="NAME", default=None, help="Name of the job. Default: the newest.")(
+        location_option(verb)
+    )
+
+
+@click.group("checkpoint")
+def command() -> None:
+    """List, verify, export, delete or request checkpoints.
+
+    NAME: as `orch checkpoint ls` shows it, a step, or `best`. Default: the newest one whose weights are finite.
+    """
+
+
+@command.command("ls")
+@json_option
+@whose
+def ls(as_json: bool, job: str | None, location: str | None) -> None:
+    """List the complete checkpoints, the newest one last.
+
+    A name begins with the run that has written the checkpoint. --resume continues the run of the last one.
+    """
+    from orch_core.cli.output.progress import sized
+    from orch_core.cli.resume.checkpoint_choice import NONE_YET, listed
+
+    store = _store(job, location)
+    rows = listed(store, lambda text: click.echo(f"orch: {text}", err=True))
+    if as_json:
+        click.echo(json.dumps(rows, indent=2))
+        return
+    for row in rows:
+        at = datetime.fromtimestamp(row["written_at"]).strftime("%Y-%m-%d %H:%M:%S")
+        text = f"{row['name']}  step {row['step']}  {sized(row['bytes'])} in {row['parts']} parts  {at}"
+        worth = "not finite" if row["finite"] is False else "best" if row["best"] else ""
+        click.echo("  ".join(filter(None, (text, _shown(row["metrics"]), worth))))
+    if not rows:
+        click.echo(NONE_YET)
+
+
+@command.command("show")
+@name_argument
+@json_option
+@whose
+def show(name: str | None, as_json: bool, job: str | None, location: str | None) -> None:
+    """Show what is in a checkpoint. With --json: its manifest and the contents of its parts."""
+    from orch_core.checkpoints import manifests, tensors
+    from orch_core.cli.resume.checkpoint_choice import choose
+
+    store = _store(job, location)
+    chosen = choose(store, name)
+    manifest = manifests.read(store, chosen)
+    inside = [tensor for _, part in tensors.parts(store, manifest) for tensor in part]
+    if as_json:
+        found = {t.key: {"dtype": t.dtype, "shape": t.shape, "bytes": t.size} for t in inside}
+        click.echo(json.dumps({"name": chosen, **manifest, "contents": found}, indent=2))
+        return
+    for label, text in _described(manifest, {tensor.key: tensor for tensor in inside}):
+        click.echo(f"{label:<12} {text}".rstrip())
+
+
+@command.command("verify")
+@name_argument
+@whose
+def verify(name: str | None, job: str | None, location: str | None) -> int:
+    """Read a whole checkpoint and compare its checksums. Exit code 1 if it is damaged."""
+    from orch_core.checkpoints import manifests, tensors
+    from orch_core.cli.output.progress import Progress
+    from orch_core.cli.resume.checkpoint_choice import choose
+
+    store = _store(job, location)
+    chosen = choose(store, name)
+    try:
+        manifest = manifests.read(store, chosen)
+        with Progress(chosen, sum(row["bytes"] for row in manifest["parts"])) as progress:
+            tensors.check(store, manifest, progress)
+    except MalformedMessage as error:
+        click.echo(f"{chosen}: {error}")
+        return 1
+    click.echo(f"{chosen} is good")
+    return 0
+
+
+@command.command("export")
+@click.argument("path", metavar="FILE", type=click.Path(path_type=Path))
+@name_argument
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice([*FORMATS]),
+    help="safetensors: the weights. pt: weights and optimizers, for torch.load. hf: a folder with the weights for "
+    "from_pretrained; add your config.json yourself. dcp: a folder with weights and optimizers for "
+    "torch.distributed.checkpoint.  [by FILE's ending]",
+)
+@whose
+def export(path: Path, name: str | None, form: str | None, job: str | None, location: str | None) -> None:
+    """Export a checkpoint to FILE for other programs: .safetensors, .pt, .pth, or a folder."""
+    from orch_core.checkpoints import manifests
+    from orch_core.cli.output.progress import Progress
+    from orch_core.cli.resume.checkpoint_choice import choose
+
+    write, what = _exporter(form or ENDINGS.get(path.suffix.lower(), ""), path)
+    store = _store(job, location)
+    chosen = choose(store, name)
+    manifest = manifests.read(store, chosen)
+    with Progress(f"{chosen} to {path}", sum(row["bytes"] for row in manifest["parts"])) as progress:
+        try:
+            missing = write(store, manifest, path, progress)
+        except (OSError, RuntimeError) as error:  # torch wraps what the file has raised
+            raise ConfigurationError(f"{path} cannot be written: {_why(error)}") from error
+    click.echo(f"{what} of {chosen} are in {path}")
+    for tensor, dtype in (missing or {}).items():
+        click.echo(f"{tensor} has one dimension more there, as the format lacks {dtype}: a .pt file has it as it is")
+
+
+def _exporter(form: str, path: Path) -> "tuple[Exporter, str]":
+    """What writes it, and what that is."""
+    from orch_core.checkpoints import exports
+
+    match form:
+        case "safetensors":
+            return exports.write_file, "the weights"
+        case "hf":
+            return exports.write_folder, "the weights"
+        case "pt" | "dcp":
+            from orch_core.worker.checkpoint import torch_exports  # the only verb that needs it, and only here
+
+            return torch_exports.write_file if form == "pt" else torch_exports.write_folder, "weights and optimizers"
+    raise ConfigurationError(
+        f"the ending of {path.name} names no format: use .safetensors, .pt or .pth, or for a folder --format hf or dcp"
+    )
+
+
+def _why(error: BaseException) -> str:
+    while error.__context__ is not None and not isinstance(error, OSError):
+        error = error.__context__
+    return (error.strerror if isinstance(error, OSError) else None) or str(error)
+
+
+@command.command("rm")
+@click.argument("name", metavar="NAME|RUN")
+@whose
+def rm(name: str, job: str | None, location: str | None) -> None:
+    """Delete a checkpoint, or all of a run."""
+    from orch_core.checkpoints import manifests
+    from orch_core.cli.resume.checkpoint_choice import choose, is_unique
+
+    if not is_unique(name):
+        raise ConfigurationError(f"{name} is no name of a checkpoint or a run: orch checkpoint ls shows them")
+    store = _store(job, location)
+    of_run = [each for each in manifests.found(store) if manifests.run_of(each) == name]
+    for chosen in of_run or [choose(store, name)]:
+        manifests.delete(store, chosen)
+        click.echo(f"{chosen} is deleted")
+
+
+@command.command("now")
+@job_option
+def now(job: str | None) -> None:
+    """Have a running job write a checkpoint after its current step."""
+    from orch_core.cli.job_client import running, send_command
+
+    click.echo(f"job {send_command(running(job), 'checkpoint', {})} writes a checkpoint")
+
+
+def _store(job: str | None, location: str | None) -> "CheckpointStore":
+    """The first one that has a checkpoint."""
+    from orch_core.agent import folder
+    from orch_core.checkpoints import manifests
+    from orch_core.cli.resume.search import locations, store_in, store_of
+
+    if location is not None:
+        return store_in(location_of(location), job)
+    path = folder.find(folder.home(), job, living=False)
+    stores = [store_of(path, spec) for spec in locations(path)]
+    if not stores:
+        return store_of(path, folder.read_description(path).spec)
+    return next((store for store in stores if manifests.found(store)), stores[0])
+
+
+def _shown(metrics: Mapping[str, float | None]) -> str:
+    told = [f"{name} {'not finite' if value is None else f'{value:.4g}'}" for name, value in metrics.items()]
+    return ", ".join(told[:METRICS_SHOWN])
+
+
+def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "Iterator[tuple[str, str]]":
+    """Lines for people."""
+    from math import prod
+
+    from orch_core.checkpoints import manifests, tensors
+    from orch_core.cli.output.progress import sized
+    from orch_core.contracts.cursor import Cursor, shown
+
+    header = manifest["header"]
+    cursor, (epochs, samples, batch_size, *_) = Cursor.of(header["cursor"]), header["training"]
+    written = datetime.fromtimestamp(manifest["written_at"]).strftime("%Y-%m-%d %H:%M:%S")
+    yield "job", f"{manifest['job']}, seed {manifest['seed']}, shards {shown(header['cuts'])}, {manifest['script']}"
+    step = cursor.made(manifest["step"])
+    data = f"{samples:,} samples" if samples else "a stream"
+    yield "step", f"{step}: {cursor}, of {epochs} epochs of {data} in batches of {batch_size}"
+    yield "logged", ", ".join(f"{name} {value:.4g}" for name, value in manifests.values(manifest).items()) or "nothing"
+    yield "written", f"{written} with torch {manifest['torch']}"
+    sizes = [row["bytes"] for row in manifest["parts"]]
+    yield "size", f"{sized(sum(sizes))} in {len(sizes)} parts"
+    for index, model in enumerate(tensors.weights(manifest)):
+        found = [inside[key] for key in dict.fromkeys(model.values())]
+        dtypes = ", ".join(sorted({tensor.dtype for tensor in found}))
+        count = sum(prod(tensor.shape) for tensor in found)
+        yield (
+            f"model {index}",
+            f"{count:,} numbers in {len(found)} tensors ({dtypes}), {sized(sum(t.size for t in found))}",
+        )
+    for index, optimizer in enumerate(header["state"]["optimizers"]):
+        for members, options in optimizer["groups"]:
+            told = ", ".join(f"{k} {v:.4g}" for k, v in options["dict"] if isinstance(v, float))
+            yield f"optimizer {index}", f"{len(members)} parameters" + (f", {told}" if told else "")
+    for name in header["state"]["others"]:
+        yield "also", name

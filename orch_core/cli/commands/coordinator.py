@@ -1,0 +1,177 @@
+"""`orch coordinator`: one replica of a job on several hosts, in the foreground.
+
+Every coordinator is started with the same replicas, options and script; only `--id` differs. It ends with the job, and
+its exit code is that of `orch run`. On Ctrl-C and SIGTERM it ends before the job, with 130: whoever restarts what has
+failed starts it again, and it takes up its log.
+"""
+
+import asyncio
+import logging
+import os
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from orch_core.cli.multihost.addresses import check_addresses, option, token, token_options
+from orch_core.cli.options import launcher_options
+from orch_core.cli.options.run_options import RunCommand
+from orch_core.cli.output import resume_command
+from orch_core.contracts.address import joined, split
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import CoordinatorId
+from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
+
+if TYPE_CHECKING:
+    from orch_core.contracts.cluster_state import Document
+
+WAYS = ("resume", "resume_from", "auto_resume")  # to go on with a job: workers look for its checkpoints
+ELSEWHERE = (
+    "coordinators",
+    "summary",
+    "dashboard",
+    "dashboard_port",
+    "dashboard_host",
+    "dashboard_url",
+    *WAYS,
+    *launcher_options.NAMES,
+)  # other commands have these options
+LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
+
+
+class CoordinatorCommand(RunCommand):
+    """The options of `orch run`, for the job that all hosts work on, and where its replicas are."""
+
+    def __init__(self) -> None:
+        super().__init__(lambda _: 0)
+        self.name = "coordinator"
+        self.help = "Run one coordinator of a multi-host job. `orch agent` starts the workers."
+        self.params = [param for param in self.params if param.name not in ELSEWHERE]
+        self.params += [
+            option("--id", metavar="ID", help="The ID of this coordinator, as in --replica."),
+            option(
+                "--replica",
+                multiple=True,
+                metavar="ID=HOST:PORT,PORT",
+                help="A coordinator's address, and its port for the other coordinators. Give it for every coordinator.",
+            ),
+            click.Option(
+                ["--resume", "resumes"],
+                is_flag=True,
+                help="Continue from the newest checkpoint of a job with this name, on whichever host it is.",
+            ),
+            click.Option(
+                ["--auto-resume", "may_resume"],
+                is_flag=True,
+                help="As --resume, but begin the job if no host has a checkpoint: for platforms that repeat the same "
+                "command after each failure.",
+            ),
+            *token_options(),
+        ]
+
+    def invoke(self, ctx: click.Context) -> int:
+        given: dict[str, Any] = ctx.params
+        options = self.checked(ctx)
+        replicas = [_replica(text) for text in given["replica"]]
+        ids = [replica.id for replica in replicas]
+        if len(set(ids)) < len(ids) or len(replicas) % 2 == 0 < len(replicas):
+            raise ConfigurationError(
+                f"the replicas are {', '.join(ids)}: give each once, and an odd number of them: 4 coordinators survive "
+                f"one failure, just like 3"
+            )
+        if given["id"] not in ids:
+            known = ", ".join(ids) or "none"
+            raise ConfigurationError(
+                f"--id {given['id']} is not one of the replicas ({known}): give --replica ID=HOST:PORT,PORT for each "
+                f"coordinator, and the --id of this one"
+            )
+        if options.job is None:
+            raise ConfigurationError("a job on several hosts needs a name: give --job NAME, the same on every host")
+        secret = token(given["token_file"], make=True)
+        check_addresses([replica.address for replica in replicas], secret, insecure=given["insecure"])
+        spec = options.spec(options.job)
+        if given["resumes"] and given["may_resume"]:
+            raise ConfigurationError("--resume and --auto-resume exclude each other: give one of them")
+        if given["resumes"] or given["may_resume"]:
+            if not spec.checkpoint:
+                raise ConfigurationError("a resumed job needs checkpoints: leave out --checkpoint off")
+            spec = replace(spec, resume=(NEWEST,), auto_resume=given["may_resume"])
+        job = JobFile(
+            spec.name,
+            0,
+            tuple(replicas),
+            secret,
+            spec,
+            time.time(),
+            given["insecure"],
+            resume_command.resumed("coordinator", options, spec.name),
+            os.getcwd(),
+        )
+        return _serve(job, CoordinatorId(given["id"]))
+
+
+def _replica(text: str) -> CoordinatorAddress:
+    name, equals, addresses = text.partition("=")
+    address, comma, peer_port = addresses.partition(",")
+    if not (name and equals and comma and peer_port.isdigit()):
+        raise ConfigurationError(f"--replica {text} is wrong: it should look like c0=10.0.0.5:4711,4712")
+    host, _ = split(address)
+    return CoordinatorAddress(CoordinatorId(name), address, joined(host, int(peer_port)))
+
+
+def _serve(job: JobFile, me: CoordinatorId) -> int:
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    from orch_core import failpoints
+    from orch_core.agent.folder import held, home
+    from orch_core.agent.previous_runs import DESCRIPTION, OUTCOME
+    from orch_core.agent.report.status import write_summary
+    from orch_core.contracts import codec
+    from orch_core.coordinator.main import run_replica
+    from orch_core.coordinator.report import unheard
+    from orch_core.local.atomic import write_atomically
+    from orch_core.local.priority import raise_priority
+    from orch_core.protocol.job_summary import INTERRUPTED, exit_code, summarize
+
+    folder = home() / f"{job.job}@{me}"
+    with held(folder):
+        try:
+            (folder / OUTCOME).unlink(missing_ok=True)  # of the run before
+            write_atomically(folder / DESCRIPTION, codec.encode(job), mode=0o600)
+        except OSError as error:
+            raise ConfigurationError(f"the folder {folder} cannot be used: {error.strerror or error}") from error
+        logging.basicConfig(filename=folder / "coordinator.log", level=logging.INFO, format=LOG_FORMAT)
+        click.echo(f"orch: coordinator {me} of job {job.job}, in {folder}", err=True)
+        failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), me)
+        raise_priority(inherit=True)
+        document = asyncio.run(run_replica(job, me, folder / "replica"))
+        if document is None or not document.status.final:
+            click.echo(f"orch: coordinator {me} ends before the job {job.job}: start it again", err=True)
+            return INTERRUPTED
+        click.echo(f"orch: job {job.job} {_ended(document, folder, before=job.started_at)}", err=True)
+        ended_at, failure = max(event.at for event in document.events), document.failure
+        summary = summarize(
+            document.job,
+            document,
+            unheard(document),
+            document.status,
+            document.started_at,
+            ended_at,
+            failure=failure,
+        )
+        write_summary(summary, folder / OUTCOME)
+    return exit_code(document.status, failure)
+
+
+def _ended(document: "Document", folder: Path, *, before: float) -> str:
+    """`before`: when this coordinator has started."""
+    if not document.had_ended(before):
+        return f"has ended: {document.status}"
+    return (
+        f"had ended before this start ({document.status}): --resume goes on with it, and an empty folder {folder} for"
+        f" each coordinator begins it anew"
+    )
+
+
+command = CoordinatorCommand()

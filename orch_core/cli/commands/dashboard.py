@@ -1,0 +1,63 @@
+"""`orch dashboard`: the page of a job that runs or has ended, as long as this command runs."""
+
+import contextlib
+import signal
+
+import click
+
+from orch_core.cli.options.shared import shown_job_option
+
+PLUGIN = "panel"
+PORT = 8080
+HOST = "127.0.0.1"
+
+
+@click.command("dashboard")
+@shown_job_option
+@click.option(
+    "--port",
+    metavar="PORT",
+    type=click.IntRange(0, 65_535),
+    default=PORT,
+    help=f"Port of the page. If it is in use, the next free one. 0: any free port.  [{PORT}]",
+)
+@click.option(
+    "--host",
+    metavar="ADDRESS",
+    default=HOST,
+    help="Address on which the page can be reached, such as 0.0.0.0 for all of this host. It then asks for a token, "
+    f"which is printed.  [{HOST}]",
+)
+@click.option(
+    "--url",
+    metavar="URL",
+    help="Where a reverse proxy shows the page: https://cluster.example/jobs/demo/",
+)
+def command(job: str | None, port: int, host: str, url: str | None) -> None:
+    """Serve a live web page for a job until Ctrl-C, even if the job has ended.
+
+    If the job was started with --dashboard, this command only prints the address of its page.
+    """
+    from orch_core import plugins
+    from orch_core.agent import folder
+    from orch_core.cli.options import run_checks
+    from orch_core.cli.output import job_outcome
+
+    path = folder.to_show(folder.home(), job)
+    described = folder.read_description(path)
+    dashboard = plugins.installed().make_dashboard(
+        PLUGIN, described.spec, path, port, host, run_checks.page_url("--url", url) if url else ""
+    )
+    if dashboard is None:
+        return
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        click.echo(f"dashboard of job {path.name}: {dashboard.start()}")
+        if dashboard.note:
+            click.echo(dashboard.note)
+        if not folder.is_living(path):
+            click.echo("\n".join(job_outcome.tell(path)))
+        with contextlib.suppress(KeyboardInterrupt):
+            dashboard.wait()
+    finally:
+        dashboard.close()

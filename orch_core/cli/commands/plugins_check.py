@@ -1,0 +1,131 @@
+"""`orch plugins check sync:NAME`: does an installed strategy keep the rules that make recovery work?
+
+The checks are those of the conformance suite. They run in a process of their own: this one never loads torch.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from orch_core.cli.options.shared import json_option
+from orch_core.cli.output.progress import CLEAR
+from orch_core.contracts.errors import ConfigurationError
+
+CHECKS = "orch_core.testing.check"
+
+
+@click.command("check", short_help="Check that a gradient strategy survives failures.")
+@click.argument("plugin", metavar="sync:NAME")
+@click.option("--sync-opt", metavar="K=V", multiple=True, help="An option of the plugin. Can be given several times.")
+@json_option
+def command(plugin: str, sync_opt: tuple[str, ...], as_json: bool) -> int:
+    """Check that an installed gradient strategy gives the same bits on any number of workers, even if one dies.
+
+    Exit code 1: the strategy breaks a rule, and the output shows the line.
+    """
+    from orch_core import plugins
+    from orch_core.cli.options.run_checks import sync_options
+
+    kind, _, name = plugin.partition(":")
+    if kind != "sync" or not name:
+        raise ConfigurationError(f"{plugin!r} should look like sync:NAME; only sync plugins can be checked so far")
+    options = sync_options("--sync-opt", sync_opt)
+    plugins.installed().convert("sync", name, options)
+    found = plugins.installed().find("sync", name)
+    report = Report(str(found), quiet=as_json)
+    for said in _check(name, options):
+        report.take(said)
+    if as_json:
+        plugin_shown = {"name": found.name, "dist": found.dist, "version": found.version}
+        click.echo(json.dumps({"version": 1, "plugin": plugin_shown, **report.plain()}, indent=2))
+    return 0 if report.passed else 1
+
+
+class Report:
+    """What was found, shown line by line as it comes. On a terminal it also says what is being checked."""
+
+    def __init__(self, title: str, *, quiet: bool) -> None:
+        self._checks: list[dict[str, Any]] = []
+        self._sent: float | None = None
+        self._running = "loading torch and the strategy"
+        self._quiet = quiet
+        self._is_terminal = sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
+        self._say(title)
+        self._show_running()
+
+    @property
+    def passed(self) -> bool:
+        return self._sent is not None
+
+    def take(self, said: Mapping[str, Any]) -> None:
+        """What the process says that checks. Raises ConfigurationError if the strategy cannot be made."""
+        self._clear()
+        match said:
+            case {"refused": str(why)}:
+                raise ConfigurationError(why)
+            case {"begins": str(what)}:
+                self._running = what
+                self._show_running()
+            case {"ended": str(what), "broken": list(broken)}:
+                self._end(what, broken)
+            case {"sent": float(share)}:
+                self._sent = share
+                self._say(f"it sends {100 * share:.1f} % of what all-reduce sends (two workers, a shard each)")
+            case {"left_out": int(number)} if number:
+                self._say(f"the other {number} checks run once this one passes")
+            case {"died": str(how)}:
+                self._end(self._running, [{"sentence": f"the process with the strategy has ended: {how}"}])
+
+    def plain(self) -> dict[str, Any]:
+        return {"passed": self.passed, "checks": self._checks, "sent": self._sent}
+
+    def _end(self, what: str, broken: Sequence[Mapping[str, Any]]) -> None:
+        self._checks.append({"check": what, "broken": broken})
+        self._say(f"  {'broken' if broken else 'ok':<6}  {what}")
+        for one in broken:
+            self._say(f"          {one['sentence']}")
+            if "file" in one:
+                self._say(f"            {_short(one['file'])}:{one['line']}:  {one['source']}")
+
+    def _say(self, text: str) -> None:
+        if not self._quiet:
+            click.echo(text)
+
+    def _show_running(self) -> None:
+        if self._is_terminal:
+            print(f"{CLEAR}\x1b[2m  ...     {self._running}\x1b[0m", end="", file=sys.stderr, flush=True)
+
+    def _clear(self) -> None:
+        if self._is_terminal:
+            print(CLEAR, end="", file=sys.stderr, flush=True)
+
+
+def _check(name: str, options: Mapping[str, str]) -> Iterator[Mapping[str, Any]]:
+    """What the process says that checks. It is gone when this ends, however it ends."""
+    program = [sys.executable, "-P", "-m", CHECKS, name, json.dumps(options)]
+    done = False
+    with subprocess.Popen(program, stdout=subprocess.PIPE, text=True, process_group=0) as process:  # Ctrl-C is ours
+        assert process.stdout is not None
+        try:
+            for said in map(json.loads, process.stdout):
+                done |= "done" in said
+                yield said
+        except BaseException:
+            process.kill()
+            raise
+    if not done:
+        code = process.returncode
+        yield {"died": f"exit code {code}" if code >= 0 else f"killed by signal {-code} ({signal.Signals(-code).name})"}
+
+
+def _short(file: str) -> str:
+    """As seen from here, if it is below."""
+    path = Path(file)
+    return str(path.relative_to(Path.cwd())) if path.is_relative_to(Path.cwd()) else file

@@ -1,0 +1,259 @@
+"""`orch status`: how a job is doing, from whatever still answers."""
+
+import json
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from orch_core.cli.options.shared import json_option, shown_job_option
+from orch_core.contracts.errors import Unreachable
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+    from orch_core.contracts.job import JobFile
+
+WATCH_S = 1.0
+ENDING_S = 0.3
+STORY_SHOWN = 20
+NOTHING_RUNS = 2  # exit code
+FINAL = ("finished", "stopped", "failed", "interrupted")
+COUNTED = ("restarts", "leader_changes", "lost_steps")
+
+StatusJson = dict[str, Any]
+
+
+@click.command("status")
+@json_option
+@click.option("--watch", is_flag=True, help="Show it again every second until the job ends.")
+@shown_job_option
+def command(as_json: bool, watch: bool, job: str | None) -> None:
+    """Show how a job is doing: its step, workers, coordinators and latest events. Without --job: the newest one. Ends
+    with exit code 2 if that is over."""
+    from orch_core.agent import folder
+    from orch_core.cli.output import job_history
+    from orch_core.rpc import client
+
+    path = folder.to_show(folder.home(), job)
+    runs = job is not None or folder.is_living(path)
+    continued = [str(run) for run in job_history.continued(path)]
+    before = [one.json() for one in job_history.before(path)]
+    with client.Watcher() as watcher:
+        while True:
+            status = read(path, watcher.inspect if watch else None)
+            if continued:
+                status = {"story": before, **status, "continues": continued}
+            running = [folder.job_of(one) for one in folder.living(folder.home())]
+            status["others"] = [name for name in running if name != folder.job_of(path)]
+            if watch and not as_json:
+                click.clear()
+            click.echo(json.dumps(status, allow_nan=False) if as_json else _for_people(status), nl=as_json)
+            if not watch or status["status"] in FINAL:
+                sys.exit(0 if runs else NOTHING_RUNS)  # programs wait for the end of a job like that
+            time.sleep(WATCH_S)
+
+
+def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | None = None) -> StatusJson:
+    """From the coordinators; from the job's folder if the job has ended, or has only just begun.
+
+    `inspect`: how to ask coordinators at these addresses, with the token and `tls_token`. None: `client.inspect`.
+    """
+    from orch_core.agent import folder
+    from orch_core.cli.output import job_history, job_outcome
+    from orch_core.coordinator.report import EVENTS_SHOWN
+    from orch_core.rpc import client
+
+    described = folder.read_description(path)
+    rows = [{"id": c.id, "pid": None, "address": c.address, "role": "unreachable"} for c in described.coordinators]
+    if folder.is_living(path):
+        try:
+            addresses = [c.address for c in described.coordinators]
+            return (inspect or client.inspect)(addresses, described.token, described.tls_token)
+        except Unreachable:
+            time.sleep(ENDING_S)  # the coordinators of a job that ends go before its agent
+        if (launcher := job_outcome.ended_launcher(path)) is not None:
+            return read(launcher)
+    summary = job_outcome.read_summary(path)
+    if summary is None and folder.is_living(path):
+        began = (path / "events.jsonl").exists()  # then it trains on without any coordinator
+        return _untold(described, "running" if began else "starting", rows)
+    ended = job_outcome.read(path)
+    known = {
+        "checkpoint": _checkpoint(path),
+        "end": ended.json(),
+        "events": job_outcome.last_events(path, EVENTS_SHOWN),
+        "step": ended.step or 0,
+        "story": [one.json() for one in job_history.read(path)],
+    }
+    if summary is None:
+        return {**_untold(described, "failed", rows), **known, "message": ended.why}
+    status = _untold(described, str(summary.get("status", "failed")), rows)
+    view = (summary.get("views") or [None])[-1]
+    facts = {name: summary.get(name) for name in (*COUNTED, "steps_per_s")}
+    facts |= {"views": view["number"] if view else 0, "view": view, "failure": summary.get("failure")}
+    facts |= {"means": summary.get("final") or {}, "evaluated": summary.get("evaluated") or {}}
+    facts["evaluated_at"] = summary.get("evaluated_at")
+    return {**status, **facts, **known, "summary": summary}
+
+
+def _untold(described: "JobFile", status: str, coordinators: list[dict[str, Any]]) -> StatusJson:
+    """The status when no coordinator answers: the same fields, with None for what only a coordinator knows."""
+    from orch_core.contracts.consensus import ConsensusStatus
+    from orch_core.contracts.ids import CoordinatorId, Term
+    from orch_core.coordinator.report import status_json
+
+    nobody = ConsensusStatus(CoordinatorId(""), "follower", Term(0), leader=None, quorum=False)
+    told = status_json(described, 0, nobody, None, None, time.time())
+    unknown = {} if status == "starting" else dict.fromkeys((*COUNTED, "views", "wanted"))
+    return {**told, **unknown, "by": None, "status": status, "coordinators": coordinators}
+
+
+def _checkpoint(path: Path) -> dict[str, Any] | None:
+    """The newest good one of a job that has ended, if it is in a folder: a network may have to be waited for."""
+    from orch_core.checkpoints import manifests, runs
+    from orch_core.cli.resume.search import locations, store_of
+    from orch_core.contracts.checkpoint import scheme_of
+    from orch_core.contracts.errors import OrchError
+
+    try:
+        stores = [store_of(path, spec) for spec in locations(path) if not scheme_of(spec.checkpoint)]
+        run = next(filter(None, (runs.read(store).meant for store in stores)))
+    except (OrchError, OSError, StopIteration):
+        return None  # the plugin is gone, or there is no whole checkpoint
+    age_s = max(0.0, time.time() - run.manifest["written_at"])
+    return {"name": run.latest, "step": manifests.step_of(run.latest), "age_s": age_s}
+
+
+def _for_people(status: StatusJson) -> str:
+    """A small screen."""
+    import io
+    import shutil
+
+    from rich.console import Console, Group
+    from rich.text import Text
+
+    file = io.StringIO()
+    width = max(40, min(120, shutil.get_terminal_size((100, 24)).columns))
+    rows = status.get("workers", ())
+    owned = ["owns"] if any(row.get("owned_bytes") for row in rows) else []
+    where = ["host"] if status.get("hosts") else []
+    workers = _table(("worker", "state", "step", "shards", "pass", *owned, *where, "pid", "doing"))
+    for row in rows:
+        shards = " ".join(map(str, row.get("shards", ())))
+        cost = f"{row['pass_ms']:.3g} ms" if row.get("pass_ms") else ""
+        owns = [f"{row.get('owned_bytes', 0) / 1e6:,.1f} MB" for _ in owned]
+        known = (row.get("id"), row.get("state"), row.get("step"), shards, cost, *owns)
+        _add(workers, *known, *(row.get("host") for _ in where), row.get("pid"), row.get("doing"))
+    hosts = _table(("host", "workers", "free places", "address"))
+    for row in status.get("hosts", ()):
+        _add(hosts, row["name"], row["workers"], row["free"], row.get("address"))
+    coordinators = _table(("coordinator", "role", "address", "pid"))
+    for row in status.get("coordinators", ()):
+        _add(coordinators, row.get("id"), row.get("role"), row.get("address"), row.get("pid"))
+    parts: list[Any] = [Text(line) for line in _headlines(status)]
+    parts += [Text(""), workers] if status.get("workers") else []
+    parts += [Text(""), hosts] if status.get("hosts") and status["status"] not in FINAL else []
+    parts += [Text(""), coordinators] if status["status"] not in FINAL else []
+    parts += [Text(""), _story(status["story"])] if status.get("story") else []
+    events = [] if status.get("end") else [_cell(event.get("text")) for event in status.get("events", ())]
+    parts += [Text(""), *(Text(f"- {text}") for text in events)] if events else []
+    Console(file=file, width=width, color_system=None, force_terminal=False).print(Group(*parts))
+    lines = [line.rstrip() for line in file.getvalue().splitlines()]
+    return "".join(f"{line}\n" for line in [*lines, *_end(status)])
+
+
+def _end(status: StatusJson) -> list[str]:
+    """Lines that are not folded, because one of them is to be copied."""
+    from orch_core.cli.output.job_outcome import End, because
+    from orch_core.contracts import codec
+
+    if not status.get("end"):
+        return []
+    job_outcome = codec.from_json(End, status["end"])
+    return ["", *(_cell(line) for line in (*because(job_outcome), *job_outcome.words()))]
+
+
+def _story(job_history: Sequence[dict[str, Any]]) -> "Table":
+    from rich.table import Table
+
+    from orch_core.cli.output.job_history import Happening, clock
+    from orch_core.contracts import codec
+
+    table = Table.grid(padding=(0, 2, 0, 0))
+    table.add_column(no_wrap=True)
+    if (many := len(job_history) - STORY_SHOWN) > 0:
+        _add(table, "...", f"{many} earlier ones: orch status --json")
+    for one in job_history[-STORY_SHOWN:]:
+        _add(table, clock(one["at"]), codec.from_json(Happening, one).words())
+    return table
+
+
+def _table(columns: Sequence[str]) -> "Table":
+    from rich import box
+    from rich.table import Table
+
+    table = Table(box=box.ASCII2, show_edge=False, pad_edge=False)
+    for column in columns:
+        table.add_column(column, overflow="fold")
+    return table
+
+
+def _add(table: "Table", *cells: Any) -> None:
+    from rich.text import Text
+
+    table.add_row(*(Text(_cell(cell)) for cell in cells))
+
+
+def _headlines(status: StatusJson) -> list[str]:
+    from orch_core.cli.output.display import lasted, means_text
+    from orch_core.contracts import codec
+    from orch_core.contracts.cluster_state import Training
+
+    training = status.get("training")
+    total = codec.from_json(Training, training).steps if training else None
+    if (job_outcome := status.get("end")) and job_outcome["checkpoint"]:
+        total = job_outcome["checkpoint"].get("planned")
+    steps = "" if total is None else f" of {total}"
+    means = ", ".join(f"{k} {v:.4g}" for k, v in (status.get("means") or {}).items() if isinstance(v, int | float))
+    view = status.get("view")
+    how = job_outcome["how"] if job_outcome else status["status"]
+    left = f", {lasted(status['remaining_s'])} left" if status.get("remaining_s") is not None else ""
+    at = (
+        ""
+        if job_outcome and job_outcome["step"] is None and job_outcome["part"] == "launcher"
+        else f", step {status['step']}{steps}"
+    )
+    lines = [f"job {status['job']}: {how}{at}{left}" + (f", {means}" if means else "")]
+    if found := status.get("evaluated"):
+        lines.append(f"evaluated after step {status['evaluated_at']}: {', '.join(means_text(found))}")
+    if status.get("others"):
+        lines.append(f"also running: {', '.join(status['others'])} (--job NAME shows one)")
+    if job_outcome and how != "finished":
+        return lines  # what matters then is how to go on
+    if status["status"] == "waiting":
+        lines.append(f"paused until there are at least {status.get('min_workers', 1)} workers")
+    if (many := status.get("unhosted")) and status["status"] not in FINAL:
+        lines.append(f"{many} worker{' waits' if many == 1 else 's wait'} for a host")
+    if view:
+        lines.append(f"view {view.get('number')}: {_cell(view.get('reason'))}")
+    if newest := status.get("checkpoint"):
+        age = "" if newest["age_s"] is None else f", {lasted(newest['age_s'])} old"
+        lines.append(f"newest checkpoint: step {newest['step']}{age}")
+    if status["status"] not in FINAL:
+        quorum = (
+            "" if status.get("quorum") else "; NO QUORUM: training continues, but workers cannot join or be replaced"
+        )
+        lines.append(f"leader {status.get('leader') or 'none'}, term {status.get('term')}{quorum}")
+    if failure := status.get("failure"):
+        lines.append(f"failed: {_cell(failure.get('message'))}")
+    return lines
+
+
+def _cell(value: Any) -> str:
+    from orch_core.agent.spawn.log_capture import clean
+
+    return "" if value is None else clean(str(value)).replace("\n", " ")

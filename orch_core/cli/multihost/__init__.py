@@ -1,0 +1,1 @@
+"""Starting and joining jobs that span several hosts."""

@@ -1,0 +1,257 @@
+"""What `orch agent` and `orch worker` share: they ask a job's coordinators what it is, and run workers of it here."""
+
+import asyncio
+import os
+import re
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from orch_core.cli.multihost.addresses import check_addresses, option, token, token_options
+from orch_core.cli.options.run_checks import seconds, visible_processes
+from orch_core.contracts.address import joined, listed, split
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import AgentId, PlaceId
+from orch_core.contracts.status import AgentStatus, Offer
+from orch_core.network.hosts import own_address, read_list
+
+if TYPE_CHECKING:
+    from orch_core.contracts.cluster_state import Document
+    from orch_core.contracts.job import JobSpec
+    from orch_core.rpc.stream import LeaderStream
+
+ANSWER_S = 60.0  # for a leader to be found
+LOOK_S = 1.0  # without an answer: find out whether the coordinators expect something else
+LOOPBACK = "127.0.0.1"
+
+
+@dataclass(frozen=True, slots=True)
+class Joining:
+    """One checked command line of either verb."""
+
+    addresses: tuple[str, ...]
+    secret: str
+    insecure: bool
+    name: str  # of this host, for people
+    offer: Offer
+    host: str  # address at which workers of other hosts reach those of this one
+    script: str | None  # path of the script on this host, if it differs
+    summary: Path | None
+    grace_s: float | None = None  # of this host; None: the job's
+    whereabouts: str = ""  # the file from which the addresses are
+
+    def __post_init__(self) -> None:
+        if not self.addresses:
+            raise ConfigurationError("--join is empty: give a coordinator's HOST:PORT, or several, separated by commas")
+        check_addresses([*self.addresses, joined(self.host, 0)], self.secret, insecure=self.insecure)
+
+    @property
+    def tls_token(self) -> str:
+        """See `JobFile`."""
+        return "" if self.insecure else self.secret
+
+
+def shared_options() -> list[click.Parameter]:
+    return [
+        option(
+            "--join",
+            required=True,
+            metavar="HOST:PORT,...",
+            help="Address of one or more of the job's coordinators, or a file with them. The file is read again when "
+            "none of them answers.",
+        ),
+        option(
+            "--host",
+            metavar="ADDRESS",
+            help="Address at which other hosts reach this one. Default: the one that it has on the way to the first "
+            "coordinator.",
+        ),
+        *token_options(),
+        option(
+            "--summary",
+            metavar="FILE",
+            type=click.Path(path_type=Path),
+            help="Write a summary of the job to FILE, as JSON.",
+        ),
+        option(
+            "--grace",
+            metavar="SECONDS",
+            type=float,
+            help="Time from SIGTERM until this host is killed. Default: that of the job.",
+        ),
+        click.Argument(["script"], required=False),
+    ]
+
+
+def joining(
+    name: str,
+    offer: Offer,
+    *,
+    join: str,
+    host: str | None,
+    token_file: Path | None,
+    insecure: bool,
+    script: str | None,
+    summary: Path | None,
+    grace: float | None,
+) -> Joining:
+    """From the values of `shared_options`. Raises ConfigurationError."""
+    whereabouts = os.path.abspath(join) if os.path.isfile(join) else ""
+    addresses = read_list(whereabouts) if whereabouts else _addresses(join)
+    secret = token(token_file, make=False)
+    grace_s = None if grace is None else seconds("--grace", grace)
+    host = host or _own_address(addresses)
+    return Joining(addresses, secret, insecure, name, offer, host, script, summary, grace_s, whereabouts)
+
+
+def _addresses(join: str) -> tuple[str, ...]:
+    """Raises ConfigurationError."""
+    try:
+        return listed(join)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{error}, and there is no file of that name with addresses") from error
+
+
+def _own_address(coordinators: Sequence[str]) -> str:
+    """Raises ConfigurationError."""
+    try:
+        return own_address(*split(coordinators[0])) if coordinators else LOOPBACK
+    except OSError:  # there is no way at the moment, or only a proxy's
+        return LOOPBACK
+
+
+def place(option_name: str, text: str) -> PlaceId:
+    """Raises ConfigurationError."""
+    if re.fullmatch(r"w(0|[1-9]\d{0,5})", text) is None:
+        raise ConfigurationError(f"{option_name} {text} is wrong: workers are called w0, w1 and so on")
+    return PlaceId(text)
+
+
+def run(wanted: Joining) -> int:
+    """Until the job is over; the exit code is that of `orch run`."""
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    from orch_core import failpoints
+    from orch_core.agent import folder
+    from orch_core.agent.agent import Part
+    from orch_core.cli.commands.run import log_to, run_agent
+    from orch_core.cli.multihost.remote_dashboard import send_to_dashboard
+    from orch_core.cli.output import resume_command
+    from orch_core.contracts.job import JobFile
+
+    visible_processes()
+    click.echo(f"orch: asking {', '.join(wanted.addresses)} for the job", err=True)
+    with asyncio.Runner() as runner:  # one loop from here on: gRPC has late news for a loop that is closed
+        spec = runner.run(_job(wanted))
+        failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")
+        claimed = folder.claim_part(folder.home(), spec.name, wanted.name)
+        try:
+            agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have one name
+            document = runner.run(_take_up(wanted, agent))
+            spec = document.job if wanted.script is None else replace(document.job, script=wanted.script, module=False)
+            spec = spec if wanted.grace_s is None else replace(spec, grace_s=wanted.grace_s)
+            job = JobFile(
+                spec.name,
+                os.getpid(),
+                folder.coordinators_at(wanted.addresses),
+                wanted.secret,
+                spec,
+                document.started_at,
+                wanted.insecure,
+                resume_command.as_typed(),
+                os.getcwd(),
+                whereabouts=wanted.whereabouts,
+            )
+            claimed.write(job)
+            is_watched = send_to_dashboard(claimed.path, wanted.secret)
+            part = Part(agent, wanted.name, wanted.offer, wanted.host, document, is_watched)
+            with log_to(claimed.path / "agent.log"):
+                return run_agent(claimed, job, wanted.summary, part, run=runner.run)
+        finally:
+            claimed.close()
+
+
+async def _job(wanted: Joining) -> "JobSpec":
+    from orch_core.rpc.stream import LeaderStream
+
+    async with LeaderStream(
+        wanted.addresses, wanted.secret, wanted.name, wanted.tls_token, wanted.whereabouts
+    ) as stream:
+        return (await _first(_documents(stream), wanted)).job
+
+
+async def _take_up(wanted: Joining, agent: AgentId) -> "Document":
+    """The document when an earlier agent of this folder has ended, and before this one offers anything. The places that
+    it names are its own then."""
+    from orch_core.rpc.stream import LeaderStream
+
+    async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, wanted.whereabouts) as stream:
+        documents = _documents(stream)
+        first = await _first(documents, wanted)
+        if wanted.offer.places:
+            await _claim(stream, documents, agent, wanted)
+        return first
+
+
+async def _first(documents: AsyncIterator["Document"], wanted: Joining) -> "Document":
+    from orch_core.rpc.misfits import check_fit
+
+    first = asyncio.ensure_future(anext(documents))
+    try:
+        async with asyncio.timeout(ANSWER_S):
+            while not (await asyncio.wait([first], timeout=LOOK_S))[0]:
+                await check_fit(wanted.addresses, wanted.secret, wanted.tls_token, wanted.name)
+            return first.result()
+    except TimeoutError as error:
+        raise ConfigurationError(
+            f"no leader was found at {', '.join(wanted.addresses)} within {ANSWER_S:.0f} s: check that most "
+            f"coordinators run, and that the token is the same"
+        ) from error
+    finally:
+        first.cancel()
+
+
+async def _claim(stream: "LeaderStream", documents: AsyncIterator["Document"], agent: AgentId, wanted: Joining) -> None:
+    """Wait until the leader has assigned the places that were named, if the job wants them. Raises ConfigurationError
+    if another agent has one and keeps it: one that is lost does not."""
+    from orch_core.protocol.leader.slot_assignment import CLAIM_S, conflict
+
+    newest: Document | None = None
+    speaks = asyncio.create_task(_speak(stream, agent, wanted), name="claim-places")
+    try:
+        async with asyncio.timeout(CLAIM_S):
+            async for document in documents:
+                newest = document
+                held = {a.place for a in document.assignments if a.agent == agent}
+                if held >= {*document.seats} & {*wanted.offer.places}:
+                    return
+    except TimeoutError:
+        found = None if newest is None else conflict(newest, agent, wanted.offer.places)
+        if found is not None:
+            raise ConfigurationError(
+                f"{found.place} already runs on {found.agent}: name other workers, or none; if that agent is gone for "
+                f"good, run orch evict {found.place} --dead"
+            ) from None
+    finally:
+        speaks.cancel()
+        await asyncio.wait([speaks])
+
+
+async def _speak(stream: "LeaderStream", agent: AgentId, wanted: Joining) -> None:
+    from orch_core.agent.report.status import first_sequence
+    from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
+
+    while True:
+        stream.send(AgentStatus(agent, first_sequence(), wanted.name, offer=wanted.offer))
+        await asyncio.sleep(HEARTBEAT_S)
+
+
+async def _documents(stream: "LeaderStream") -> AsyncIterator["Document"]:
+    from orch_core.contracts import codec
+    from orch_core.contracts.cluster_state import Document
+
+    async for update in stream.updates():
+        if update.document is not None:
+            yield codec.decode(Document, update.document)

@@ -1,0 +1,1 @@
+"""Declaration, parsing and validation of command-line options."""

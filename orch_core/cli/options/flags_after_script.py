@@ -1,0 +1,60 @@
+"""Options of `orch run` that were typed after the script.
+
+They are the script's there, which may have flags of the same names, so they are never taken away from it. A hint comes
+only where the script seems not to know them: its text does not have the name, or it has ended as argument parsers do.
+"""
+
+import re
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+
+from orch_core.cli.options.run_options import RunCommand, RunOptions
+from orch_core.cli.output.resume_command import script_words
+from orch_core.contracts.cluster_state import Failure
+
+REFUSED = "sys.exit(2)"  # how argparse and click end a script that was given an unknown option
+
+
+def unknown(options: RunOptions) -> list[str]:
+    """What to say when the job starts."""
+    try:
+        text = "" if options.asked.module else Path(options.asked.script).read_text(errors="replace")
+    except OSError:
+        return []
+
+    def is_unknown(option: str) -> bool:
+        name = option.removeprefix("--").replace("-", "[-_]")
+        return re.search(rf"(?<![A-Za-z0-9_]){name}(?![A-Za-z0-9_])", text) is None
+
+    return _hint(options, is_unknown) if text else []
+
+
+def refused(options: RunOptions, failure: Failure | None) -> list[str]:
+    """What to say when the script has ended."""
+    is_parsers = failure is not None and failure.step is None and REFUSED in failure.message
+    return _hint(options, lambda _: True) if is_parsers else []
+
+
+def _hint(options: RunOptions, is_meant: Callable[[str], bool]) -> list[str]:
+    ours = {name: param for param in RunCommand(lambda _: 0).params for name in param.opts if name.startswith("--")}
+    moved: list[str] = []
+    kept: list[str] = []
+    words = list(options.asked.args)
+    while words:
+        name, equals, _ = words[0].partition("=")
+        option = ours.get(name.replace("_", "-"))
+        if isinstance(option, click.Option) and is_meant(option.opts[0]):
+            size = 1 if equals or option.is_flag else 2
+            moved += words[:size]
+            del words[:size]
+        else:
+            kept.append(words.pop(0))
+    if not moved:
+        return []
+    script, sent = options.asked.script, shlex.join(moved)
+    own = script_words(script, kept, module=options.asked.module)
+    typed = shlex.join(["orch", "run", *options.typed, *moved, *own])
+    return [f"{sent} went to {script}, because it comes after it; if orch is meant, type: {typed}"]

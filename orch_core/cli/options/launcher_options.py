@@ -1,0 +1,82 @@
+"""The options of `orch run --on ENGINE`, which starts a job's agents on other hosts."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from orch_core import plugins
+from orch_core.cli.options import run_checks as checks
+
+NEEDED = ("on_options", "per_host", "host", "insecure", "dry_run")  # they mean nothing without --on
+NAMES = ("on", *NEEDED)
+
+
+@dataclass(frozen=True, slots=True)
+class On:
+    """Where a job's workers run, if not here."""
+
+    engine: str  # the plugin's name
+    target: str  # what follows it: `h1,h2` of `ssh:h1,h2`
+    options: Mapping[str, str]
+    per_host: int | None  # workers; None: the engine decides
+    host: str | None  # at which other hosts reach this one; None: the one on the way there
+    insecure: bool
+    dry_run: bool
+
+    def __str__(self) -> str:
+        return f"{self.engine}:{self.target}" if self.target else self.engine
+
+
+def on_options() -> list[click.Parameter]:
+    return [
+        click.Option(
+            ["--on"],
+            metavar="ENGINE",
+            help="Run the workers on other hosts: ssh:HOST,HOST,..., slurm, kubernetes or ray. This command starts "
+            "them, and replaces lost ones. Needs --workers.",
+        ),
+        click.Option(
+            ["--on-opt", "on_options"],
+            metavar="K=V",
+            help="An option of that engine, such as partition=gpu. Can be given several times.",
+            multiple=True,
+            callback=lambda ctx, param, value: checks.sync_options("--on-opt", value),
+        ),
+        click.Option(
+            ["--per-host"],
+            metavar="N",
+            type=int,
+            help="With --on: workers on each host. Default: ssh shares them out; the others: one per GPU that a host "
+            "has by --on-opt, or one.",
+        ),
+        click.Option(
+            ["--host"],
+            metavar="ADDRESS",
+            help="With --on: address at which the other hosts reach this one. Default: the one that it has on the way "
+            "there, or its name.",
+        ),
+        click.Option(["--insecure"], is_flag=True, help="With --on: do not encrypt connections to other hosts."),
+        click.Option(["--dry-run"], is_flag=True, help="With --on: only print what would be started."),
+    ]
+
+
+def read(given: Mapping[str, Any]) -> On | None:
+    """From checked values."""
+    if "on" not in given:
+        return None  # `orch coordinator` has an --insecure of its own
+    if not given["on"]:
+        unused = next((name for name in NEEDED if given.get(name)), None)
+        if unused is not None:
+            option = "--on-opt" if unused == "on_options" else f"--{unused.replace('_', '-')}"
+            checks.refuse(f"{option} has no effect without --on ENGINE: add that, or leave it out")
+        return None
+    engine, _, target = given["on"].partition(":")
+    plugins.installed().find("launch", engine)
+    if given["workers"] is None:
+        checks.refuse("--on needs --workers N: this host cannot know what the others have room for")
+    if given["resume_from"]:
+        checks.refuse("--resume-from does not work with --on: use --resume, which takes the newest checkpoint")
+    per_host = None if given["per_host"] is None else checks.from_1("--per-host", given["per_host"])
+    return On(engine, target, given["on_options"], per_host, given["host"], given["insecure"], given["dry_run"])

@@ -1,0 +1,1 @@
+"""Terminal output of a job: progress, history, outcome and the command that resumes it."""

@@ -1,0 +1,195 @@
+"""What people want to know of a job that is over: why it ended, after which step, what is saved, and what continues it.
+
+A job that was killed as a whole has no summary. What is known of it then stands in files that outlive any process: the
+notes of its workers, its events and its checkpoints.
+"""
+
+import json
+import time
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from orch_core.agent import folder
+from orch_core.agent.previous_runs import EVENTS, OUTCOME, SUMMARY
+from orch_core.checkpoints import manifests
+from orch_core.cli.output import resume_command
+from orch_core.cli.output.display import lasted
+from orch_core.cli.resume import search
+from orch_core.contracts.checkpoint import scheme_of
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.job import JobFile, JobStatus
+from orch_core.local.crash_note import last_step
+
+KILLED = "killed"  # all of its processes on this host, before they could say why
+LEFT = "left"  # only this host has
+COORDINATOR, LAUNCHER = "coordinator", "launcher"
+TRACES = ("notes/*", "logs/*", EVENTS, "agent.log", "coordinator.log", SUMMARY)  # who lives writes there
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """What a resumed job goes on from."""
+
+    name: str
+    step: int | None
+    earlier: bool = False  # an earlier run has written it, and this one did not begin with it
+    planned: int | None = None  # steps of the whole training
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    how: str  # KILLED, LEFT, or a JobStatus
+    why: str  # a sentence; "": `how` says it all
+    step: int | None  # steps that were made
+    at: float  # Unix time, seconds
+    checkpoint: Saved | None
+    command: str  # what to type to go on; "": there is nothing left to do
+    part: str = ""  # of a job on several hosts, this folder is that of an "agent", a "coordinator" or the "launcher"
+
+    def json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    def words(self) -> list[str]:
+        """How to go on."""
+        if self.how == JobStatus.FINISHED:
+            return []
+        if self.how == KILLED and self.part == LAUNCHER:
+            return [f"to go on: {self.command}"]
+        if self.how == LEFT or (self.how == KILLED and self.part):
+            return [f"to take part again: {self.command}"]
+        saved, way = "nothing is saved", "to begin anew"
+        if self.checkpoint is not None:
+            whose = ", by an earlier run of this job" if self.checkpoint.earlier else ""
+            saved, way = f"saved: step {self.checkpoint.step}{whose}", "to continue"
+        if self.part:  # another host may have more
+            way = "to continue, once its coordinators run with --resume" if self.part == "agent" else "to continue"
+        return [*([saved] if self.checkpoint is not None or not self.part else []), f"{way}: {self.command}"]
+
+
+def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
+    """Of the job in this folder, which is over. `summary`: if it is known already. Raises ConfigurationError."""
+    described = folder.read_description(path)
+    ended = outcome(path, summary)
+    saved = None if ended.how == LEFT else _saved(path, described)
+    resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
+    command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(described, resumes=resumes)
+    return replace(ended, checkpoint=saved, command=command)
+
+
+def outcome(path: Path, summary: Mapping[str, Any] | None = None) -> End:
+    """The same without how to go on, for which checkpoints have to be read."""
+    described = folder.read_description(path)
+    summary = read_summary(path) if summary is None else summary
+    how, why = _why(described, summary, path)
+    noted = [int(last) for note in path.glob("notes/*") if (last := last_step(note)) is not None]
+    step = max(noted, default=None) if summary is None else int(summary.get("steps", 0))
+    part = "" if "@" not in path.name else "agent" if described.agent_pid else COORDINATOR
+    if described.on and step != 0:
+        part = LAUNCHER
+    written = [file.stat().st_mtime for pattern in TRACES for file in path.glob(pattern)]
+    return End(how, why, step, max(written, default=described.started_at), None, "", part)
+
+
+def ended_launcher(path: Path) -> Path | None:
+    """The folder of the `orch run --on` that has started this job, if that has ended. `path`: it, or the folder of an
+    agent on a file system that they share."""
+    own = path.with_name(folder.job_of(path))
+    with suppress(ConfigurationError):
+        if folder.read_description(own).on and not folder.is_living(own):
+            return own
+    return None
+
+
+def tell(path: Path) -> list[str]:
+    """All of it, for a verb that shows something else of the job."""
+    end = read(path)
+    return [f"job {folder.job_of(path)}: {end.how}" + _after(end.step), *because(end), *end.words()]
+
+
+def because(end: End) -> list[str]:
+    """When, and why."""
+    when = time.strftime("%d %b %H:%M", time.localtime(end.at))
+    return [f"it ended {lasted(time.time() - end.at)} ago ({when})" + (f": {end.why}" if end.why else "")]
+
+
+def read_summary(path: Path) -> Mapping[str, Any] | None:
+    """As a program has written it that may be older. Raises ConfigurationError."""
+    file = path / (OUTCOME if (path / OUTCOME).exists() else SUMMARY)
+    try:
+        found = json.loads(file.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        raise ConfigurationError(f"{file} cannot be read: {error}") from error
+    return found if isinstance(found, dict) else None
+
+
+def last_events(path: Path, count: int, kind: str = "") -> list[dict[str, Any]]:
+    """As the job's agent has written them down, the newest last. `kind`: "": any."""
+    wanted = f'"kind": "{kind}' + '"' * bool(kind)
+    try:
+        with (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
+            newest = deque((line for line in lines if wanted in line), count)
+    except OSError:
+        return []
+    found = []
+    for line in newest:
+        with suppress(ValueError):  # the last one may be cut off
+            found.append(json.loads(line))
+    return found
+
+
+def _after(step: int | None) -> str:
+    return "" if step is None else f", step {step}"
+
+
+def _why(described: JobFile, summary: Mapping[str, Any] | None, path: Path) -> tuple[str, str]:
+    if summary is None and described.on:
+        return KILLED, f"the command that runs it was killed, but its workers may train on ({described.on})"
+    if summary is None and not described.agent_pid:
+        return LEFT, "this coordinator ended before the job did"
+    if summary is None:
+        why = f"its agent (pid {described.agent_pid}) has ended without a summary: it was killed, or the host went down"
+        return KILLED, why
+    if summary.get("left"):
+        return LEFT, "this host has left the job, which goes on where others can run its workers"
+    match how := str(summary.get("status", JobStatus.FAILED)):
+        case JobStatus.FAILED:
+            return how, _failure(summary, path)
+        case JobStatus.STOPPED:
+            return how, "by orch stop"
+        case JobStatus.INTERRUPTED:
+            return how, "by Ctrl-C or a signal"
+    return how, ""
+
+
+def _failure(summary: Mapping[str, Any], path: Path) -> str:
+    """Summaries of earlier releases do not have it, but the events do."""
+    failure = summary.get("failure")
+    if isinstance(failure, dict):
+        return f"{failure.get('worker')}: {failure.get('message')}"
+    return "".join(str(event.get("text", "")) for event in last_events(path, 1, "failed"))
+
+
+def _saved(path: Path, described: JobFile) -> Saved | None:
+    """The checkpoint that `--resume` takes. One in a bucket is known by its event: a network may have to be waited
+    for."""
+    if scheme_of(described.spec.checkpoint):
+        words = "".join(str(event.get("text", "")) for event in last_events(path, 1, "checkpoint")).split()
+        names = [word for word in words if manifests.step_of(word) is not None] or described.spec.resume[-1:]
+        return Saved(names[0], manifests.step_of(names[0])) if names else None
+    try:
+        left = next((left for left in search.of_folder(path) if left.resumed() is not None), None)
+    except (OrchError, OSError):
+        return None  # the plugin is gone, or the disk
+    if left is None or (found := left.resumed()) is None or found.has_finished:
+        return None
+    name = found.names[-1]
+    run = manifests.run_of(manifests.name_of(described.started_at, 0, 0))
+    is_ours = manifests.run_of(name) == run or name in described.spec.resume
+    planned = manifests.planned(left.runs.next.manifest) if left.runs.next is not None else None
+    return Saved(name, found.step, not is_ours, planned)

@@ -1,0 +1,65 @@
+"""The command that goes on with a job: as it was typed, with what makes it a resumption."""
+
+import os
+import shlex
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import click
+
+from orch_core.cli.options.run_options import RunOptions
+from orch_core.contracts.job import JobFile
+
+RESUME = "--resume"
+REPLACED = {"--resume": 0, "--auto-resume": 0, "--resume-from": 1, "--job": 1}  # option -> how many words follow it
+
+
+def resumed(verb: str, options: RunOptions, job: str) -> tuple[str, ...]:
+    """What to type after `orch`. It names the job, because by then the script may have a newer one."""
+    script = script_words(options.asked.script, options.asked.args, module=options.asked.module)
+    return (verb, RESUME, "--job", job, *_kept(options.typed), *script)
+
+
+def as_typed() -> tuple[str, ...]:
+    """The same for `orch agent` and `orch worker`, which take up their job when they are started again."""
+    return tuple(click.get_current_context().find_root().obj or ())
+
+
+def typed(job: JobFile, *, resumes: bool = True) -> str:
+    """For people to copy. `resumes`: there is something to go on from."""
+    spec = job.spec
+    words = job.again or ("run", RESUME, "--job", spec.name, *script_words(spec.script, spec.args, module=spec.module))
+    if not resumes:
+        words = tuple(word for at, word in enumerate(words) if (at, word) != (1, RESUME))
+    program = _program()
+    if job.directory in ("", os.getcwd()):
+        return shlex.join([program, *words])
+    program = os.path.abspath(program) if os.sep in program else program
+    return f"cd {shlex.quote(job.directory)} && {shlex.join([program, *words])}"
+
+
+def script_words(script: str, args: Sequence[str], *, module: bool) -> tuple[str, ...]:
+    """The script and what comes after it."""
+    if module:
+        return ("-m", script, *args)
+    return (*(["--"] if script.startswith("-") else []), script, *args)
+
+
+def _kept(words: Sequence[str]) -> Iterator[str]:
+    skipped = 0
+    for word in words:
+        name, equals, _ = word.partition("=")
+        if skipped:
+            skipped -= 1
+        elif (name := name.replace("_", "-")) in REPLACED:
+            skipped = 0 if equals else REPLACED[name]
+        else:
+            yield word
+
+
+def _program() -> str:
+    """How the present command was called, because the next one can be, too."""
+    called = sys.argv[0]
+    return called if Path(called).name == "orch" and shutil.which("orch") != called else "orch"

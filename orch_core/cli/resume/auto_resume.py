@@ -1,0 +1,106 @@
+"""``--auto-resume``: one command for the first start of a job and for every later one.
+
+It is for platforms that repeat a command without knowing whether anything is there. So a job begins only where it is
+certain that there is nothing to continue from. A store that does not answer, a disk that is not mounted and damaged
+files look like nothing at first; here they end the command, and the next start tries again.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import click
+from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
+
+from orch_core.agent import folder
+from orch_core.agent.previous_runs import EVENTS, PREVIOUS
+from orch_core.checkpoints import manifests
+from orch_core.cli.resume import search
+from orch_core.cli.resume.search import Left, Resumed
+from orch_core.contracts.errors import ConfigurationError, Unreachable
+
+BACK_S = 300.0  # for a store: after a power cut the network may come back later than this host
+AGAIN_S = 5.0  # between two attempts
+
+
+def find(root: Path, location: str | None, job: str | None, script: str, args: Sequence[str]) -> Resumed | None:
+    """What to continue from; None: nothing has begun yet. `location`: what ``--checkpoint`` names. `job`: None: the
+    newest one of the same command. Raises ConfigurationError, Unreachable."""
+    patiently = Retrying(
+        retry=retry_if_exception_type(Unreachable),
+        wait=wait_fixed(AGAIN_S),
+        stop=stop_after_delay(BACK_S),
+        before_sleep=_say_why,
+        reraise=True,
+    )
+    return patiently(_find, root, location, job, script, tuple(args))
+
+
+def _find(root: Path, location: str | None, job: str | None, script: str, args: tuple[str, ...]) -> Resumed | None:
+    paths = [] if job is None else [root / job]
+    if job is None and location is None:
+        paths = [path for path in folder.newest_first(root) if search.is_of(path, script, args)]
+    if living := next(filter(folder.is_living, paths), None):
+        raise ConfigurationError(f"job {living.name} is running already: orch status --job {living.name} shows it")
+    choose = search.first if job is not None else search.best
+    if resumed := choose(_everything(location, job, script, args, paths)):
+        return _in_its_location(resumed, location)
+    found = [left.runs for left in _everything(location, job, script, args, paths)]
+    if damaged := next((runs.damaged for runs in found if runs.damaged), ""):
+        raise ConfigurationError(f"no checkpoint can be used: {damaged}; to begin anew, leave out --auto-resume")
+    if not any(runs.all for runs in found) and (lost := next(filter(_has_saved, paths), None)):
+        raise ConfigurationError(
+            f"job {lost.name} has written checkpoints, and now there are none: mount their disk if it is not mounted,"
+            f" or remove {lost} to begin anew"
+        )
+    return None
+
+
+def _everything(
+    location: str | None, job: str | None, script: str, args: tuple[str, ...], paths: Sequence[Path]
+) -> Iterator[Left]:
+    """In the location that is named, and where the jobs of this host have had theirs."""
+    if location is not None:
+        above, jobs = search.jobs_in(location)
+        if above != location:
+            job = job or jobs[0]
+        for name in jobs if job is None else {job} & {*jobs}:
+            left = search.in_location(above, name)
+            if job is not None or _is_of(left, script, args):
+                yield left
+    for path in paths:
+        yield from search.of_folder(path)
+
+
+def _is_of(left: Left, script: str, args: tuple[str, ...]) -> bool:
+    manifest = left.runs.meant.manifest if left.runs.meant else {}
+    return (manifest.get("script"), manifest.get("args")) == (script, manifests.digest(args))
+
+
+def _in_its_location(resumed: Resumed, location: str | None) -> Resumed:
+    if location is not None and location.rstrip("/") not in _names(resumed):
+        raise ConfigurationError(
+            f"job {resumed.job} has come to step {resumed.step}, but its checkpoints are not in {location}: continue it"
+            f" without --checkpoint, or choose another --job"
+        )
+    return resumed
+
+
+def _names(resumed: Resumed) -> tuple[str, str]:
+    """How --checkpoint may call its location."""
+    there = resumed.checkpoint.rstrip("/")
+    return there, f"{there}/{resumed.job}"
+
+
+def _has_saved(path: Path) -> bool:
+    """Whether a run of this job has completed a checkpoint."""
+    for events in (path / EVENTS, *path.glob(f"{PREVIOUS}*/{EVENTS}")):
+        with suppress(OSError), events.open(encoding="utf-8") as lines:
+            if any('"kind": "checkpoint"' in line for line in lines):
+                return True
+    return False
+
+
+def _say_why(state: RetryCallState) -> None:
+    if state.attempt_number == 1 and state.outcome is not None:
+        click.echo(f"orch: {state.outcome.exception()}; waiting for it for {BACK_S / 60:.0f} minutes", err=True)

@@ -1,0 +1,356 @@
+"""What the leader does: it takes over the document, then repeats: collect statuses, decide, commit, publish.
+
+There is one loop with one commit in flight, and nothing is published before its commit. Statuses and commands are
+posted by the gRPC handlers and taken in between two commits. What is heard, and what follows from it, is in
+:mod:`orch_core.protocol.leader.judge`. Statuses are dropped when the leadership ends, because all living processes send theirs
+to the next leader.
+
+A leader that nobody reaches
+    If no worker or agent reports for 3 s while the job trains, the leader gives way (:meth:`Leadership.resign`),
+    because they may reach another replica. If that happens again, it waits twice as long each time: all of them may be
+    dead.
+"""
+
+import asyncio
+import logging
+import secrets
+import time
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from orch_core import failpoints, telemetry
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Document, LifeState
+from orch_core.contracts.consensus import Consensus, Leadership
+from orch_core.contracts.errors import ConfigurationError, LeadershipLost
+from orch_core.contracts.ids import CoordinatorId
+from orch_core.contracts.job import JobSpec
+from orch_core.contracts.status import Status, WorkerStatus
+from orch_core.coordinator.elections import Elections
+from orch_core.coordinator.publish import Board
+from orch_core.coordinator.report import saved_at
+from orch_core.protocol.leader import decision
+from orch_core.protocol.leader.judge import HEARD_LIMIT, Clock, Decide, Judge
+
+PROGRESS_S = 0.1  # progress is published at most this often
+SIGN_OF_LIFE_S = 0.5  # ... and this often even if nothing has changed
+MEASURED_S = 1.0  # so that a missing leader is soon seen in the metrics
+COMMANDS_LIMIT = 16
+FORSAKEN_S = 3.0  # without any status, until another replica may lead; doubled each time in a row
+FORSAKEN_LIMIT_S = 60.0
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _Command:
+    name: str
+    args: Mapping[str, str]
+    revision: asyncio.Future[int]  # of the document that it is part of
+
+
+class Leader:
+    """Leads whenever consensus says so. `post` and `command` do nothing useful while the board is closed."""
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        spec: JobSpec,
+        board: Board,
+        elections: Elections,
+        *,
+        started_at: float,
+        replaces_lost_replicas: bool = False,
+        alone: bool = False,
+        wall: Clock = time.time,
+        clock: Clock = time.monotonic,
+        decide: Decide = decision.decide,
+    ) -> None:
+        self._consensus = consensus
+        self._spec = spec
+        self._board = board
+        self._elections = elections
+        self._started_at = started_at
+        self._replaces = replaces_lost_replicas
+        self._alone = alone
+        self._wall = wall
+        self._clock = clock
+        self._decide = decide
+        self._reign: _Reign | None = None
+        self._resigned = 0  # times in a row
+
+    async def run(self) -> None:
+        while True:
+            leadership = await self._consensus.lead()
+            began_ns = self._elections.began_ns
+            logger.info("event=leading term=%d", leadership.term)
+            judge = Judge(self._clock, self._decide, alone=self._alone)
+            reign = _Reign(leadership, self._consensus, self._board, judge, self._clock, self._wall)
+            reign.replaces_lost_replicas = self._replaces
+            reign.patience_s = min(FORSAKEN_S * 2.0**self._resigned, FORSAKEN_LIMIT_S)
+            try:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(_until_lost(leadership), name="until-lost")
+                    document = await reign.begin(self._spec, self._started_at)
+                    telemetry.past_span(
+                        telemetry.ELECTION, began_ns, time.time_ns(), attributes={"term": leadership.term}
+                    )
+                    self._reign = reign
+                    self._board.open(leadership.term, document)
+                    await reign.go_on()
+            except* LeadershipLost as lost:
+                logger.warning("event=leadership-lost term=%d why=%r", leadership.term, str(lost.exceptions[0]))
+            finally:
+                self._reign = None
+                self._resigned = self._resigned + 1 if reign.resigned else 0
+                self._board.close()
+                self._elections.began_ns = time.time_ns()
+                reign.end()
+
+    def post(self, status: Status) -> None:
+        """A status has arrived. Only the newest one of each process counts."""
+        if self._reign is not None:
+            self._reign.post(status)
+
+    def remind(self, client: str, document: Document) -> None:
+        """A client has a document that this leader does not know."""
+        if self._reign is not None:
+            self._reign.remind(client, document)
+
+    async def command(self, name: str, args: Mapping[str, str]) -> int:
+        """The revision of the committed document that the command is part of.
+
+        Raises LeadershipLost, or ConfigurationError for a command that makes no sense.
+        """
+        if self._reign is None:
+            raise LeadershipLost("this replica does not lead")
+        return await self._reign.command(name, args)
+
+
+class _Reign:
+    """One leadership, and everything that ends with it."""
+
+    def __init__(
+        self,
+        leadership: Leadership,
+        consensus: Consensus,
+        board: Board,
+        judge: Judge,
+        clock: Clock,
+        wall: Clock,
+    ) -> None:
+        self._leadership = leadership
+        self._consensus = consensus
+        self._board = board
+        self._judge = judge
+        self._clock = clock
+        self._wall = wall
+        self.patience_s = FORSAKEN_S
+        self.resigned = False
+        self.replaces_lost_replicas = False
+        self._commands: deque[_Command] = deque()
+        self._wake = asyncio.Event()
+        self._woke_at = clock()
+        self._showed_at = self._showed_workers_at = self._measured_at = float("-inf")
+        self._news = True  # something has been heard or committed since progress was shown
+
+    # ---------------------------------------------------------------------------------------- what others call
+
+    def post(self, status: Status) -> None:
+        if not self._judge.post(status):
+            who = status.worker if isinstance(status, WorkerStatus) else status.agent
+            logger.warning("event=status-dropped who=%s why=%r", who, f"more than {HEARD_LIMIT} processes report")
+        self._wake.set()
+
+    def remind(self, client: str, document: Document) -> None:
+        self._judge.remind(client, document)
+        self._wake.set()
+
+    async def command(self, name: str, args: Mapping[str, str]) -> int:
+        if len(self._commands) >= COMMANDS_LIMIT:
+            raise ConfigurationError("the leader has too many commands to carry out: try again in a moment")
+        command = _Command(name, args, asyncio.get_running_loop().create_future())
+        self._commands.append(command)
+        self._wake.set()
+        return await command.revision
+
+    def end(self) -> None:
+        for command in self._commands:
+            if not command.revision.done():
+                command.revision.set_exception(LeadershipLost("this replica leads no more"))
+        self._commands.clear()
+
+    # ------------------------------------------------------------------------------------------------ the loop
+
+    async def begin(self, spec: JobSpec, started_at: float) -> Document:
+        """Take the document over, or create the first one, and commit that."""
+        term, known = self._leadership.term, self._leadership.document
+        document = decision.first_document(spec, started_at) if known is None else codec.decode(Document, known)
+        document = decision.next_run(document, spec, started_at) or document
+        name = secrets.token_hex(4) if self._judge.alone else ""
+        return await self._commit(decision.took_over(document, term, self._wall(), name))
+
+    async def go_on(self) -> None:
+        judge = self._judge
+        while True:
+            await self._wait()
+            self._woke_at = self._clock()
+            self._wake.clear()
+            self._hear()
+            if (recalled := judge.recall(self._wall(), secrets.token_hex(4))) is not None:
+                await self._publish(recalled)
+            if not judge.listens():
+                await self._obey()
+                await self._replace_lost_replicas()
+                while (document := judge.decide(self._wall())) is not None:
+                    await self._publish(document)
+                    self._hear()
+            self._show()
+            if self._is_forsaken():
+                self.resigned = True
+                logger.warning("event=resigned why='no worker or agent reports: they may reach another coordinator'")
+                await self._leadership.resign()
+
+    def _is_forsaken(self) -> bool:
+        """No worker that trains can reach this leader. If they are alive, another replica may reach them."""
+        assert self._judge.document is not None
+        trains = self._judge.document.view is not None and self._judge.document.finished is None
+        return trains and not self.resigned and self._judge.now - self._judge.heard_at > self.patience_s
+
+    async def _wait(self) -> None:
+        try:
+            async with asyncio.timeout(self._judge.wait_s):
+                await self._wake.wait()
+        except TimeoutError:
+            pass
+
+    def _hear(self) -> None:
+        consensus, known = self._consensus.status(), {*self._judge.workers}
+        refused = () if self.replaces_lost_replicas else consensus.refused
+        self._news |= self._judge.hear(consensus.unheard, refused)
+        for worker in self._judge.workers.keys() - known:
+            status = self._judge.workers[worker].status
+            logger.info("event=worker-heard worker=%s pid=%d phase=%s", worker, status.pid, status.phase)
+
+    async def _obey(self) -> None:
+        """Carry out the commands that wait, one commit each."""
+        assert self._judge.document is not None
+        while self._commands:
+            command = self._commands[0]
+            try:
+                revision = await self._carry_out(command.name, command.args)
+            except ConfigurationError as error:
+                if not command.revision.done():
+                    command.revision.set_exception(error)
+            else:
+                if not command.revision.done():
+                    command.revision.set_result(revision)
+            self._commands.popleft()
+
+    async def _carry_out(self, name: str, args: Mapping[str, str]) -> int:
+        """The revision of the document that the command is part of. Raises ConfigurationError."""
+        assert self._judge.document is not None
+        document = decision.command(self._judge.document, name, args, self._wall())
+        if name == "evict" and "coordinator" in args:
+            await self._leadership.replace(CoordinatorId(args["coordinator"]))
+        if document.revision != self._judge.document.revision:
+            await self._publish(document)
+        logger.info("event=command name=%s args=%r", name, dict(args))
+        return document.revision
+
+    async def _replace_lost_replicas(self) -> None:
+        """If one agent runs all coordinators, their folders are on the same disk. So an empty folder is really lost,
+        not on a disk that somebody has forgotten to mount, and no `orch evict` is needed."""
+        for replica in self._consensus.status().refused if self.replaces_lost_replicas else ():
+            try:
+                await self._carry_out("evict", {"coordinator": replica})
+            except ConfigurationError as error:
+                logger.debug("event=not-replaced coordinator=%s why=%r", replica, str(error))
+
+    # -------------------------------------------------------------------------------------- commit and publish
+
+    async def _publish(self, document: Document) -> None:
+        self._board.put(await self._commit(document))
+        self._news = True
+
+    async def _commit(self, document: Document) -> Document:
+        before = self._judge.document
+        ends = document.finished is not None and before is not None and before.finished is None
+        if ends:
+            failpoints.reach("before-end-commit")
+        began = self._clock()
+        await self._leadership.commit(codec.encode(document))
+        took = self._clock() - began
+        if ends:
+            failpoints.reach("after-end-commit")
+        self._judge.committed(document)
+        telemetry.RAFT_COMMIT_DURATION.record(took)
+        _tell(before, document, self._clock() - self._woke_at)
+        return document
+
+    def _show(self) -> None:
+        now = self._clock()
+        since = now - self._showed_at
+        if since < (PROGRESS_S if self._news else SIGN_OF_LIFE_S):
+            return
+        assert self._judge.document is not None
+        self._showed_at, self._news = now, False
+        to_workers = now - self._showed_workers_at >= SIGN_OF_LIFE_S
+        if to_workers:
+            self._showed_workers_at = now
+        progress = decision.progress(self._judge.document, self._judge.observed, self._judge.now)
+        self._board.show(progress, to_workers=to_workers)
+        self._measure(self._judge.document, now)
+
+    def _measure(self, document: Document, now: float) -> None:
+        if now - self._measured_at >= MEASURED_S:
+            self._measured_at = now
+            telemetry.hurry()
+        telemetry.PARTITIONS.set(len(document.partitions))
+        if (view := document.view) is not None:
+            telemetry.VIEW.number.set(view.number)
+            telemetry.VIEW.members.set(len(view.members))
+            telemetry.VIEW.wanted.set(len(document.seats))
+        gone = {place.worker for place in document.places if place.state is LifeState.GONE}
+        for worker in self._judge.workers.keys() - gone:  # who has left is not silent
+            telemetry.HEARTBEAT_AGE.set(self._judge.now - self._judge.workers[worker].at, {"orch.worker": worker})
+        if document.job.checkpoint and document.first_step_at is not None and document.finished is None:
+            # Before the first one it is what has been trained without any: that is what would be lost.
+            telemetry.CHECKPOINT_AGE.set(max(0.0, self._wall() - (saved_at(document) or document.first_step_at)))
+            speed = max((heard.status.steps_per_s for heard in self._judge.workers.values()), default=0.0)
+            if every_s := document.job.checkpoint_every_s or (speed and document.job.checkpoint_every_steps / speed):
+                telemetry.CHECKPOINT_INTERVAL.set(every_s)
+
+
+async def _until_lost(leadership: Leadership) -> None:
+    await leadership.lost()
+    raise LeadershipLost("another replica leads, or a majority cannot be reached")
+
+
+def _tell(before: Document | None, document: Document, took_s: float) -> None:
+    """One line per event that is new in the document, and what of it is measured."""
+    new = document.events_total - (before.events_total if before else document.events_total)
+    for event in document.events[-new:] if new > 0 else ():
+        logger.info("event=%s text=%r revision=%d", event.kind, event.text, document.revision)
+    view = document.view
+    if view is None or (before is not None and before.view is not None and before.view.number == view.number):
+        return
+    if before is None:
+        return  # an earlier leader has told the rest
+    end, trace = time.time_ns(), None
+    if view.cause.is_failure:
+        trace = telemetry.trace_of(telemetry.RECOVERY, document.job.name, document.started_at, view.number)
+    telemetry.past_span(
+        telemetry.VIEW_CHANGE,
+        end - int(took_s * 1e9),
+        end,
+        trace=trace,
+        parent=0 if trace is None else trace.root,
+        attributes={
+            "view": int(view.number),
+            "members": len(view.members),
+            "cause": view.cause.value,
+            "reason": view.reason,
+        },
+    )

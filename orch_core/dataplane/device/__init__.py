@@ -1,0 +1,1 @@
+"""Gradient exchange through `torch.distributed` process groups, such as NCCL's."""

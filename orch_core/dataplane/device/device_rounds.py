@@ -1,0 +1,173 @@
+"""A round whose partials are on a device, or travel by a collective.
+
+::
+
+    way out     the collective gives each member of an island a slice of all their partials, which it adds there
+                what must leave the island is copied to the host, at once
+    the links   a :class:`Round` with the other islands
+    way back    the sum is copied to the device, at once
+                the collective gives all slices to each member
+
+With one island nothing is copied. Without a collective each member is its own island, and its slice is everything.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import ViewBroken
+from orch_core.dataplane.device.collective import Collective
+from orch_core.dataplane.device.wait_thread import Courier, Job
+from orch_core.dataplane.reduce import rounds
+from orch_core.dataplane.reduce.rounds import Astray, Call, Carriers, Operation, Round
+from orch_core.dataplane.tensors.scattered import whole
+from orch_core.dataplane.tensors.side_stream import moment, pinned
+from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind
+from orch_core.protocol.sharding import routes
+from orch_core.protocol.sharding.summation_tree import Subtree, joined
+
+OUT, BACK = 0, 1
+AHEAD = 2  # buckets that are on their way out while one is on the links
+
+
+class Island:
+    """This member's. It sees to it that all its `members` call the collective in the same order, and in the same step.
+
+    A collective cannot tell what the others mean. So none is called before all have answered a roll call on the links.
+    """
+
+    def __init__(
+        self, islands: routes.Sets, members: tuple[int, ...], collective: Collective | None, courier: Courier
+    ) -> None:
+        self.islands, self.members, self.collective, self._courier = islands, members, collective, courier
+        self._absent = 0
+        self._order: deque[tuple[int, int]] = deque()
+        self._ready: dict[tuple[int, int], Job] = {}
+
+    def begin(self, carriers: Carriers, buckets: Sequence[int]) -> None:
+        group, lag = carriers.group, AHEAD if len(self.islands) > 1 else 0
+        assert group is not None
+        turns = sorted((at + way * lag, way, bucket) for at, bucket in enumerate(buckets) for way in (OUT, BACK))
+        self._order, self._absent = deque((way, bucket) for _, way, bucket in turns), len(self.members) - 1
+        for member in self.members:
+            if member != carriers.me:
+                group.send(member, Header(Kind.ROLL_CALL, carriers.step, mark=carriers.mark))
+                group.expect(member, Key(Kind.ROLL_CALL, carriers.step), partial(self._answered, member, carriers.mark))
+
+    def give(self, way: int, bucket: int, job: Job) -> None:
+        self._ready[way, bucket] = job
+        self._go_on()
+
+    def close(self) -> None:
+        self._ready.clear()
+
+    def _answered(self, member: int, mark: int, header: Header) -> Fill:
+        if header.mark != mark:
+            raise Astray(member)
+        yield ()
+        self._absent -= 1
+        self._go_on()
+
+    def _go_on(self) -> None:
+        while not self._absent and self._order and self._order[0] in self._ready:
+            self._courier.give(self._ready.pop(self._order.popleft()))
+
+
+class DeviceRound:
+    """As :class:`Round`, of a flat value. The sum is on the device."""
+
+    def __init__(
+        self,
+        call: Call[Operation],
+        carriers: Carriers,
+        ended: Callable[[Tensor], None],
+        device: torch.device,
+        by: Island | Courier,
+    ) -> None:
+        self._call, self._carriers, self._ended, self._by = call, carriers, ended, by
+        self._members, self._collective = (
+            (by.members, by.collective) if isinstance(by, Island) else ((carriers.me,), None)
+        )
+        self._stays = isinstance(by, Island) and len(by.islands) == 1
+        size, count, rank = call.operation.size, len(self._members), self._members.index(carriers.me)
+        self._sizes = [stop - start for start, stop in pairwise(routes.slices(size, count))]
+        self._sum = torch.empty(count * routes.width(size, count), dtype=call.operation.added_in, device=device)
+        self._padded = self._sum.view(count, -1)[rank]
+        self._slice = self._padded[: self._sizes[rank]]
+        self._made = moment(device)
+        self._leaving: dict[Subtree, Tensor] = {}  # peers may read them, and the next one, until the barrier is through
+        self._arriving: Tensor | None = None
+
+    def start(self) -> None:
+        self._give(OUT, Job(self._way_out, (lambda: None) if self._stays else self._over_links, self._made))
+        if self._stays:
+            self._come_back()
+
+    def _give(self, way: int, job: Job) -> None:
+        if isinstance(self._by, Island):
+            self._by.give(way, self._call.bucket, job)
+        else:
+            self._by.give(job)
+
+    def _over_links(self) -> None:
+        call, carriers, chunks = replace(self._call, partials=self._leaving), self._carriers, None
+        if isinstance(self._by, Island):
+            sizes = call.operation.size, rounds.CHUNK_BYTES // self._sum.itemsize
+            chunks = routes.by_islands(*sizes, carriers.subtrees, self._by.islands, carriers.me, carriers.shards)
+        Round(call, carriers, self._come_back, self._arriving, chunks).start()
+
+    def _come_back(self, *_: Tensor) -> None:
+        self._give(BACK, Job(self._way_back, lambda: self._ended(self._sum[: self._call.operation.size])))
+
+    # ---------------------------------------------------------------- in the courier's thread
+
+    def _way_out(self) -> None:
+        values = {subtree: whole(value) for subtree, value in self._call.partials.items()}
+        if self._collective is not None:
+            values = self._scattered(self._collective, values)
+        size, dtype, device = len(self._slice), self._sum.dtype, self._sum.device
+        if self._stays:
+            [total] = values.values()
+            rounds.conclude(total, self._call.operation, self._carriers.shards, self._slice)
+        elif size:
+            self._arriving = pinned(size, dtype, device)
+            if parts := list(values.values()):
+                here = pinned(size * len(parts), dtype, device).copy_(torch.cat(parts) if parts[1:] else parts[0])
+                self._leaving = dict(zip(values, here.split(size), strict=True))
+
+    def _scattered(self, collective: Collective, own: dict[Subtree, Tensor]) -> dict[Subtree, Tensor]:
+        """This member's slice of the island's partials. All send their first one, then their second, and so on."""
+        carriers = self._carriers
+        values: dict[Subtree, Tensor] = {}
+        held, mine = [carriers.subtrees[member] for member in self._members], carriers.subtrees[carriers.me]
+        for turn in range(max(map(len, held))):
+            sent = (own[mine[turn]], self._sizes) if turn < len(mine) else (self._sum[:0], [0] * len(held))
+            sizes = [len(self._slice) * (turn < len(theirs)) for theirs in held]
+            with _ending_the_view():
+                parts = collective.scatter(*sent, sizes).split(sizes)
+            values |= {theirs[turn]: part for theirs, part in zip(held, parts, strict=True) if turn < len(theirs)}
+        for left, right, subtree in joined(values, carriers.shards)[0]:
+            values[subtree] = values.pop(left).add_(values.pop(right))
+        return values
+
+    def _way_back(self) -> None:
+        if self._arriving is not None:
+            self._slice.copy_(self._arriving)
+        if self._collective is not None:
+            with _ending_the_view():
+                self._collective.gather(self._padded, self._sum)
+
+
+@contextmanager
+def _ending_the_view() -> Iterator[None]:
+    """If it is this worker's device that has failed, it does so again on the way over the links."""
+    try:
+        yield
+    except RuntimeError as error:
+        raise ViewBroken(f"the collective has failed: {error}") from None

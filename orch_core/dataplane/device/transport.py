@@ -1,0 +1,173 @@
+"""How the partials of gradients travel in one view: over its links, or by a collective.
+
+Every view begins with its links, so a step that a death left open waits for no collective. After its first barrier
+each island forms one in the background. Members say in the barriers how far they are, so all switch at the same step.
+
+A collective is not encrypted. So an island is a host, unless the job runs with ``--insecure``: then it is the view.
+"""
+
+import json
+import logging
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.address import host_of
+from orch_core.dataplane.device import collective
+from orch_core.dataplane.device.collective import Collective
+from orch_core.dataplane.device.device_rounds import DeviceRound, Island
+from orch_core.dataplane.device.wait_thread import Courier
+from orch_core.dataplane.reduce.rounds import Call, Carriers, Operation, Round
+from orch_core.dataplane.tensors.side_stream import SideStream
+from orch_core.dataplane.wire.group import Group
+from orch_core.protocol.sharding import routes
+
+READY, FORMING = "ready", "forming"  # anything else is why a member has none
+FAILURES = 3  # of collectives among the same members, until they do without
+PROVEN = 1000  # barriers: the end of a view that has lasted so long is no such failure
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Wishes:
+    """Of the job. The first two are options of `orch run`."""
+
+    transport: str = "auto"
+    overlap: str = "auto"
+    insecure: bool = False
+
+
+class Transport:
+    """`addresses`: of all members; none if they are on one host. `before`: that of the last view."""
+
+    def __init__(
+        self,
+        group: Group | None,
+        device: torch.device,
+        wishes: Wishes,
+        addresses: Sequence[str] = (),
+        before: "Transport | None" = None,
+    ) -> None:
+        self.group, self._device, self._wishes, self._addresses = group, device, wishes, tuple(addresses)
+        self._names = [host_of(address) for address in addresses] or [""] * (1 if group is None else group.members)
+        self.hosts = routes.together(self._names)
+        self.barriers = 0
+        self._islands = (tuple(range(len(self._names))),) if wishes.insecure else self.hosts
+        self._mates = next(island for island in self._islands if (0 if group is None else group.me) in island)
+        self._courier: Courier | None = None
+        self._collective: Collective | None = None
+        self._state = ""  # of that, until all members have decided
+        self._island: Island | None = None  # once they use it
+        self._refused: str = "" if before is None else before._refused
+        self._failures: int = 0
+        if before is not None and before._addresses == self._addresses and before.barriers < PROVEN:
+            self._failures = before._failures + (before._island is not None)
+
+    @property
+    def uses_collective(self) -> bool:
+        return self._island is not None
+
+    def close(self) -> None:
+        """Its group is closed. Rounds that wait let go of their memory."""
+        if self._island is not None:
+            self._island.close()
+
+    # ---------------------------------------------------------------- a step
+
+    def begin(self, carriers: Carriers, buckets: Sequence[int]) -> None:
+        """Each of these buckets will have one :meth:`round`."""
+        if self._island is not None and buckets:
+            self._island.begin(carriers, buckets)
+
+    def round(self, call: Call[Operation], carriers: Carriers, ended: Callable[[Tensor], None]) -> Round | DeviceRound:
+        """In the thread that has made the partials. The one that drives the links starts it."""
+        operation = call.operation
+        if self._device.type == "cpu" and self._island is None:
+            return Round(call, carriers, ended)
+        if self.group is None:
+            return Round(
+                call, carriers, ended, torch.empty(operation.size, dtype=operation.added_in, device=self._device)
+            )
+        return DeviceRound(call, carriers, ended, self._device, self._island or self._hired(self.group))
+
+    def _hired(self, group: Group) -> Courier:
+        if self._courier is None:
+            self._courier = Courier(self._device, group.errands)
+            self._courier.start()
+            group.at_abort(self._courier.close)
+        return self._courier
+
+    # ---------------------------------------------------------------- forming a collective
+
+    def say(self) -> str:
+        """In a barrier."""
+        state = self._state  # before the news, which are complete if it is ready
+        return state and json.dumps([state, {} if self._collective is None else self._collective.news()])
+
+    def hear(self, said: Sequence[str]) -> None:
+        """What all members have said there."""
+        self.barriers += 1
+        if self.barriers == 1 and self._is_wanted:
+            self._begin_to_form()
+        elif self._state:
+            states, news = zip(*(json.loads(text or '["a member wants none", {}]') for text in said), strict=True)
+            if self._collective is not None:
+                for member in self._mates:
+                    self._collective.learn(news[member])
+            if why := next((state for state in states if state not in (READY, FORMING)), ""):
+                self._do_without(why)
+            elif FORMING not in states:
+                self._switch()
+
+    @property
+    def _is_wanted(self) -> bool:
+        wish = self._wishes.transport
+        is_wished = wish == "collective" or (wish == "auto" and self._device.type != "cpu")
+        return is_wished and any(len(island) > 1 for island in self._islands)
+
+    def _begin_to_form(self) -> None:
+        assert self.group is not None
+        me, mates = self.group.me, self._mates
+        why = f"it has failed {FAILURES} times" if self._failures >= FAILURES else collective.why_not(self._device)
+        self._state = why or (READY if len(mates) == 1 else FORMING)
+        if self._state == FORMING:
+            host = self._names[me] if self._wishes.insecure else ""
+            self._collective = Collective(mates.index(me), len(mates), self._device, host)
+            self.group.at_abort(self.let_go)
+            threading.Thread(target=self._form, args=[self._collective], name="orch-forms", daemon=True).start()
+
+    def _form(self, made: Collective) -> None:
+        try:
+            SideStream(self._device)
+            made.form()
+            state = READY
+        except Exception as error:  # noqa: BLE001 - whatever a backend raises, the links are still there
+            state = " ".join(str(error).split())[:300] or type(error).__name__
+        if self._collective is made:
+            self._state = state
+        else:
+            made.abort()
+
+    def _switch(self) -> None:
+        assert self.group is not None
+        self._state, self._island = "", Island(self._islands, self._mates, self._collective, self._hired(self.group))
+        logger.info("event=collective-in-use members=%d barriers=%d", len(self._mates), self.barriers)
+
+    def _do_without(self, why: str) -> None:
+        assert self.group is not None
+        self.let_go()
+        if not self.group.me and not self._refused:
+            said = f"gradients go through the host's memory, because the workers have no collective: {why}"
+            print(f"orch: {said}; see docs/gpus.md", file=sys.stderr, flush=True)
+        self._state, self._refused = "", why
+
+    def let_go(self) -> None:
+        """Any thread; returns at once."""
+        made, self._collective = self._collective, None
+        if made is not None:
+            threading.Thread(target=made.abort, name="orch-aborts", daemon=True).start()

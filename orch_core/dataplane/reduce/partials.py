@@ -1,0 +1,73 @@
+"""This member's partials of one round: sums of maximal subtrees of the canonical tree.
+
+Siblings are added as soon as both are there, so the contributions of any number of shards take the memory of O(log V).
+They are always added as left + right, so the bits do not depend on the order in which shards were computed.
+"""
+
+from collections.abc import Collection
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.ids import Shard
+from orch_core.dataplane.tensors.buffer_pool import empty
+from orch_core.dataplane.tensors.scattered import Scattered, Value, whole
+from orch_core.protocol.sharding.summation_tree import Subtree, joined, leaf, parent
+
+
+class Partials:
+    """Sums by subtree. Values are flat, contiguous, and all of one kind, size, dtype and device."""
+
+    def __init__(self, shards: int) -> None:
+        self._shards = shards
+        self._sums: dict[Subtree, Value] = {}
+        self._own: set[Subtree] = set()  # sums whose memory nothing else uses: others may be added into them
+
+    @property
+    def sums(self) -> dict[Subtree, Value]:
+        return self._sums
+
+    def add(self, shard: Shard, value: Value, *, given: bool = False) -> bool:
+        """Take a shard's contribution. Returns whether a sum is in its memory from now on.
+
+        It is kept by reference and not written to, unless it is `given`: then nothing else uses its memory, and others
+        may be added into it.
+        """
+        subtree, mine, contribution = leaf(shard), given, value
+        while (addition := parent(subtree, self._shards)) is not None:
+            sibling = addition.right if subtree == addition.left else addition.left
+            if sibling not in self._sums:
+                break
+            other = self._sums.pop(sibling)
+            if isinstance(value, Scattered):
+                assert isinstance(other, Scattered)
+                value = value.add_(other) if subtree == addition.left else other.add_(value)
+            else:
+                assert isinstance(other, Tensor)
+                left, right = (value, other) if subtree == addition.left else (other, value)
+                out = other if sibling in self._own else value if mine else empty(value.numel(), value.dtype)
+                value = torch.add(left, right, out=out)
+            self._own.discard(sibling)
+            subtree, mine = addition.subtree, True
+        self._sums[subtree] = value
+        if mine:
+            self._own.add(subtree)
+        return value is contribution
+
+    def with_(self, shard: Shard, value: Tensor) -> dict[Subtree, Value]:
+        """What they would be with this contribution. Nothing changes here."""
+        sums = {**self._sums, leaf(shard): value}
+        for left, right, subtree in joined(sums, self._shards)[0]:
+            sums[subtree] = whole(sums.pop(left)) + whole(sums.pop(right))
+        return sums
+
+    def keep(self, shards: Collection[Shard]) -> None:
+        """Forget the partials of other shards. They are indivisible: raises StrategyError for a part of one."""
+        for subtree in list(self._sums):
+            wanted = sum(shard in shards for shard in range(subtree.lo, subtree.hi))
+            if wanted == 0:
+                del self._sums[subtree]
+                self._own.discard(subtree)
+            elif wanted < subtree.hi - subtree.lo:
+                raise StrategyError(f"the partial of shards {subtree.lo} to {subtree.hi - 1} was dealt to two members")

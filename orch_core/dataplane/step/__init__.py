@@ -1,0 +1,1 @@
+"""The gradient exchange of one step, from the first bucket to the barrier."""

@@ -1,0 +1,251 @@
+"""The barrier: the last exchange of every step, in which every member reports what its shards did.
+
+Everything that a step decides is a pure function of *all* parts, so every member decides the same. A part is sent only
+from inside its step; so a member that has applied a step knows that every member has finished the one before.
+"""
+
+import json
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+from msgspec import field
+
+from orch_core.contracts.cursor import NO_CUT, Cursor, Cut
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import Shard
+from orch_core.protocol.sharding.summation_tree import combine, leaf
+
+NOT_HERE = -1  # in place of a digest
+STATE_LOST = "the sync strategy lost some of its state"
+
+
+class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
+    """What one member reports. Each step makes one for every member, which a dataclass is too slow for."""
+
+    member: int  # its index in the view
+    shards: tuple[Shard, ...]  # that it carried
+    logged: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)
+    shares: Mapping[Shard, float] = field(default_factory=dict)  # of those that count more or less than 1 in a mean
+    counts: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)  # what each logged value is a sum of
+    weighed: bool = False  # by the script: then the step's shares add up to any number, not to that of the shards
+    presence: int = 0  # bit i: parameter i of the layout had a gradient in one of its shards
+    stop: bool = False
+    digests: tuple[int, ...] | None = None  # crc32 of each tensor of State(step), when this step is checked
+    reset: tuple[Shard, ...] = ()  # shards whose strategy state was lost
+    cost: int = 0  # of one of its passes, microseconds; 0: not known
+    cursor: Cursor | None = None  # where its script is
+    cut: Cut = NO_CUT  # the newest order to cut batches anew that it has heard
+    saves: int = 0  # the newest order to write a checkpoint that it would follow now
+    taste: int = 0  # a checksum of some of what it has read for shard 0; 0: not known
+    learnt: int = 0  # the same of shard 0's gradient, while a worker is awaited
+    inexact: str = ""  # why the weights depend on the workers, as far as it knows
+    said: str = ""  # what its script says to all others
+    forms: str = ""  # how far it is with a collective: see `transport.py`
+    misled: bool = False  # it has once sent a gradient too early: see `overlap.py`
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """States that drifted apart."""
+
+    index: int | None  # of the first digest that differs; None: they differ in number
+    groups: tuple[tuple[int, ...], ...]  # members that agree with each other, largest group first
+
+
+Parts = Sequence[BarrierPart]
+
+
+def means(parts: Parts, shards: int) -> dict[str, float]:
+    """Per name the canonical mean, in float64, over the samples of the shards that logged it. NaN and inf pass."""
+    return means_of(totals(parts, shards))
+
+
+def means_of(totals: Mapping[str, tuple[float, float]]) -> dict[str, float]:
+    return {name: total * (1.0 / count) if count else math.nan for name, (total, count) in totals.items()}
+
+
+def totals(parts: Parts, shards: int) -> dict[str, tuple[float, float]]:
+    """Per name the canonical sum of what was logged, each value times its weight, and the sum of the weights."""
+    shares = {shard: share for part in parts for shard, share in part.shares.items()}
+    counts = {shard: count for part in parts for shard, count in part.counts.items()}
+    sums: dict[str, dict[Shard, float]] = {}
+    weights: dict[str, dict[Shard, float]] = {}
+    for shard, values in sorted((item for part in parts for item in part.logged.items()), key=lambda item: item[0]):
+        for name, value in values.items():
+            weight = shares.get(shard, 1.0)
+            sums.setdefault(name, {})[shard] = value if shard in counts else value * weight
+            weights.setdefault(name, {})[shard] = counts[shard][name] if shard in counts else weight
+    return {name: (_sum(values, shards), sum(weights[name].values())) for name, values in sorted(sums.items())}
+
+
+def correction(parts: Parts, shards: int) -> float:
+    """What makes means over the shards those over what the script has weighed. 1 if it has not."""
+    if not any(part.weighed for part in parts):
+        return 1.0
+    shares = sorted((shard, part.shares.get(shard, 1.0)) for part in parts for shard in part.shards)
+    total = sum(share for _, share in shares)
+    return shards / total if total else 0.0
+
+
+def presence(parts: Parts) -> int:
+    """Bit i: parameter i had a gradient in some shard."""
+    bits = 0
+    for part in parts:
+        bits |= part.presence
+    return bits
+
+
+def stop(parts: Parts) -> bool:
+    return any(part.stop for part in parts)
+
+
+def reset(parts: Parts) -> tuple[Shard, ...]:
+    """All shards whose strategy state was lost in this step."""
+    return tuple(sorted(shard for part in parts for shard in part.reset))
+
+
+def strays(parts: Parts) -> tuple[int, ...]:
+    """Members whose scripts are at another place than the first member's. Empty unless the scripts differ."""
+    return tuple(part.member for part in parts if part.cursor != parts[0].cursor)
+
+
+def taste(parts: Parts) -> int:
+    """A checksum of what shard 0 has read; 0: not known."""
+    return max(part.taste for part in parts)
+
+
+def learnt(parts: Parts) -> int:
+    """A checksum of shard 0's gradient; 0: not known."""
+    return max(part.learnt for part in parts)
+
+
+def inexact(parts: Parts) -> str:
+    """Why the weights depend on the workers from this step on; "" if they do not."""
+    return next((part.inexact for part in parts if part.inexact), STATE_LOST if reset(parts) else "")
+
+
+def cut(parts: Parts) -> Cut:
+    """The newest order that all members have heard."""
+    return min((part.cut for part in parts), key=lambda cut: cut.number)
+
+
+def uncovered(parts: Parts, shards: int) -> tuple[int, ...]:
+    """Shards that no member or several members have carried. Empty unless there is a bug in orch."""
+    carried = [shard for part in parts for shard in part.shards]
+    return tuple(shard for shard in range(shards) if carried.count(Shard(shard)) != 1)
+
+
+def difference(parts: Parts) -> Difference | None:
+    """The first digest in which members differ; None if none does, or if this step is not checked. Who has digested
+    nothing there (NOT_HERE) does not differ."""
+    told = {part.member: part.digests for part in parts if part.digests is not None}
+    if len({len(digests) for digests in told.values()}) > 1:
+        return Difference(None, _grouped({member: len(digests) for member, digests in told.items()}))
+    for index, column in enumerate(zip(*told.values(), strict=True)):
+        here = {member: digest for member, digest in zip(told, column, strict=True) if digest != NOT_HERE}
+        if len({*here.values()}) > 1:
+            return Difference(index, _grouped(here))
+    return None
+
+
+_WIRE = msgspec.msgpack.Decoder(tuple[str, BarrierPart])  # `presence` apart: MessagePack's numbers end at 64 bits
+
+
+def pack(part: BarrierPart) -> bytes:
+    """For the barrier itself."""
+    try:
+        return msgspec.msgpack.encode((f"{part.presence:x}", msgspec.structs.replace(part, presence=0)))
+    except (UnicodeEncodeError, OverflowError):  # such as a file's name that is no UTF-8
+        return json.dumps(encode(part)).encode()
+
+
+def unpack(packed: bytes | bytearray) -> BarrierPart:
+    """The inverse of :func:`pack`. Raises MalformedMessage."""
+    try:
+        if packed.startswith(b"{"):
+            return decode(json.loads(packed))
+        present, part = _WIRE.decode(packed)
+        return msgspec.structs.replace(part, presence=int(present, 16))
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise MalformedMessage(f"a barrier part cannot be read: {error!r}") from error
+
+
+def encode(part: BarrierPart) -> dict[str, Any]:
+    """As JSON, for results that are fed or stored. Python's JSON keeps every float64, NaN and infinities too."""
+    return {
+        "version": 1,
+        "member": part.member,
+        "shards": list(part.shards),
+        "logged": [[shard, dict(values)] for shard, values in part.logged.items()],
+        "shares": [[shard, share] for shard, share in part.shares.items()],
+        "counts": [[shard, dict(values)] for shard, values in part.counts.items()],
+        "weighed": part.weighed,
+        "presence": f"{part.presence:x}",
+        "stop": part.stop,
+        "digests": None if part.digests is None else list(part.digests),
+        "reset": list(part.reset),
+        "cost": part.cost,
+        "cut": [part.cut.number, part.cut.shards],
+        "saves": part.saves,
+        "taste": part.taste,
+        "learnt": part.learnt,
+        "inexact": part.inexact,
+        "cursor": None if part.cursor is None else part.cursor.row,
+        **({"said": part.said} if part.said else {}),
+        **({"forms": part.forms} if part.forms else {}),
+        **({"misled": True} if part.misled else {}),
+    }
+
+
+def decode(raw: Any) -> BarrierPart:
+    """The inverse of :func:`encode`. Raises MalformedMessage."""
+    try:
+        if raw["version"] != 1:
+            raise MalformedMessage(f"a barrier part has version {raw['version']}; this program speaks version 1")
+        return BarrierPart(
+            member=int(raw["member"]),
+            shards=tuple(Shard(int(shard)) for shard in raw["shards"]),
+            logged={Shard(int(shard)): _floats(values) for shard, values in raw["logged"]},
+            shares={Shard(int(shard)): float(share) for shard, share in raw["shares"]},
+            counts={Shard(int(shard)): _floats(values) for shard, values in raw["counts"]},
+            weighed=bool(raw["weighed"]),
+            presence=int(raw["presence"], 16),
+            stop=bool(raw["stop"]),
+            digests=None if raw["digests"] is None else tuple(int(digest) for digest in raw["digests"]),
+            reset=tuple(Shard(int(shard)) for shard in raw["reset"]),
+            cost=int(raw["cost"]),
+            cut=Cut(*(int(number) for number in raw["cut"])),
+            saves=int(raw["saves"]),
+            taste=int(raw["taste"]),
+            learnt=int(raw.get("learnt", 0)),  # older checkpoints have none of these
+            inexact=str(raw.get("inexact", "")),
+            misled=bool(raw.get("misled")),
+            forms=str(raw.get("forms", "")),
+            said=str(raw.get("said", "")),
+            cursor=None if raw["cursor"] is None else Cursor.of(raw["cursor"]),
+        )
+    except (KeyError, TypeError, ValueError, AttributeError) as error:
+        raise MalformedMessage(f"a barrier part cannot be read: {error!r}") from error
+
+
+def _floats(values: Mapping[str, Any]) -> dict[str, float]:
+    return {str(name): float(value) for name, value in values.items()}
+
+
+def _sum(values: Mapping[Shard, float], shards: int) -> float:
+    total = combine({leaf(shard): value for shard, value in values.items()}, shards, lambda left, right: left + right)
+    return 0.0 if total is None else total
+
+
+def _grouped(values: Mapping[int, int]) -> tuple[tuple[int, ...], ...]:
+    groups: dict[int, list[int]] = {}
+    for member, value in values.items():
+        groups.setdefault(value, []).append(member)
+    return _largest_first(tuple(sorted(group)) for group in groups.values())
+
+
+def _largest_first(groups: Iterable[tuple[int, ...]]) -> tuple[tuple[int, ...], ...]:
+    return tuple(sorted(groups, key=lambda group: (-len(group), group)))

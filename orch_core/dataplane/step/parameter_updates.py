@@ -1,0 +1,67 @@
+"""New values of parameters, from the members that have updated them to those that have not.
+
+They are sent from where they lie, and arrive where they belong: a member writes them there even if the view ends before
+its barrier is through, because whoever sends them again sends the same bits.
+"""
+
+import functools
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError
+from orch_core.dataplane.reduce.rounds import Astray
+from orch_core.dataplane.tensors.buffer_pool import empty
+from orch_core.dataplane.wire.group import Group
+from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind, bytes_of
+
+Values = Mapping[int, Tensor]  # by parameter
+
+
+def exchange(group: Group, step: int, mark: int, sends: Mapping[int, Values], receives: Mapping[int, Values]) -> None:
+    """`sends` and `receives`: by member. Returns when everything is there. `mark`: a checksum of where the script is.
+    Raises ViewBroken, Astray, UnexpectedFrame, StrategyError."""
+    arrived: list[tuple[Tensor, Tensor]] = []
+    lasting: list[Tensor] = []  # until all frames are out
+    for member, values in receives.items():
+        if values:
+            fill = functools.partial(_fill, member=member, mark=mark, values=values, arrived=arrived)
+            group.expect(member, Key(Kind.UPDATE, step), fill)
+    for member, values in sends.items():
+        if values:
+            tensors = [tensor.detach().cpu().contiguous() for tensor in values.values()]
+            lasting += tensors
+            views = [bytes_of(tensor) for tensor in tensors]
+            length, signature = sum(len(view) for view in views), _signature(values)
+            group.send(member, Header(Kind.UPDATE, step, signature=signature, length=length, mark=mark), views)
+    group.run()
+    with torch.no_grad():
+        for parameter, value in arrived:
+            parameter.copy_(value)
+
+
+def _fill(header: Header, *, member: int, mark: int, values: Values, arrived: list[tuple[Tensor, Tensor]]) -> Fill:
+    if header.mark != mark:
+        raise Astray(member)
+    if header.signature != _signature(values) or header.length != sum(tensor.nbytes for tensor in values.values()):
+        raise StrategyError(
+            f"member {member} sends new values of other parameters than this one expects: optimizers must have the "
+            f"same parameters on every worker, and the strategy's owners() must be a pure function"
+        )
+    yield list(_targets(values.values(), arrived))
+
+
+def _targets(parameters: Iterable[Tensor], arrived: list[tuple[Tensor, Tensor]]) -> Iterable[memoryview]:
+    for parameter in parameters:
+        if parameter.device.type == "cpu" and parameter.is_contiguous():
+            yield bytes_of(parameter)
+        else:
+            value = empty(tuple(parameter.shape), parameter.dtype)
+            arrived.append((parameter, value))
+            yield bytes_of(value)
+
+
+def _signature(which: Sequence[int] | Values) -> int:
+    return zlib.crc32(str(list(which)).encode())

@@ -1,0 +1,1 @@
+"""The runtime for sync plugins that implement their own `reduce`."""

@@ -1,0 +1,1 @@
+"""Data types, memory layout and buffers of the tensors that workers exchange."""

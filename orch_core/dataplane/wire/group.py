@@ -1,0 +1,370 @@
+"""The links of one view, as the script thread sees them: frames out, frames in, one poll loop.
+
+::
+
+    group = Group(me, {peer_index: Link(sender=socket, receiver=socket), ...})   # after the hellos; group owns them
+    group.send(peer, header, buffers); group.expect(peer, key, fill); group.run()   # what the engine uses
+    blobs = group.exchange_blobs(Kind.RESULTS, step, {peer: Blob(header, tensors)}, [peer, ...])  # what the worker uses
+    group.abort()      # from any thread: the script's run() raises ViewBroken now or at its next call
+    group.close()      # from the script thread, when it is done: closes the file descriptors; idempotent
+
+A link is two connections: one on which we only send, one on which we only receive. A group knows members by their
+index in the view and nothing of hellos, ids or rules. After it has raised any exception it cannot be used any more.
+Errors: :class:`LinkLost` (a ViewBroken, with `.peer`) for a link that ended, ViewBroken after :meth:`Group.abort`,
+MalformedMessage (UnexpectedFrame) for a peer that sends something other than what is expected.
+"""
+
+import json
+import select
+import socket
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+from torch import Tensor
+
+from orch_core.contracts.errors import MalformedMessage, ViewBroken
+from orch_core.dataplane.tensors.buffer_pool import empty, empty_once
+from orch_core.dataplane.tensors.dtypes import DTYPES, name_of
+from orch_core.dataplane.wire.callback_queue import Errands
+from orch_core.dataplane.wire.spin_wait import Spinning, has_cores_for
+from orch_core.dataplane.wire.tcp import (
+    CAN_READ,
+    Fill,
+    Header,
+    Key,
+    Kind,
+    Receiver,
+    Sender,
+    UnexpectedFrame,
+    bytes_of,
+    is_quiet,
+    is_silent,
+    unreachable,
+)
+from orch_core.local.peer_memory import MOST_PIECES, Neighbour, Seal
+from orch_core.network.links import configure
+
+JSON_LIMIT = 64 * 1024 * 1024  # bytes of a blob's header
+LOOK_AFTER_MS = 500  # without any progress: ask the kernel whether the peers can be reached
+WAIT_NS = 100_000  # shorter waits are not recorded
+WAITS_LIMIT = 64  # recorded waits that were not taken yet
+OFFERED = (
+    Kind.PARTIALS,
+    Kind.SUM,
+    Kind.UPDATE,
+)  # they stay as they are until all members have taken part in the step's barrier
+OFFERED_FROM = 64 * 1024  # bytes
+BLOB_LIMIT = 1 << 40  # bytes of a blob's tensors, where the caller sets no lower limit
+
+End: TypeAlias = Sender | Receiver | Errands
+
+
+class LinkLost(ViewBroken):
+    """The link to the member with index `peer` ended or was reset; `silent`: nothing came back on it any more."""
+
+    def __init__(self, peer: int, why: str, *, silent: bool) -> None:
+        super().__init__(f"the link to member {peer} is lost: {why}")
+        self.peer = peer
+        self.silent = silent
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """Two connections with one other member."""
+
+    sender: socket.socket
+    receiver: socket.socket
+    neighbour: Neighbour | None = None  # if its memory can be read from here
+
+
+@dataclass(frozen=True, slots=True)
+class Blob:
+    """A message of any size: a JSON value and tensors, which arrive on the CPU."""
+
+    header: Any
+    tensors: Sequence[Tensor] = ()
+
+    @classmethod
+    def joined(cls, blobs: "Sequence[Blob]") -> "Blob":
+        """Several in one message."""
+        headers = [[blob.header, len(blob.tensors)] for blob in blobs]
+        return cls(headers, [tensor for blob in blobs for tensor in blob.tensors])
+
+    def split(self) -> "list[Blob]":
+        """What was joined."""
+        tensors = iter(self.tensors)
+        return [Blob(header, [next(tensors) for _ in range(count)]) for header, count in self.header]
+
+
+class Group:
+    """Connected sockets to every other member of a view."""
+
+    def __init__(self, me: int, links: Mapping[int, Link]) -> None:
+        self.me = me
+        self.peers = tuple(sorted(links))
+        self._links = dict(links)
+        self._senders = {
+            peer: Sender(peer, link.sender, CAN_READ if link.neighbour else 0) for peer, link in links.items()
+        }
+        self._receivers = {peer: Receiver(peer, link.receiver, link.neighbour) for peer, link in links.items()}
+        self._seal = Seal()
+        self._ends: list[End] = [self._senders[peer] for peer in self.peers]
+        self._ends += [self._receivers[peer] for peer in self.peers]
+        self._lock = threading.Lock()  # abort must not shut down a descriptor that close has freed
+        self._aborted = False
+        self._closed = False
+        self._errands: Errands | None = None
+        self._at_abort: list[Callable[[], None]] = []
+        self._waits: list[tuple[int, int]] = []
+        is_here = all(link.neighbour for link in links.values())
+        self._spinning = Spinning() if is_here and has_cores_for(self.members) else None
+        for sock in self._sockets():
+            configure(sock)
+
+    @property
+    def members(self) -> int:
+        return len(self.peers) + 1
+
+    @property
+    def aborted(self) -> bool:
+        return self._aborted
+
+    @property
+    def errands(self) -> Errands:
+        """Ask for them first while nobody is in :meth:`run`."""
+        if self._errands is None:
+            self._errands = Errands()
+            self._ends.append(self._errands)
+            self.at_abort(self._errands.ring)
+        return self._errands
+
+    def at_abort(self, act: Callable[[], None]) -> None:
+        """Have it called when the view ends, in any thread, and perhaps several times."""
+        self._at_abort.append(act)
+        if self._aborted:
+            act()
+
+    @property
+    def last_heard(self) -> dict[int, float]:
+        """Per peer, time.monotonic() when its last byte was read; at first, when the group was made."""
+        return {peer: receiver.last_heard for peer, receiver in self._receivers.items()}
+
+    @property
+    def bytes_sent(self) -> int:
+        return sum(sender.sent for sender in self._senders.values())
+
+    def take_waits(self) -> list[tuple[int, int]]:
+        """When this member had nothing to do but wait for others, since the last call: time.perf_counter_ns()."""
+        waits, self._waits = self._waits, []
+        return waits
+
+    def send(self, peer: int, header: Header, buffers: Sequence[memoryview] = ()) -> None:
+        """Queue a frame. The buffers must not change until :meth:`run` has returned, and those of kinds in `OFFERED`
+        not until the step's barrier is through or the group is closed."""
+        if header.length >= OFFERED_FROM and header.kind in OFFERED and self._receivers[peer].is_neighbour:
+            filled = [buffer for buffer in buffers if len(buffer)]
+            offer = self._seal.offer(filled) if len(filled) < MOST_PIECES else None
+            if offer is not None:
+                self._senders[peer].offer(header, len(filled), offer)
+                return
+        self._senders[peer].put(header, buffers)
+
+    def expect(self, peer: int, key: Key, fill: Callable[[Header], Fill]) -> None:
+        """`fill(header)` is called when the frame's header is there; it says where the bytes go, and may send."""
+        self._receivers[peer].expect(key, fill)
+
+    def run(
+        self,
+        sent: Callable[[], None] | None = None,
+        go_on: Callable[[], None] = lambda: None,
+        to_come: Callable[[Key], bool] = lambda key: False,
+        is_enough: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Drive all links at once until all that was queued is out and all that was expected is in.
+
+        `sent` is called once, when all is out and before anything more is read; `go_on` each time that all links have
+        moved what they could: it may send and expect more. A frame that nobody expects raises UnexpectedFrame, unless
+        `to_come(key)` says that it will be expected: its link is not read until then. When it `is_enough`, the rest is
+        left to the next call.
+        """
+        ready: Collection[End] = [end for end in self._ends if end.pending]
+        self._check()
+        while True:
+            for end in ready:
+                if sent is not None and not any(sender.pending for sender in self._senders.values()):
+                    sent()
+                    sent = None
+                self._pump(end)
+            go_on()
+            pending = [end for end in self._ends if end.pending]
+            if not pending or is_enough():
+                return
+            ready = [end for end in pending if not end.blocked]
+            if not ready:
+                ready = self._wait(self._moving(pending, to_come))
+            self._check()
+
+    def exchange_blobs(
+        self,
+        kind: Kind,
+        step: int,
+        sends: Mapping[int, Blob],
+        receives: Collection[int],
+        *,
+        limit: int = BLOB_LIMIT,
+    ) -> dict[int, Blob]:
+        """Send a blob to each peer in `sends`, receive one from each in `receives`, at the same time.
+
+        Raises MalformedMessage for more than `limit` bytes of tensors.
+        """
+        received: dict[int, Blob] = {}
+        for peer in receives:
+            self.expect(peer, Key(kind, step), lambda header, peer=peer: _fill_blob(header, limit, received, peer))  # type: ignore[misc]
+        packed: dict[int, tuple[bytes, list[memoryview]]] = {}
+        for peer, blob in sends.items():
+            text, views = packed.get(id(blob)) or packed.setdefault(id(blob), pack_blob(blob))
+            self.send(peer, Header(kind, step, length=len(text)), [memoryview(text), *views])
+        self.run()
+        return received
+
+    def tell_all(self, kind: Kind, step: int, text: bytes, sent: Callable[[], None] | None = None) -> list[bytearray]:
+        """Send a short message to every peer, and return theirs. `sent`: see :meth:`run`."""
+        received: list[bytearray] = []
+
+        def fill(header: Header) -> Fill:
+            received.append(_room_for_text(header))
+            yield [memoryview(received[-1])]
+
+        key, header, views = Key(kind, step), Header(kind, step, length=len(text)), [memoryview(text)]
+        for peer in self.peers:
+            self.expect(peer, key, fill)
+            self.send(peer, header, views)
+        self.run(sent)
+        return received
+
+    def quiet(self) -> frozenset[int]:
+        """Peers from which nothing comes back any more. Ask before :meth:`close`."""
+        return frozenset(peer for peer, link in self._links.items() if is_quiet(link.sender) or is_quiet(link.receiver))
+
+    def abort(self) -> None:
+        """End the view here; the peers see their links break, and end it, too. Any thread; returns at once;
+        idempotent."""
+        self._aborted = True
+        self._seal.break_()
+        for act in self._at_abort:
+            act()
+        with self._lock:
+            if not self._closed:
+                for sock in self._sockets():
+                    try:
+                        sock.shutdown(socket.SHUT_RDWR)
+                    except OSError:
+                        pass  # broken already
+
+    def close(self) -> None:
+        """Close the file descriptors. Only from the thread that calls :meth:`run`."""
+        self.abort()
+        with self._lock:
+            self._closed = True
+            for sock in self._sockets():
+                sock.close()
+        self._at_abort = []
+        for end in self._ends:
+            end.drop()
+
+    def _sockets(self) -> list[socket.socket]:
+        return [sock for link in self._links.values() for sock in (link.sender, link.receiver)]
+
+    def _check(self) -> None:
+        if self._aborted:
+            raise ViewBroken("the group of this view is closed")
+
+    def _pump(self, end: End) -> None:
+        if isinstance(end, Errands):
+            end.pump()
+            return
+        try:
+            end.pump()
+        except (OSError, EOFError) as error:
+            self._check()
+            raise LinkLost(end.peer, str(error), silent=is_silent(error)) from error
+        except MalformedMessage as error:
+            raise MalformedMessage(f"member {end.peer}: {error}") from error
+
+    def _moving(self, blocked: list[End], to_come: Callable[[Key], bool]) -> list[End]:
+        """The ends that can go on: a link is not read while its peer is ahead of this member."""
+        moving = [end for end in blocked if not isinstance(end, Receiver) or end.early is None]
+        for end in blocked:
+            if isinstance(end, Receiver) and end.early is not None and not (moving and to_come(end.early)):
+                self._check()
+                raise UnexpectedFrame(end.early, end.expected, end.peer)
+        return moving
+
+    def _wait(self, blocked: Sequence[End]) -> list[End]:
+        poll = select.poll()
+        by_fd = {end.sock.fileno(): end for end in blocked}
+        for fd, end in by_fd.items():
+            poll.register(fd, select.POLLOUT if isinstance(end, Sender) else select.POLLIN)
+        began = time.perf_counter_ns()
+        spinning = self._spinning if self._errands is None or not self._errands.pending else None  # a thread computes
+        ready = () if spinning is None else spinning.until(lambda: poll.poll(0))
+        while not (ready := ready or poll.poll(LOOK_AFTER_MS)):
+            for end in blocked:
+                if isinstance(end, Errands):
+                    end.check()
+                elif isinstance(end, Sender) and (why := unreachable(end.sock)):
+                    raise LinkLost(end.peer, why, silent=True)
+        ended = time.perf_counter_ns()
+        if ended - began >= WAIT_NS and len(self._waits) < WAITS_LIMIT:
+            self._waits.append((began, ended))
+        return [by_fd[fd] for fd, _ in ready]
+
+
+def pack_blob(blob: Blob) -> tuple[bytes, list[memoryview]]:
+    """Its JSON and its tensors' bytes. Raises MalformedMessage for a header that is too long."""
+    tensors = [tensor.detach().contiguous().cpu() for tensor in blob.tensors]
+    specs = [(name_of(tensor.dtype), list(tensor.shape)) for tensor in tensors]
+    text = json.dumps({"header": blob.header, "tensors": specs}, separators=(",", ":"), sort_keys=True).encode()
+    if len(text) > JSON_LIMIT:
+        raise MalformedMessage(f"a header of {len(text)} bytes is larger than {JSON_LIMIT}")
+    return text, [bytes_of(tensor) for tensor in tensors]
+
+
+def _room_for_text(header: Header) -> bytearray:
+    if header.length > JSON_LIMIT:
+        raise MalformedMessage(f"{header.key} has a header of {header.length} bytes, more than {JSON_LIMIT}")
+    return bytearray(header.length)
+
+
+def _fill_blob(header: Header, limit: int, received: dict[int, Blob], peer: int) -> Fill:
+    text = _room_for_text(header)
+    yield [memoryview(text)]
+    value, tensors = read_specs(text, limit, str(header.key), seldom=header.kind is Kind.STATE)
+    yield [bytes_of(tensor) for tensor in tensors]
+    received[peer] = Blob(value, tensors)
+
+
+def read_specs(text: bytes | bytearray, limit: int, what: str, *, seldom: bool) -> tuple[Any, list[Tensor]]:
+    """A blob's header and uninitialised tensors for its contents. Their memory is kept for later blobs, unless they
+    come `seldom`. Raises MalformedMessage."""
+    try:
+        raw = json.loads(text)
+        specs = [(DTYPES[name], [int(size) for size in shape]) for name, shape in raw["tensors"]]
+        value = raw["header"]
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise MalformedMessage(f"{what} has a header that cannot be read: {error!r}") from error
+    size = 0
+    for dtype, shape in specs:
+        count = dtype.itemsize
+        for extent in shape:
+            if extent < 0:
+                raise MalformedMessage(f"{what} declares a tensor of shape {shape}")
+            count *= extent
+        size += count
+    if size > limit:
+        raise MalformedMessage(f"{what} declares {size} bytes of tensors, more than {limit}")
+    make = empty_once if seldom else empty
+    return value, [make(shape, dtype) for dtype, shape in specs]

@@ -1,0 +1,1 @@
+"""The division of a checkpoint into parts, and the retention policy."""

@@ -1,0 +1,78 @@
+"""The summary of a job, made in one way for ``orch run`` and for a job of one under plain Python. Pure."""
+
+import json
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Document, Failure
+from orch_core.contracts.cursor import Cursor, shown
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.contracts.status import Progress
+from orch_core.contracts.summary import Summary, ViewSummary
+
+INTERRUPTED = 130  # also the exit code of a process that was told to end before its job
+
+
+def summarize(
+    spec: JobSpec,
+    document: Document | None,
+    progress: Progress | None,
+    status: JobStatus,
+    started_at: float,
+    ended_at: float,
+    *,
+    failure: Failure | None = None,
+    left: bool = False,
+) -> Summary:
+    """The job as `--summary` shows it, however it ended. Times are Unix seconds."""
+    document = document or Document(job=spec, started_at=started_at)
+    progress = progress or Progress()
+    finished = document.finished
+    steps = finished.steps if finished else int(progress.step)
+    here = steps - document.resumed_at
+    cursor = (finished.cursor if finished else progress.cursor) or Cursor(spec.shards)
+    first_at = document.first_step_at
+    last_at = next((e.at for e in reversed(document.events) if e.kind == "finished"), ended_at)
+    trained_s = last_at - first_at if first_at is not None else 0.0
+    return Summary(
+        job=spec.name,
+        status=status,
+        steps=steps,
+        epochs=cursor.epoch,
+        samples=cursor.samples,
+        fill=0,
+        shards=spec.shards,
+        cuts=shown(finished.cuts) if finished and finished.cuts else str(spec.shards),
+        seed=spec.seed,
+        bit_exact=finished.bit_exact if finished else True,
+        inexact=finished.inexact if finished else "",
+        weights_sha256=finished.weights_sha256 if finished else None,
+        final=finished.final if finished else progress.means,
+        wall_s=round(ended_at - started_at, 3),
+        first_step_s=round(first_at - started_at, 3) if first_at is not None else None,
+        steps_per_s=round((here - 1) / trained_s, 3) if here > 1 and trained_s > 0 else 0.0,
+        resumed_at=document.resumed_at,
+        lost_steps=document.lost_steps,
+        views=tuple(
+            ViewSummary(view.number, view.workers, view.reason, view.at_step, view.at_s) for view in document.views
+        ),
+        recoveries=document.recoveries,
+        restarts=document.restarts,
+        leader_changes=document.leader_changes,
+        evaluated=progress.evaluated,
+        evaluated_at=progress.evaluated_at,
+        failure=failure,
+        left=left,
+    )
+
+
+def exit_code(status: JobStatus, failure: Failure | None) -> int:
+    """Of `orch run`, and of every other process that ends with its job."""
+    if status is JobStatus.FAILED:
+        return failure.exit_code if failure is not None and failure.exit_code else 1
+    return INTERRUPTED if status is JobStatus.INTERRUPTED else 0
+
+
+def summary_json(summary: Summary) -> bytes:
+    """The summary as strict JSON for people and programs."""
+    told = {"version": summary.version, **codec.to_json(summary)}
+    return (json.dumps(told, indent=2, ensure_ascii=False, allow_nan=False) + "\n").encode()

@@ -1,0 +1,1 @@
+"""The decisions of the leading coordinator, as pure functions of the cluster state and of reports."""

@@ -1,0 +1,174 @@
+"""Finds workers that are stuck in the user's code: in a deadlock, an endless loop, or a call that never returns.
+
+The process of such a worker runs and its keeper answers, so it is neither dead nor silent. It is found because *others
+wait for it*: they have finished the open step's passes, and it makes no progress, in a pass or between two steps. Slow
+is not stuck: user code may be slow on all members. So a member's clock starts when the first of the others begins to
+wait, and by default it runs for the longest of
+
+* 10 s, and 20 of the job's usual steps, and
+* the longest time that any of the waiting members itself has made no progress since the step before.
+
+So if an evaluation between two epochs takes minutes on all members, it may take one of them twice as long. With
+``--step-timeout`` the user sets the time, and the member is replaced: its agent takes its stacks and kills it. The
+waiting members hold the state, so the last holder is never killed. A life that was killed on a shard in this way counts
+as any other that a signal has ended there (`lives._poison`). If the only member that is left is stuck on such a shard,
+too, the job ends, because nobody else could go on.
+
+If *all* members hang, none of them waits for another one, and none is called stuck: `orch run` then shows for how long
+there was no step, and where each worker is.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import Document, Failure, Stuck, View, amended
+from orch_core.contracts.ids import Shard, Step, WorkerId
+from orch_core.contracts.status import Phase, ProcessState, Stacks, WorkerStatus
+from orch_core.protocol.leader.failure_detector import Heard, Observed, is_stale
+
+PATIENCE_S = 10.0
+PATIENCE_STEPS = 20
+STACKS_S = 3.0  # if the agent has not sent the stacks by then, the event is published without them
+
+Where = tuple[Step, Shard | None]  # None: between two steps, `Step` is the next one
+
+
+def tell(document: Document, observed: Observed, wall: float) -> Document:
+    """Publish an event for each newly stuck worker, as soon as its agent has sent its stacks or has nothing to send."""
+    entries = []
+    for entry in document.stuck:
+        stacks, is_over = _stacks(entry, observed)
+        if not entry.told and (is_over or wall - entry.at >= STACKS_S):
+            entry = replace(entry, told=True, frame=stacks.frame)
+            text = _text(entry, stacks)
+            document = document.told(wall, "stuck", text, entry.worker, step=entry.made, stacks=stacks.text)
+        entries.append(entry)
+    return amended(document, stuck=tuple(entries))
+
+
+def find(document: Document, observed: Observed, now: float, wall: float) -> tuple[Document, float | None]:
+    """The document with the workers that are stuck now, and when to look again."""
+    view = document.view
+    entries = [e for e in document.stuck if _is_still(e, document, observed, now)]
+    looks = [now + e.at + STACKS_S - wall for e in entries if not e.told]
+    if view is not None and document.formed == view.number:
+        for worker, due in _waited_for(document, view, observed, now):
+            if any(e.worker == worker for e in entries):
+                continue
+            if now < due:
+                looks.append(due)
+                continue
+            entries.append(_entry(worker, document, observed, now, wall))
+        document, due_alone = _judge_the_last(document, view, observed, now)
+        looks += [] if due_alone is None else [due_alone]
+    return amended(document, stuck=tuple(entries)), min(looks, default=None)
+
+
+def where(heard: Heard[WorkerStatus], observed: Observed, now: float) -> Where | None:
+    """Where its script is in the user's code; None if it waits for others, or has finished training.
+
+    A running process that sends no status is blocked in a call that holds the GIL, whatever its last status says.
+    """
+    status = heard.status
+    if status.phase is not Phase.TRAINING or status.applied is None or status.left is not None:
+        return None
+    if status.computing is None and status.entered is not None and not _is_mute(status.worker, observed, now):
+        return None
+    return Step(status.applied + 1), status.computing
+
+
+def _is_mute(worker: WorkerId, observed: Observed, now: float) -> bool:
+    found = observed.report(worker)
+    return found is not None and found[0].state is ProcessState.RUNNING and is_stale(worker, observed, now)
+
+
+def _waited_for(document: Document, view: View, observed: Observed, now: float) -> Iterator[tuple[WorkerId, float]]:
+    """Members in the user's code for which others wait, and when each of them counts as stuck."""
+    living = [h for w in view.workers if w not in document.dead and (h := observed.workers.get(w)) is not None]
+    for heard in living:
+        place = where(heard, observed, now)
+        if place is None:
+            continue
+        waiting = [other for other in living if _waits_in(other, view, observed, now, place[0])]
+        if waiting:
+            since = max(heard.moved_at, min((other.moved_at for other in waiting), default=0.0))
+            yield heard.status.worker, since + _patience_s(document, waiting)
+
+
+def _waits_in(heard: Heard[WorkerStatus], view: View, observed: Observed, now: float, step: Step) -> bool:
+    """It has done its part of that step, and waits for the others."""
+    status = heard.status
+    is_in = status.phase is Phase.TRAINING and status.view == view.number and status.broken != view.number
+    is_there = status.entered is not None and status.entered >= step and status.computing is None
+    return is_in and is_there and where(heard, observed, now) is None
+
+
+def _patience_s(document: Document, waiting: Iterable[Heard[WorkerStatus]]) -> float:
+    if document.job.step_timeout_s is not None:
+        return document.job.step_timeout_s
+    steps_s = [PATIENCE_STEPS / h.status.steps_per_s for h in waiting if h.status.steps_per_s]
+    return max([PATIENCE_S, *steps_s, *(h.longest_s for h in waiting)])
+
+
+def _entry(worker: WorkerId, document: Document, observed: Observed, now: float, wall: float) -> Stuck:
+    heard = observed.workers[worker]
+    place = where(heard, observed, now)
+    assert place is not None
+    return Stuck(
+        worker=worker,
+        step=place[0],
+        shard=place[1],
+        at=wall,
+        for_s=round(now - heard.moved_at, 1),
+        replaced=document.job.step_timeout_s is not None,
+        made=heard.status.made,
+    )
+
+
+def _is_still(entry: Stuck, document: Document, observed: Observed, now: float) -> bool:
+    view = document.view
+    if view is None or entry.worker not in view.workers or entry.worker in document.dead:
+        return False
+    heard = observed.workers.get(entry.worker)  # None: a new leader has not heard it yet
+    return heard is None or where(heard, observed, now) == (entry.step, entry.shard)
+
+
+def _judge_the_last(document: Document, view: View, observed: Observed, now: float) -> tuple[Document, float | None]:
+    """Fail the job if the only member that is left is stuck on a shard that has held up another one before."""
+    living = [w for w in view.workers if w not in document.dead]
+    heard = observed.workers.get(living[0]) if len(living) == 1 else None
+    place = where(heard, observed, now) if heard is not None else None
+    timeout_s = document.job.step_timeout_s
+    if heard is None or place is None or timeout_s is None:
+        return document, None
+    made, shard = heard.status.made, place[1]
+    earlier = [d.worker for d in document.deaths if d.stuck and (d.step, d.shard) == (made, shard)]
+    if not earlier:
+        return document, None
+    if now < heard.moved_at + timeout_s:
+        return document, heard.moved_at + timeout_s
+    message = (
+        f"{living[0]}, the last worker that has the state, hangs in shard {shard} of step {made}, as "
+        f"{', '.join(earlier)} did: check its samples, and what the script waits for there"
+    )
+    return replace(document, failure=Failure(living[0], "poison", message, step=made, shard=shard)), None
+
+
+def _stacks(entry: Stuck, observed: Observed) -> tuple[Stacks, bool]:
+    """What its agent has sent, and whether that is all."""
+    nothing = Stacks(entry.step, entry.shard)
+    found = observed.report(entry.worker)
+    if found is None:
+        return nothing, False
+    stacks = found[0].stacks
+    if stacks is not None and (stacks.step, stacks.shard) == (entry.step, entry.shard):
+        return stacks, True
+    return nothing, found[0].state is ProcessState.EXITED
+
+
+def _text(entry: Stuck, stacks: Stacks) -> str:
+    step, shard = (stacks.note.step, stacks.note.shard) if stacks.note is not None else (entry.made, entry.shard)
+    place = f"in shard {shard} of step {step}" if shard is not None else f"before step {step}"
+    frame = f", at {entry.frame}" if entry.frame else ""
+    end = "it is killed and replaced" if entry.replaced else "the others wait for it"
+    return f"{entry.worker} has hung {place} for {entry.for_s:.0f} s{frame}: {end}"

@@ -1,0 +1,106 @@
+"""What the leader can see of a partition, as events with durations.
+
+A partition is known from its effects: no status of a member arrives, two living members cannot exchange hellos, or a
+coordinator does not answer the leader. It is *healed* when the place is in a formed view again, or both places are, or
+when the coordinator answers. Dead and stopped processes do not count, because their agents report them.
+
+Processes on the other side can commit nothing, and report the loss of the leader themselves: see `rpc.absence`.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+
+from orch_core.contracts.cluster_state import Document, Partition
+from orch_core.contracts.ids import PlaceId, WorkerId, place_and_life, worker_order
+from orch_core.protocol.leader.failure_detector import (
+    SILENCE_S,
+    Observed,
+    broken_pairs,
+    doubtful_until,
+    is_stopped,
+    silent_at,
+)
+
+OPEN_LIMIT = 64
+
+
+@dataclass(frozen=True, slots=True)
+class _Seen:
+    """A partition as it is seen now."""
+
+    ends: tuple[str, ...]  # a place, two places, or a coordinator
+    text: str
+    worker: WorkerId | None = None
+
+
+def watch(before: Document, document: Document, observed: Observed, now: float, wall: float) -> Document:
+    """The document with the partitions that have begun or healed. `before`: the document when `observed` was heard."""
+    known, present = {p.ends for p in document.partitions}, list(_seen(before, observed, now))
+    for seen in present:
+        if seen.ends in known or len(document.partitions) >= OPEN_LIMIT:
+            continue
+        opened = (*document.partitions, Partition(seen.ends, wall))
+        document = replace(document, partitions=opened).told(wall, "partition", seen.text, seen.worker, ends=seen.ends)
+        known.add(seen.ends)
+        if seen.worker is not None and document.view is not None and seen.worker in document.view.workers:
+            waits = f"the job waits for {seen.worker}, because it may be the last worker that has the state"
+            document = document.told(wall, "waiting", f"{waits}; {way_out(seen.worker)}", seen.worker)
+    for partition in document.partitions:
+        if partition.ends in {seen.ends for seen in present}:
+            continue
+        if (text := _healed(partition, document, observed)) is not None:
+            took_s = round(wall - partition.since, 3)
+            left = tuple(p for p in document.partitions if p is not partition)
+            told = f"{text} after {took_s:.1f} s"
+            document = replace(document, partitions=left).told(wall, "healed", told, took_s=took_s, ends=partition.ends)
+    return document
+
+
+def unheard_members(document: Document, observed: Observed, now: float) -> Sequence[WorkerId]:
+    """Those of which nothing arrives, and no agent knows why."""
+    members = document.view.workers if document.view is not None else ()
+    return [
+        w for w in members if w not in document.dead and now >= silent_at(w, observed) and not is_stopped(w, observed)
+    ]
+
+
+def way_out(worker: WorkerId) -> str:
+    """If the job waits for a member that is not heard."""
+    return f"if you know that it is dead, type orch evict {worker} --dead"
+
+
+def _seen(document: Document, observed: Observed, now: float) -> Iterable[_Seen]:
+    view, unheard = document.view, unheard_members(document, observed, now)
+    for worker in unheard:
+        host = next((f" on {p.host}" for p in document.places if p.worker == worker and p.host), "")
+        text = f"{worker}{host} has not reported for {SILENCE_S:.0f} s: its network or its host has failed"
+        yield _Seen((place_and_life(worker)[0],), text, worker)
+    if view is not None:
+        for pair in broken_pairs(view, observed, {*document.dead, *unheard}):
+            if all(_speaks(worker, observed, now) for worker in pair):
+                one, other = sorted(pair, key=worker_order)
+                ends = (place_and_life(one)[0], place_and_life(other)[0])
+                yield _Seen(ends, f"{one} and {other} cannot reach each other")
+    for replica in sorted(observed.unheard):
+        yield _Seen(
+            (replica,), f"coordinator {replica} does not answer the leader: it is dead, or its network has failed"
+        )
+
+
+def _speaks(worker: WorkerId, observed: Observed, now: float) -> bool:
+    return worker in observed.workers and doubtful_until(worker, observed, now) is None
+
+
+def _healed(partition: Partition, document: Document, observed: Observed) -> str | None:
+    """What has healed, or None while it has not. A partition also ends when its place is not wanted any more."""
+    places = [PlaceId(end) for end in partition.ends if end in {p.id for p in document.places}]
+    if not places:
+        return None if set(partition.ends) & observed.unheard else f"coordinator {partition.ends[0]} answers again"
+    seats, view = document.seats, document.view
+    if any(place not in seats for place in places):
+        return f"{' and '.join(partition.ends)}: the partition ended with the removal of a worker"
+    whole = view is not None and document.formed == view.number
+    present = {place_and_life(worker)[0] for worker in view.workers} if view is not None else set()
+    if not whole or not present.issuperset(places):
+        return None
+    return f"{places[0]} is back" if len(places) == 1 else f"{' and '.join(places)} can reach each other again"

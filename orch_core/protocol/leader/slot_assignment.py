@@ -1,0 +1,275 @@
+"""Assignments: which agent of several fills which place, and with which life.
+
+Agents offer to run some workers, in places that they name or in any. The leader assigns each wanted place to one of
+them, together with the number of the one life that it may start there. So no life is ever started twice, even by an
+agent that was cut off. This costs one commit between a death and the next life:
+
+* the life after that is allowed when the document shows the assigned one as gone;
+* a *lost* agent, one that has been silent for LOST_S, keeps a place as long as a member may live there. When that
+  member is gone, or if there was none, the place goes to another agent, and its life number skips the one that the lost
+  agent may have started. A worker that reports under a skipped number is not part of the job: its agent kills it.
+
+Places are shared out host by host, so that workers that follow each other in a view share one: then fewer partial sums
+cross the network. That changes no bits, which depend on the shards alone.
+
+The main worker's script may do more than the others', so its place should not stay empty. But whoever makes room for it
+has to start again. So it waits for another host: as long as one is on its way, and MAIN_S in any case. After that the
+highest place makes room, and also when training is over, because then nobody is held up.
+
+`lives` and `views` decide whether a member is gone. The last one that holds the state never counts as gone because it
+is silent: it may be training where nobody hears it, and a new life elsewhere would prove it dead. So its place stays
+where it is until its agent, or an operator, says that it is dead.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import Assignment, Document, Ending, LifeState, Place, amended
+from orch_core.contracts.ids import MAIN, AgentId, PlaceId, WorkerId, place_and_life
+from orch_core.contracts.status import AgentProgress, Offer
+from orch_core.protocol.leader.failure_detector import STALL_S, TICK_S, Observed
+
+LOST_S = 3.0
+MAIN_S = 60.0  # from the loss of the main worker's host: many platforms have replaced one by then
+NOBODY = AgentId("")
+CLAIM_S = 2 * LOST_S  # a place that has been another agent's for this long stays with that agent
+
+
+def assign(
+    document: Document, observed: Observed, now: float, wall: float, *, trained: bool = False
+) -> tuple[Document, float | None]:
+    """The document with its places assigned to agents, and when to look again. `now`: seconds of the judge's clock;
+    `wall`: Unix time. `trained`: all members have left their loops."""
+    offers = _offers(observed, now)
+    if not (offers or document.assignments) or document.finished is not None or document.failure is not None:
+        return document, None
+    held, lives = {a.place: a for a in document.assignments}, {p.id: p for p in document.places}
+    waiting, load = _waiting(document, offers, observed, now)
+    for place in {*document.seats} - {*waiting}:
+        held[place] = amended(held[place], life=max(held[place].life, _next_life(lives.get(place))))
+    chosen = _share_out(waiting, document.seats, held, offers, load)
+    again = _next_loss(observed, now)
+    if MAIN in waiting and MAIN not in chosen:
+        until = now if trained else _main_waits_until(held, observed, now)
+        if now < until:
+            again = min(until, math.inf if again is None else again)
+        else:
+            document, agent = _make_room(document, held, offers, wall)
+            chosen |= {} if agent is None else {MAIN: agent}
+    for place, agent in chosen.items():
+        newest = lives.get(place)
+        skipped = held[place].life if place in held else 0
+        held[place] = Assignment(place, agent, max(_life(newest), skipped) + 1)
+        document = _forsaken(document, newest).told(
+            wall, "assigned", f"{place} is assigned to host {_host(agent, observed)}"
+        )
+    assignments = tuple(sorted(held.values(), key=lambda a: int(a.place[1:])))
+    return replace(document, assignments=assignments), None if again == math.inf else again
+
+
+def has_agent(place: PlaceId, document: Document, observed: Observed, now: float) -> bool:
+    """Whether a worker can be started in this place: its agent is not lost, or there is only one agent, which fills all
+    places."""
+    return not document.assignments or any(
+        a.place == place and now <= _lost_at(a.agent, observed) for a in document.assignments
+    )
+
+
+def can_make_room(document: Document, observed: Observed, now: float) -> bool:
+    """For the main worker, if its host is lost and no other one comes."""
+    return _giving(document, {a.place: a for a in document.assignments}, _offers(observed, now)) is not None
+
+
+def unhosted(document: Document, observed: Observed, now: float) -> int:
+    """How many workers wait for a host. An agent that is the only one fills all places."""
+    if any(heard.status.offer is None for heard in observed.agents.values()):
+        return 0
+    return len(_waiting(document, _offers(observed, now), observed, now)[0])
+
+
+def _waiting(
+    document: Document, offers: Mapping[AgentId, Offer], observed: Observed, now: float
+) -> tuple[Sequence[PlaceId], Counter[AgentId]]:
+    """The places that need an agent, and how many of the others each one has."""
+    held, lives = {a.place: a for a in document.assignments}, {p.id: p for p in document.places}
+    load: Counter[AgentId] = Counter()
+    waiting = []
+    for place in document.seats:
+        current = held.get(place)
+        if current is None or _is_free(current, lives.get(place), offers, load, observed, now):
+            waiting.append(place)
+        else:
+            load[current.agent] += 1
+    return waiting, load
+
+
+def _share_out(
+    waiting: Sequence[PlaceId],
+    seats: Sequence[PlaceId],
+    held: Mapping[PlaceId, Assignment],
+    offers: Mapping[AgentId, Offer],
+    load: Counter[AgentId],
+) -> dict[PlaceId, AgentId]:
+    """An agent for each place that one has named, and for as many of the others as there is room for.
+
+    All agents are used to the same extent. Each gets places that follow each other, after one that it has if possible.
+    """
+    chosen = {
+        place: min(by) for place in waiting if (by := [a for a, offer in offers.items() if place in offer.places])
+    }
+    others = [place for place in waiting if place not in chosen]
+    shares: Counter[AgentId] = Counter()
+    for _ in others:
+        free = [a for a, offer in offers.items() if not offer.places and load[a] + shares[a] < offer.workers]
+        if free:
+            shares[min(free, key=lambda a: ((load[a] + shares[a]) / offers[a].workers, a))] += 1
+    before = NOBODY
+    for place in seats:
+        if place in others and shares.total():
+            chosen[place] = before if shares[before] else min(shares, key=lambda agent: (-shares[agent], agent))
+            shares[chosen[place]] -= 1
+        before = chosen.get(place, NOBODY) if place in waiting else held[place].agent
+    return chosen
+
+
+def _main_waits_until(held: Mapping[PlaceId, Assignment], observed: Observed, now: float) -> float:
+    """Until then another host may come for it."""
+    if any(heard.status.coming and now <= _lost_at(agent, observed) for agent, heard in observed.agents.items()):
+        return math.inf
+    return _lost_at(held[MAIN].agent, observed) + MAIN_S if MAIN in held else now
+
+
+def _make_room(
+    document: Document, held: dict[PlaceId, Assignment], offers: Mapping[AgentId, Offer], wall: float
+) -> tuple[Document, AgentId | None]:
+    """The agent of the highest place, once that is empty. Before that, the worker there is asked to leave."""
+    giving = _giving(document, held, offers)
+    if giving is None:
+        return document, None
+    newest = _newest(giving.place, document)
+    if newest is None or newest.state is LifeState.GONE:
+        held[giving.place] = replace(giving, agent=NOBODY)
+        return document, giving.agent
+    if newest.worker not in document.draining:
+        text = f"{newest.worker} makes room for the main worker, {MAIN}, whose host is lost"
+        document = replace(document, draining=(*document.draining, newest.worker)).told(wall, "drain", text)
+    return document, None
+
+
+def _giving(
+    document: Document, held: Mapping[PlaceId, Assignment], offers: Mapping[AgentId, Offer]
+) -> Assignment | None:
+    """The highest place whose agent could run the main worker instead. The last member cannot leave before that has
+    started, and so does not count."""
+    for place in reversed(document.worker_seats):
+        mine, newest = held.get(place), _newest(place, document)
+        if place == MAIN or mine is None or mine.agent not in offers or offers[mine.agent].places:
+            continue
+        worker = None if newest is None or newest.state is LifeState.GONE else newest.worker
+        if offers[mine.agent].workers and (worker is None or {*document.living_members} - {worker}):
+            return mine
+    return None
+
+
+def heard_agents(document: Document, observed: Observed, now: float) -> tuple[AgentProgress, ...]:
+    """Those that are not lost, and do not leave."""
+    seats = document.seats
+    held = Counter(a.agent for a in document.assignments if a.place in seats)
+    offers = _offers(observed, now)
+    return tuple(
+        AgentProgress(_host(agent, observed), _room(offer), held[agent])
+        for agent, offer in offers.items()
+        if _room(offer)
+    )
+
+
+def conflict(document: Document, agent: AgentId, places: Collection[PlaceId]) -> Assignment | None:
+    """A place that `agent` names and another one fills."""
+    return next((a for a in document.assignments if a.place in places and a.agent != agent), None)
+
+
+def forgotten(document: Document, observed: Observed, now: float) -> Collection[AgentId]:
+    """Agents that have been lost for long and have no place. A job may run for months, and each start of `orch worker`
+    may be a new agent."""
+    held = {a.agent for a in document.assignments}
+    offering = [agent for agent, heard in observed.agents.items() if heard.status.offer is not None]
+    return [agent for agent in offering if agent not in held and now > _lost_at(agent, observed) + STALL_S]
+
+
+def is_superseded(worker: WorkerId, document: Document) -> bool:
+    """Its number was skipped, and the document does not know it: nobody had heard it when its place was reassigned."""
+    place, life = place_and_life(worker)
+    assigned = next((a.life for a in document.assignments if a.place == place), 0)
+    return life < assigned and all(p.worker != worker for p in document.places)
+
+
+def _is_free(
+    current: Assignment,
+    newest: Place | None,
+    offers: Mapping[AgentId, Offer],
+    load: Mapping[AgentId, int],
+    observed: Observed,
+    now: float,
+) -> bool:
+    """Whether the place may go to another agent."""
+    lost = now > _lost_at(current.agent, observed)
+    if newest is None or newest.state is LifeState.GONE:
+        offer = offers.get(current.agent)
+        return lost or (offer is not None and load[current.agent] >= _room(offer))
+    waits = newest.state in (LifeState.STARTING, LifeState.READY)
+    return lost and waits and now > _last_word(newest.worker, observed) + LOST_S
+
+
+def _lost_at(agent: AgentId, observed: Observed) -> float:
+    """When it counts as lost, if nothing more is heard of it. A new leader has heard nobody yet."""
+    heard = observed.agents.get(agent)
+    return max(heard.at if heard is not None else observed.leading_since, observed.leading_since) + LOST_S
+
+
+def _forsaken(document: Document, newest: Place | None) -> Document:
+    """A life that was not a member yet is lost with its agent. If it is heard again, it no longer belongs to the
+    job."""
+    if newest is None or newest.state is LifeState.GONE:
+        return document
+    gone = replace(newest, state=LifeState.GONE, why="lost with its host", ended=Ending.DIED)
+    return replace(document, places=tuple(gone if p.id == gone.id else p for p in document.places))
+
+
+def _host(agent: AgentId, observed: Observed) -> str:
+    return observed.agents[agent].status.host
+
+
+def _newest(place: PlaceId, document: Document) -> Place | None:
+    return next((p for p in document.places if p.id == place), None)
+
+
+def _life(newest: Place | None) -> int:
+    return 0 if newest is None else place_and_life(newest.worker)[1]
+
+
+def _next_life(newest: Place | None) -> int:
+    """The life that an agent may start in a place that it has already."""
+    return _life(newest) + (newest is None or newest.state is LifeState.GONE)
+
+
+def _offers(observed: Observed, now: float) -> Mapping[AgentId, Offer]:
+    """The offers of the agents that are not lost."""
+    found = {agent: heard for agent, heard in observed.agents.items() if now <= _lost_at(agent, observed)}
+    return {agent: heard.status.offer for agent, heard in found.items() if heard.status.offer is not None}
+
+
+def _room(offer: Offer) -> int:
+    return len(offer.places) or offer.workers
+
+
+def _last_word(worker: WorkerId, observed: Observed) -> float:
+    heard = observed.workers.get(worker)
+    return max(heard.at if heard else observed.leading_since, observed.leading_since)
+
+
+def _next_loss(observed: Observed, now: float) -> float | None:
+    offering = [agent for agent, heard in observed.agents.items() if heard.status.offer is not None]
+    losses = [_lost_at(agent, observed) + TICK_S for agent in offering]
+    return min((at for at in losses if at > now), default=None)

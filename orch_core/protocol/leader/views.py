@@ -1,0 +1,461 @@
+"""The next view: which members stay, which go and why, which workers join; and when a view is formed.
+
+The keep rule, which ensures that no step is lost:
+
+* while a formed member of the present view lives, the next view keeps one;
+* if all of them are certainly dead, it keeps one that says it holds the state, if any does;
+* if none does, it keeps every member that is not certainly dead (of a pair that cannot reach each other, one that was
+  heard in this view may go), and is *fresh*: it starts from State(0), a counted restart, unless a hello has a state. If
+  there are checkpoints, it does not start without one: its members give way to lives that read them (`View.rereads`),
+  unless the view before it began without one, because all its members had looked and none could read any.
+
+Silence and unreachability evict only as far as that rule allows. ``admission`` decides which workers join.
+
+A view is *formed* when each member was in the last formed view or has reported, in this view, that it holds the state,
+and at least one has reported so. That all of them were in the last formed view is not enough: the only one that has not
+left may just have died, and a worker that was leaving would exit with the last state.
+
+A member *leaves* because the document says so (`Document.sends_away`, after `orch scale` or `orch drain`) or because
+it has got SIGTERM. In the latter case its place stays wanted, and a new life follows. The worker confirms in its status
+that it leaves.
+
+1. The next view leaves it out if another member of the formed view lives, and the others go on at once. But if it has
+   state that the others lack, of a strategy or of an optimizer, there is a view before that in which it hands this over
+   (`View.leaving`): it gets no shards any more, and strategy state moves with them.
+2. It keeps its state until the view without it is formed. Then it is *gone* and exits with code 0: no failure, no
+   restart.
+3. If everybody in that view dies before that, it is taken back, in a view that begins where it stands. It gives way if
+   another worker turns out to be further, or if the dead have saved a newer state than its own (`stepper.LookBack`).
+4. If all holders of the state leave, one stays until a new life has it. `orch drain` gives it the time that this takes;
+   after SIGTERM `last_holder` decides.
+
+Only view 1 names holders of State(0) (`View.origin`), and is formed at once. A later fresh view is formed when its
+members report, like any other; and so is the first one of a resumed job, in which some may have read no checkpoint.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+
+from orch_core.contracts.cluster_state import VIEWS_KEPT, Cause, Document, Failure, LifeState, View, ViewMember
+from orch_core.contracts.ids import (
+    Step,
+    ViewNumber,
+    WorkerId,
+    place_and_life,
+    worker_order,
+    workers_in,
+)
+from orch_core.contracts.job import UNHEARD, JobStatus
+from orch_core.contracts.status import Phase, WorkerStatus
+from orch_core.protocol.leader.admission import joiners, ready
+from orch_core.protocol.leader.failure_detector import (
+    SILENCE_S,
+    STALE_S,
+    Observed,
+    Stand,
+    broken_pairs,
+    can_be_spared,
+    death_of,
+    doubtful_until,
+    holds_state,
+    is_stale,
+    leaves,
+    ownerless,
+    reached,
+    silent_at,
+    stand_of,
+)
+from orch_core.protocol.sharding.optimizer_holdings import lost
+
+START_PATIENCE_S = 10.0  # view 1 begins without the rest, this long after the last worker became ready
+NEWEST_PATIENCE_S = 60.0  # ... and so much later if one of them may have a newer checkpoint: its host may boot
+HAND_OVER_S = 30.0  # for a worker that a person sends away: its strategy state may have to wait for a slow step
+BLAMELESS_S = 0.02  # a broken view for which no member is responsible is replaced after this long
+BLAMELESS_MAX_S = 1.0  # ... doubled each time in a row up to this, in case a link breaks at once each time
+BLAME_S = STALE_S  # ... and after this long if a member may be to blame: by then all were heard, or are stale
+
+
+def next_view(document: Document, observed: Observed, now: float, wall: float) -> tuple[Document, float | None]:
+    view = document.view
+    waiting = ready(document, observed)
+    if view is None:
+        if document.stop:
+            how = JobStatus.INTERRUPTED if document.stop == "interrupted" else JobStatus.STOPPED
+            return replace(document, status=how), None
+        return _begin(document, waiting, observed, now, wall)
+    change = _removals(document, view, observed, now)
+    stay = [m for m in view.members if m.worker not in change.out]
+    if not stay and document.stop:
+        how = JobStatus.INTERRUPTED if document.stop == "interrupted" else JobStatus.STOPPED
+        return replace(document, status=how), None
+    lacking = change.out and lost(s.owned for m in stay if (s := observed.status(m.worker)) and s.applied is not None)
+    if (change.restart or lacking) and (back := _on_their_way(document, view, observed)):
+        stay = [*back, *stay]  # if another member turns out to be further, these give way: see `_removals`
+        change = replace(change, out={**change.out, **{m.worker: f"{m.worker} has not left yet" for m in back}})
+    if not stay:
+        return _start(document, waiting, observed, now, wall, "all workers had died")
+    room = len(document.seats) - sum(not leaves(m.worker, document, observed) for m in stay)
+    new = joiners(document, observed, stay, max(0, room), now, wall)
+    reasons = list(change.out.values())
+    cause = change.cause
+    if cause is None and new and document.formed == view.number:
+        cause = Cause.JOIN
+    if cause is None:
+        return document, change.again
+    reasons += [f"{m.worker} joins" for m in new]
+    if cause is Cause.BROKEN:
+        reasons.insert(0, "a connection broke, but all workers are alive")
+    if not reasons:
+        reasons.append(f"{', '.join(change.leaving)} leaves as soon as others have taken over what only it has")
+    members, joined = (*stay, *new), len(new)
+    reason = "; ".join(reasons)
+    nobody_found_one = view.fresh and not view.rereads and document.formed != view.number
+    may_be_saved = bool(document.checkpoints or (document.job.checkpoint and document.formed))  # by the last member
+    rereads = change.restart and may_be_saved and not nobody_found_one
+    document = install(
+        *(document, members, cause, reason, observed, wall),
+        fresh=change.restart,
+        joined=joined,
+        rereads=rereads,
+        leaving=change.leaving,
+    )
+    if change.out and (count := ownerless((m.worker for m in stay), observed)):
+        gone = f"only {', '.join(change.out)} had the optimizer state of {count} parameter{'s' * (count > 1)}"
+        then = (
+            "continue from the newest checkpoint"
+            if document.named_checkpoints
+            else "start from the beginning, because there is no checkpoint"
+        )
+        document = document.told(wall, "lost", f"{gone}: all workers {then}")
+    return document, change.again
+
+
+def _begin(
+    document: Document, ready: list[ViewMember], observed: Observed, now: float, wall: float
+) -> tuple[Document, float | None]:
+    """The first view. Its members may have read a checkpoint."""
+    begins = max((stand_of(observed.workers[m.worker].status) for m in ready), default=Stand(Step(0), 0))
+    if not begins.step:
+        return _start(document, ready, observed, now, wall, "the first view")
+    reason = f"the first view, which continues from a checkpoint with step {begins.made}"
+    document = replace(document, reached=begins.step, reached_evaluations=begins.evaluations, resumed_at=begins.made)
+    return _start(document, ready, observed, now, wall, reason)
+
+
+@dataclass(frozen=True, slots=True)
+class _Change:
+    """The members that go and why, and the most serious cause."""
+
+    out: Mapping[WorkerId, str]
+    cause: Cause | None
+    restart: bool = False  # nobody is known to hold a state
+    again: float | None = None
+    leaving: tuple[WorkerId, ...] = ()  # they stay until the others have taken over what only they have
+
+
+def _on_their_way(document: Document, view: View, observed: Observed) -> list[ViewMember]:
+    """Workers that were left out and have not gone: the view without them is not formed, so they still hold a state."""
+    return [
+        ViewMember(p.worker, s.address if (s := observed.status(p.worker)) else p.address)
+        for p in document.places
+        if p.state is LifeState.LEAVING and p.worker not in view.workers and p.worker not in document.dead
+    ]
+
+
+def _start(
+    document: Document, ready: list[ViewMember], observed: Observed, now: float, wall: float, reason: str
+) -> tuple[Document, float | None]:
+    """A view without a predecessor: when all workers are ready, or when enough are and no other has come for a
+    while. If there are checkpoints and none of these workers has read the newest one, another one may."""
+    if not ready:
+        return document, None
+    if document.checkpoints not in ((), (UNHEARD,)) and all(
+        observed.workers[m.worker].status.applied is None for m in ready
+    ):
+        if len(ready) < len(document.seats):
+            tell_at = max(observed.workers[m.worker].phase_since for m in ready) + START_PATIENCE_S
+            return (document, tell_at) if now < tell_at else (_waiting_for_all(document, wall), None)
+        statuses = [observed.workers[m.worker].status for m in ready]
+        unread = next((status.unread for status in statuses if status.unread), "")
+        if unread or (document.job.resume and not document.job.auto_resume):
+            failure = _nothing_to_resume(ready[0].worker, unread, wall)
+            return replace(document, failure=failure, status=JobStatus.FAILED), None
+    if len(ready) < len(document.seats):
+        patience = max(observed.workers[m.worker].phase_since for m in ready) + START_PATIENCE_S
+        statuses = [observed.workers[m.worker].status for m in ready]
+        if document.checkpoints and all(s.applied is None or s.read_older for s in statuses):
+            patience += NEWEST_PATIENCE_S
+        if now < patience or workers_in(m.worker for m in ready) < document.job.min_workers:
+            return document, patience if now < patience else None
+    first = document.view is None
+    cause = Cause.START if first else Cause.RESTART
+    members = tuple(ready[: len(document.seats)])
+    found = any(observed.workers[m.worker].status.applied is not None for m in members)
+    return install(document, members, cause, reason, observed, wall, fresh=True, rereads=found), None
+
+
+def _waiting_for_all(document: Document, wall: float) -> Document:
+    """Say it once."""
+    text = f"waiting for all {len(document.seats)} workers: the host of one that is missing may have a checkpoint"
+    return document if any(event.text == text for event in document.events) else document.told(wall, "waiting", text)
+
+
+def _nothing_to_resume(worker: WorkerId, unread: str, wall: float) -> Failure:
+    """`unread`: why one that may be there could not be read. Then beginning anew would throw away what was trained."""
+    if unread:
+        message = f"no worker can read a checkpoint ({unread}): mend that, and start the job again with --resume"
+        return Failure(worker, "exit", message, at=wall)
+    message = "no worker has found a checkpoint: --auto-resume in place of --resume begins a job that has none"
+    return Failure(worker, "configuration", message, exit_code=2, at=wall)
+
+
+def _has_successor(worker: WorkerId, document: Document) -> bool:
+    """Whether a new life of its place follows. If all holders of the state leave, one of them stays until a new life
+    has taken the state over. That must not be one whose own place the new life would fill: a place has one life at a
+    time."""
+    return place_and_life(worker)[0] in document.seats
+
+
+def _removals(document: Document, view: View, observed: Observed, now: float) -> _Change:
+    """Which members must leave the present view, and why: the keep rule at the top of this file."""
+    out: dict[WorkerId, str] = {w: death_of(w, observed) for w in view.workers if w in document.dead}
+    cause = Cause.DEATH if out else None
+    living = [w for w in view.workers if w not in out]
+    # If a worker that was leaving is back in this view, membership of the formed view proves nothing until this one is
+    # formed.
+    leavers = {p.worker for p in document.places if p.state is LifeState.LEAVING}
+    anew = document.begins_anew and not leavers.isdisjoint(living)
+    keepers = {w for w in living if w in document.formed_members and not anew}
+    restart = False
+    if not keepers:
+        keepers = _furthest({w for w in living if holds_state(w, observed)}, observed)
+        if not keepers:
+            restart, keepers = True, set(living)
+    silent = [w for w in living if now >= silent_at(w, observed)]
+    # A member that was heard in this view without a state has none. Others may hold the last or newest one, and stay.
+    heard_in = {w for w in living if (s := observed.status(w)) and s.view == view.number}
+    unheard = set(living) - heard_in if anew else set()
+    kept_silent = set(silent) if restart or not keepers - set(silent) else set()
+    for worker in silent:
+        if worker not in kept_silent | unheard:
+            out[worker] = f"{worker} was silent for {SILENCE_S:.0f} s"
+            cause = cause or Cause.SILENCE
+    keepers -= set(out)
+    pairs, judged_at = _ripe(
+        {p for p in broken_pairs(view, observed, out) if not p & (kept_silent | unheard)}, observed, now
+    )
+    may_go = heard_in if restart else set(living)
+    for loser, reason in _pair_losers(pairs, view, keepers, may_go, observed, now):
+        out[loser] = reason
+        keepers.discard(loser)
+        cause = cause or Cause.UNREACHABLE
+    replaced = {w for w in keepers if leaves(w, document, observed) and _has_successor(w, document)}
+    held_up: list[WorkerId] = []
+    hand_over_until: list[float] = []
+    for worker in () if restart or anew else living:
+        status = observed.status(worker)
+        others = keepers - {worker} - (set() if worker in replaced else replaced)
+        if worker not in out and status is not None and status.leaving and others:
+            present = set(living) - set(out)
+            until = _hands_over_until(worker, present, document, observed, now)
+            if until is not None or not can_be_spared(worker, present, view, observed):
+                hand_over_until += [] if until is None else [until]
+                held_up.append(worker)
+                continue
+            out[worker] = f"{worker} leaves"
+            keepers.discard(worker)
+            cause = cause or Cause.LEAVE
+    if not {*held_up} <= {*view.leaving}:
+        cause = cause or Cause.LEAVE  # by the next view the others learn what to take over
+    again = min((silent_at(w, observed) for w in living if w not in out and w not in silent), default=None)
+    again = min((t for t in (again, judged_at, *hand_over_until) if t is not None), default=None)
+    if cause is None:
+        cause, blameless = _blameless(document, view, observed, now, accused=judged_at is not None)
+        again = min((t for t in (again, blameless) if t is not None), default=None)
+    return _Change(out, cause, restart and cause is not None, again, tuple(held_up))
+
+
+def _hands_over_until(
+    worker: WorkerId, present: set[WorkerId], document: Document, observed: Observed, now: float
+) -> float | None:
+    """Until when a leaving member stays for the strategy state of its shards, which goes to other members with them.
+    None: it has none, nobody else stays, or nobody trains. The state is not worth being killed for, so after SIGTERM
+    there is little time."""
+    heard = observed.workers[worker]
+    statuses = [status for member in present if (status := observed.status(member))]
+    trains = any(status.phase is Phase.TRAINING and not status.paused for status in statuses)
+    stays = any(member != worker and not leaves(member, document, observed) for member in present)
+    if not heard.status.has_shard_state or not trains or not stays:
+        return None
+    patience_s = HAND_OVER_S if document.sends_away(worker) else document.job.grace_s / 4
+    until = (now if heard.leaving_since is None else heard.leaving_since) + patience_s
+    return until if now < until else None
+
+
+def _furthest(holders: set[WorkerId], observed: Observed) -> set[WorkerId]:
+    """The holders that are at most one step behind the most advanced one."""
+    applied = {w: s.applied for w in holders if (s := observed.status(w)) and s.applied is not None}
+    return {w for w, step in applied.items() if step >= max(applied.values()) - 1}
+
+
+def _ripe(
+    pairs: set[frozenset[WorkerId]], observed: Observed, now: float
+) -> tuple[set[frozenset[WorkerId]], float | None]:
+    """The pairs that can be judged now, and when to look at the others.
+
+    A member that has just missed a heartbeat gets the time to become stale or to be heard: a leader that was stalled
+    itself may read the accuser's newest status first, and would put the healthy member out. A member that was away and
+    is back gets the time to exchange hellos: the reports about it are from when it was away.
+    """
+    waits = {w: t for pair in pairs for w in pair if (t := doubtful_until(w, observed, now)) is not None}
+    return {p for p in pairs if not p & waits.keys()}, min(waits.values(), default=None)
+
+
+def _pair_losers(
+    pairs: set[frozenset[WorkerId]],
+    view: View,
+    keepers: set[WorkerId],
+    may_go: set[WorkerId],
+    observed: Observed,
+    now: float,
+) -> Iterable[tuple[WorkerId, str]]:
+    """One of each pair that cannot reach each other: the stopped or stale one, then the one in most broken pairs,
+    then the one with the shortest membership. One whose loss leaves no keeper stays, and the next in order goes; unless
+    the one that stays is stale: then its pairs wait until it is heard or silent, because removing the other would not
+    help while it does not answer."""
+    seniority = {w: i for i, w in enumerate(view.workers)}
+    keepers = set(keepers)
+    pairs = {p for p in pairs if not any(is_stale(w, observed, now) and not keepers - {w} for w in p)}
+    while pairs:
+        involved = {w for pair in pairs for w in pair}
+        order = sorted(
+            involved,
+            key=lambda w: (not is_stale(w, observed, now), -sum(w in p for p in pairs), -seniority[w]),
+        )
+        loser = next((w for w in order if w in may_go and keepers - {w}), None)
+        if loser is None:
+            return
+        others = sorted({w for p in pairs if loser in p for w in p} - {loser}, key=worker_order)
+        keepers.discard(loser)
+        pairs = {p for p in pairs if loser not in p}
+        yield loser, f"{loser} and {', '.join(others)} cannot reach each other"
+
+
+def _blameless(
+    document: Document, view: View, observed: Observed, now: float, *, accused: bool
+) -> tuple[Cause | None, float | None]:
+    """If a view broke and no member is responsible, it is replaced by one with the same members, after a longer wait
+    each time.
+
+    That waits until it is clear that no member is responsible: an `accused` one may not be judged yet. And where one
+    direction of a link is cut, one end sees only a reset and reports first, and only the other end knows why.
+    """
+    since = [
+        heard.broken_since
+        for w in view.workers
+        if (heard := observed.workers.get(w)) and heard.status.broken == view.number and heard.broken_since is not None
+    ]
+    if not since:
+        return None, None
+    in_a_row = 0
+    for earlier in reversed(document.views):
+        if earlier.cause is not Cause.BROKEN or earlier.at_step != view.at_step:
+            break
+        in_a_row += 1
+    patience = min(BLAMELESS_S * 2**in_a_row, BLAMELESS_MAX_S)
+    if accused or _unheard_ends(view, observed):
+        patience = BLAME_S
+    due = min(since) + patience
+    return (Cause.BROKEN, None) if now >= due else (None, due)
+
+
+def _unheard_ends(view: View, observed: Observed) -> set[WorkerId]:
+    """Members of this view at the other end of a broken link that have not reported it yet."""
+    statuses = {w: s for w in view.workers if (s := observed.status(w)) and s.view == view.number}
+    named = {peer for s in statuses.values() if s.broken == view.number for peer in s.broken_peers}
+    return {w for w in named & statuses.keys() if statuses[w].broken != view.number}
+
+
+def install(
+    document: Document,
+    members: tuple[ViewMember, ...],
+    cause: Cause,
+    reason: str,
+    observed: Observed,
+    wall: float,
+    *,
+    fresh: bool,
+    joined: int = 0,
+    rereads: bool = False,
+    leaving: tuple[WorkerId, ...] = (),
+) -> Document:
+    number = _next_number(document)
+    stands = reached(document, observed)
+    workers = tuple(m.worker for m in members)
+    begins = workers if number == 1 and not stands.step else ()  # else the job is resumed
+    origin = begins if fresh else document.view.origin if document.view else ()
+    view = View(
+        number=number,
+        members=members,
+        cause=Cause.RESTART if fresh and number > 1 else cause,
+        reason=reason,
+        at_step=stands.made,
+        at_s=round(wall - document.started_at, 3),
+        fresh=fresh,
+        origin=origin,
+        joined=joined,
+        shards=(document.cut.shards if document.cut else document.job.shards) if fresh else 0,
+        leaving=leaving,
+        rereads=rereads,
+    )
+    document = replace(
+        document,
+        views=(*document.views, view)[-VIEWS_KEPT:],
+        views_total=document.views_total + 1,
+        reached=stands.step,
+        reached_evaluations=stands.evaluations,
+    )
+    text = f"view {number}: {', '.join(workers)} ({reason})"
+    return document.told(wall, "view", text, view=number, step=view.at_step)
+
+
+def _next_number(document: Document) -> ViewNumber:
+    last = 0 if document.view is None else document.view.number
+    return ViewNumber(max(last, document.forgotten[1] if document.forgotten is not None else 0) + 1)
+
+
+def form(document: Document, observed: Observed, wall: float) -> Document:
+    view = document.view
+    if view is None or document.formed == view.number:
+        return document
+    statuses = {w: observed.status(w) for w in view.workers}
+    first = view.number == 1 and bool(view.origin)
+    if not first and not any(s is not None and s.opened == view.number for s in statuses.values()):
+        return document  # a leaving worker waits until a member has reported that it holds the state
+    for worker in view.workers:
+        status = statuses[worker]
+        reported = status is not None and status.opened == view.number
+        if not (first or reported or (not view.fresh and worker in document.formed_members)):
+            return document
+    lost, stands = 0, Stand(document.reached, document.reached_evaluations)
+    if document.loses_steps:
+        begins = min(_begins(s) for s in statuses.values() if s is not None and s.opened == view.number)
+        lost, stands = max(0, stands.made - begins.made), begins
+    document = replace(
+        document,
+        formed=view.number,
+        formed_members=view.workers,
+        lost_steps=document.lost_steps + lost,
+        reached=stands.step,
+        reached_evaluations=stands.evaluations,
+    )
+    if lost:
+        text = f"all workers that had the newest state have died: {lost} steps are lost and computed again"
+        document = document.told(wall, "lost", text, view=view.number)
+    return document.told(wall, "formed", f"view {view.number} is formed", view=view.number)
+
+
+def _begins(status: WorkerStatus) -> Stand:
+    """With what a member has begun its view. It may have gone on since, and then has evaluated as often at most."""
+    now = stand_of(status)
+    return now if status.opened_step is None else Stand(status.opened_step, min(status.opened_step, now.evaluations))

@@ -1,0 +1,702 @@
+"""A worker's way through views (ARCHITECTURE.md, "The life of a failure") as a machine without I/O.
+
+::
+
+            ViewSeen(higher)                GroupClosed(position)          all hellos in, own delivered
+    idle ───────────────────► closing ───────────────────────► greeting ───────────────────────────► open
+     ▲                           ▲                                │  LinkBroken                        │ LinkBroken
+     │                           └────────────────────────────────┴──── broken ◄───────────────────────┘
+     └─ Exit when a view leaves this worker out
+
+Rules that keep positions within one step of each other:
+
+* a hello is the position at the moment the group was closed, and is never amended;
+* a group opens only when the hello of every other member is in and the own one is delivered to each of them;
+* when any link of the view breaks, the member leaves this view, reports it, and waits for a higher one;
+* views may be skipped; what belongs to a lower one is dropped;
+* a follower (:class:`Fed`) that is admitted goes on receiving results until it is as far as the others, whose hellos
+  say how far that is, or lacks only what one of them can send (:func:`stand`); only then does it freeze its position;
+* a leaving worker keeps its state until the view without it is formed, and comes back if nobody in there has a state;
+* one that has to end, and whose state nobody can take over, may finish alone what all members have begun together
+  (:class:`GoAlone`). It never comes back, because others may do the same.
+
+All members compute the same :class:`Plan`, from the same view and the same hellos.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Literal, NamedTuple, TypeAlias
+
+from orch_core.contracts.cluster_state import Document, Ending, LifeState, View
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, workers_in
+from orch_core.protocol.sharding.optimizer_holdings import lost
+from orch_core.protocol.sharding.shard_assignment import (
+    Deal,
+    Deals,
+    Move,
+    Position,
+    among,
+    begun,
+    carriers,
+    moves_at_start,
+    redeal,
+    start_of,
+)
+
+FORMING_DEADLINE_S = 1.0
+CATCHING_DEADLINE_S = 0.5  # shorter: the others must not report a follower as unreachable that was never fed any more
+EVICTED = 75  # exit code: a restart that is not counted
+
+
+def is_failure(exit_code: int | None) -> bool:
+    """Whether the next life of the place is a restart that counts, as far as the exit code says."""
+    return exit_code not in (0, EVICTED)
+
+
+@dataclass(frozen=True, slots=True)
+class Hello:
+    """What one member tells another when a view starts."""
+
+    view: View
+    sender: WorkerId
+    position: Position
+    fingerprint: str = ""  # what the bits of its kernels depend on
+    model: tuple[str, ...] = ()  # "name dtype shape" per tensor, and the loops' numbers; equal on all members
+    store: int = 1  # where it writes checkpoints: the same number, the same place; 0: nowhere
+    version: Literal[1] = 1
+
+
+@dataclass(frozen=True)  # without slots, for what is remembered
+class Plan:
+    """How a view goes on. `step` is the open one: a + 1, where a is the highest applied step in the hellos."""
+
+    view: View
+    me: WorkerId
+    step: Step
+    donor: WorkerId | None  # the lowest member that holds State(step)
+    behind: tuple[WorkerId, ...]  # they lack only the barrier of step - 1: the donor sends it
+    lagging: tuple[WorkerId, ...]  # they lack its sums, too: the feeder sends everything
+    feeder: WorkerId | None  # a holder that keeps the sums, or else the first of those `behind`
+    without_state: tuple[WorkerId, ...]  # the donor sends them State(step)
+    first_deal: Deal  # of `step`
+    next_deal: Deal  # of the steps after it, until costs say otherwise
+    first_moves: tuple[Move, ...] = ()  # before `step`
+    min_workers: int = 1
+    stores: tuple[int, ...] = ()  # each member's, from its hello
+    owned: tuple[str, ...] = ()  # of each member: `Position.owned`; "" for one without a state
+    alone: bool = False  # this member only finishes what is open, saves its state and ends
+    returns: bool = False  # those that went on without this member may have saved a newer state
+
+    @cached_property
+    def index(self) -> int:
+        """This member's index in the view."""
+        return self.view.workers.index(self.me)
+
+    @property
+    def shards(self) -> int:
+        """Into which the batch of `step` is cut."""
+        return sum(len(carried) for carried in self.first_deal)
+
+    def index_of(self, worker: WorkerId | None) -> int:
+        """Its index in the view."""
+        assert worker is not None
+        return self.view.workers.index(worker)
+
+    @property
+    def lost(self) -> tuple[Shard, ...]:
+        """Shards whose strategy state nobody holds any more."""
+        return tuple(move.shard for move in self.first_moves if move.source is None)
+
+    def indices_of(self, workers: tuple[WorkerId, ...]) -> tuple[int, ...]:
+        """Their indices in the view."""
+        return tuple(self.view.workers.index(worker) for worker in workers)
+
+    def deals(self) -> Deals:
+        view = self.view
+        return Deals(
+            view.workers, self.step, self.first_deal, self.next_deal, self.first_moves, view.leaving, view.hosts
+        )
+
+    @property
+    def paused(self) -> bool:
+        """Too few members: finish the open step, keep the state and wait for another view."""
+        return workers_in(self.view.workers) < self.min_workers
+
+
+# ---------------------------------------------------------------- events
+
+
+@dataclass(frozen=True, slots=True)
+class DocumentSeen:
+    """The leader has published it. `is_outdated`: this worker has looked for a state among older checkpoints only.
+    `done`: its script has finished its loops."""
+
+    document: Document
+    is_outdated: bool = False
+    done: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ViewSeen:
+    """In the document, or in a peer's hello."""
+
+    view: View
+
+
+@dataclass(frozen=True, slots=True)
+class FormedSeen:
+    """The document's formed view."""
+
+    number: ViewNumber
+
+
+@dataclass(frozen=True, slots=True)
+class GroupClosed:
+    """The answer to CloseGroup: from now on the script can apply no step, and start only the promised passes."""
+
+    position: Position
+
+
+@dataclass(frozen=True, slots=True)
+class HelloReceived:
+    hello: Hello
+
+
+@dataclass(frozen=True, slots=True)
+class HelloDelivered:
+    """This member's hello of `view` is written to the link to `peer`."""
+
+    view: ViewNumber
+    peer: WorkerId
+
+
+@dataclass(frozen=True, slots=True)
+class LinkBroken:
+    """A link of `view`, to or from `peer`, was closed or reset; `silent`: or nothing came back on it any more."""
+
+    view: ViewNumber
+    peer: WorkerId
+    silent: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class StateHeld:
+    """The script has taken the plan of `view` and holds its State(step)."""
+
+    view: ViewNumber
+
+
+@dataclass(frozen=True, slots=True)
+class Fed:
+    """A follower holds State(s) and all results up to this step, which it can apply without help."""
+
+    applied: Step
+
+
+@dataclass(frozen=True, slots=True)
+class Leave:
+    """SIGTERM, a drain or a scale-down: this worker asks to be left out of the next view."""
+
+
+@dataclass(frozen=True, slots=True)
+class GoAlone:
+    """This worker has to end, and its state cannot be saved where its script is: in an evaluation, say, for which it
+    lacks the other members."""
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """The end of training is committed. `done`: this worker's script has finished its loops, too. `gone`: members have
+    exited by now, so nobody will need its state."""
+
+    done: bool = True
+    gone: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Tick:
+    """The deadline has passed."""
+
+
+Event: TypeAlias = (
+    DocumentSeen
+    | ViewSeen
+    | FormedSeen
+    | GroupClosed
+    | HelloReceived
+    | HelloDelivered
+    | LinkBroken
+    | StateHeld
+    | Fed
+    | Leave
+    | GoAlone
+    | Ended
+    | Tick
+)
+
+# ---------------------------------------------------------------- effects
+
+
+@dataclass(frozen=True, slots=True)
+class CloseGroup:
+    """Close the group and all links of lower views at once, freeze the position, answer with GroupClosed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Greet:
+    """Dial each peer until it answers or a higher view comes, and write this hello first."""
+
+    hello: Hello
+    peers: tuple[WorkerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class OpenGroup:
+    plan: Plan
+
+
+@dataclass(frozen=True, slots=True)
+class SendStatus:
+    """Tell the leader now: one of Member's public attributes has changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rest:
+    """The script may run what follows its loops."""
+
+
+@dataclass(frozen=True, slots=True)
+class Exit:
+    code: int
+    reason: str
+
+
+Effect: TypeAlias = CloseGroup | Greet | OpenGroup | SendStatus | Rest | Exit
+
+
+@dataclass(slots=True)
+class Member:
+    """One worker's machine. Its public attributes go into the worker's status."""
+
+    me: WorkerId
+    shards: int
+    min_workers: int = 1
+    fingerprint: str = ""
+    model: tuple[str, ...] = ()
+    store: int = 1
+
+    view: View | None = None  # the newest one adopted
+    opened: ViewNumber | None = None
+    opened_step: Step | None = None  # the step with which `opened` began
+    broken: ViewNumber | None = None
+    broken_peers: tuple[WorkerId, ...] = ()
+    unreachable: tuple[WorkerId, ...] = ()
+    leaving: bool = False
+    returns: bool = False  # it had left, and holds the state of no view since
+    has_followed: bool = False  # the same of one that has followed members
+    deadline: float | None = None
+
+    _state: str = "idle"  # idle | catching | closing | greeting | open | broken | parting | over
+    _position: Position = field(default_factory=Position)
+    _hellos: dict[WorkerId, Hello] = field(default_factory=dict)
+    _greeted: set[WorkerId] = field(default_factory=set)
+    _early: dict[WorkerId, Hello] = field(default_factory=dict)  # hellos of the new view, while the old group closes
+    _fed: Step | None = None  # of a follower until it sends its hello: how far it is
+    _ahead: frozenset[WorkerId] = frozenset()  # of a follower that was admitted: the members before it
+    _begins: Step | None = None  # the step with which the open group began
+    _formed: ViewNumber = ViewNumber(0)
+    _left_out: View | None = None
+
+    @property
+    def is_left_out(self) -> bool:
+        """There is a view without this worker, which it has not left yet."""
+        return self._left_out is not None
+
+    @property
+    def saw(self) -> ViewNumber:
+        """The newest view that it knows of."""
+        newest = self._left_out or self.view
+        return ViewNumber(0) if newest is None else newest.number
+
+    @property
+    def drops_below(self) -> ViewNumber:
+        """With the group, links of views below this one are closed."""
+        number = ViewNumber(0) if self.view is None else self.view.number
+        return ViewNumber(number + 1) if self.broken == number else number
+
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        if self._state == "over":
+            return []
+        match event:
+            case DocumentSeen():
+                return self._read(event, now)
+            case ViewSeen(view):
+                return self._see(view, now)
+            case FormedSeen(number):
+                self._formed = max(self._formed, number)
+                return self._leave_if_free()
+            case GroupClosed(position):
+                return self._greet(position, now)
+            case HelloReceived(hello):
+                return self._hear(hello, now)
+            case HelloDelivered(number, peer):
+                if self._state == "greeting" and self.view is not None and number == self.view.number:
+                    self._greeted.add(peer)
+                    return self._reached() + self._open_if_complete()
+                return []
+            case LinkBroken(number, peer, silent):
+                return self._break(number, peer, silent=silent)
+            case StateHeld(number):
+                if self._state == "open" and self.view is not None and number == self.view.number:
+                    self.returns = self.has_followed = False
+                    self.opened, self.opened_step = number, self._begins
+                    return [SendStatus()]
+                return []
+            case Fed(applied):
+                if self.view is not None and self._fed is None:
+                    return []  # its position is in a hello by now: it is a member like any other
+                self._fed, self.has_followed = applied, True
+                return self._freeze_if_level()
+            case Leave():
+                self.leaving = True
+                if self.view is None:
+                    self._state = "over"
+                    return [Exit(EVICTED, f"{self.me} was asked to leave before it had joined")]
+                return [SendStatus()]
+            case GoAlone():
+                trains = self._state == "open" and not self.is_left_out
+                if self.view is None or trains or not self.store:  # without a store others have to take its state over
+                    return []
+                self._state, self.deadline = "parting", None
+                return [CloseGroup()]
+            case Ended(done, gone):
+                return self._end(done=done, gone=gone)
+            case Tick():
+                return self._complain(now)
+
+    # a document comes
+
+    def _read(self, seen: DocumentSeen, now: float) -> list[Effect]:
+        document, effects = seen.document, list[Effect]()
+        place = next((place for place in document.places if place.worker == self.me), None)
+        state = None if place is None else place.state
+        out = "" if place is None else f"{self.me} is not part of the job any more: {place.why}"
+        if place is not None and state is LifeState.GONE and place.ended is not Ending.LEFT:
+            return self._exit(EVICTED, out)  # even if it wanted to leave
+        if state is LifeState.LEAVING and self.view is not None and not self.leaving:
+            effects += self.handle(Leave(), now)  # before a view without this worker, which is no eviction then
+        if document.view is not None:
+            effects += self.handle(ViewSeen(document.view), now)
+        if self.view is None and seen.is_outdated:
+            return effects + self._exit(EVICTED, "there is a newer checkpoint than the one that it has read")
+        if document.formed is not None:
+            effects += self.handle(FormedSeen(document.formed), now)
+        if state is LifeState.GONE:
+            return effects + self._exit(0 if self.leaving else EVICTED, out)
+        if state is LifeState.LEAVING and not self.leaving:
+            effects += self.handle(Leave(), now)
+        if document.finished is not None:
+            effects += self.handle(Ended(done=seen.done, gone=bool(document.ended)), now)
+        return effects
+
+    def _exit(self, code: int, reason: str) -> list[Effect]:
+        if self._state == "over":
+            return []
+        self._state = "over"
+        return [Exit(code, reason)]
+
+    # a view comes
+
+    def _see(self, view: View, now: float) -> list[Effect]:
+        newest = self._left_out or self.view
+        if newest is not None and view.number <= newest.number:
+            return []
+        if self.me not in view.workers:
+            if self.view is None:
+                return []  # not a member yet: it waits to be admitted
+            self._left_out = view
+            self.deadline = self._fed = None
+            return [CloseGroup(), *self._leave_if_free()]
+        if self.view is None:
+            self._ahead = frozenset(view.workers[: len(view.workers) - view.joined])
+        self.returns = self.returns or self._left_out is not None
+        self.view, self._left_out = view, None
+        self._state = "closing" if self._fed is None else "catching"
+        self._hellos, self._greeted = {}, set()
+        self._early = {w: h for w, h in self._early.items() if h.view.number == view.number}
+        self.broken, self.broken_peers, self.unreachable = None, (), ()
+        self.deadline = None
+        if self._state == "closing":
+            return [CloseGroup()]
+        self.deadline = now + CATCHING_DEADLINE_S
+        return self._freeze_if_level()
+
+    def _freeze_if_level(self) -> list[Effect]:
+        """A follower goes on receiving results while it is admitted, until the others' hellos show that it is level."""
+        view = self.view
+        if self._state != "catching" or view is None or self._fed is None:
+            return []
+        others = [w for w in view.workers if w in self._ahead and w != self.me]
+        positions = {w: self._early[w].position for w in others if w in self._early}
+        if len(positions) < len(others) or self.me in stand({**positions, self.me: Position(self._fed)}).overtaken:
+            return []
+        return self._freeze()
+
+    def _freeze(self) -> list[Effect]:
+        self._state, self.deadline, self._fed = "closing", None, None
+        return [CloseGroup()]
+
+    def _leave_if_free(self) -> list[Effect]:
+        """It is out of the view. If it was asked to leave, it goes once the others hold the state; if evicted, now."""
+        if self._left_out is None:
+            return []
+        if not self.leaving:
+            self._state = "over"
+            why = f"{self.me} is not in view {self._left_out.number}: {self._left_out.reason}"
+            return [Exit(EVICTED, why)]
+        if self._formed < self._left_out.number:
+            return []
+        self._state = "over"
+        return [Exit(0, f"{self.me} has left: view {self._left_out.number} is formed")]
+
+    def _greet(self, position: Position, now: float) -> list[Effect]:
+        if self._state == "parting":
+            return self._go_alone(position)
+        if self._state != "closing" or self.view is None:
+            return []
+        view = self.view
+        if position.applied is None and not view.fresh and self.me in view.origin:
+            position = replace(
+                position, applied=BEFORE_FIRST_STEP
+            )  # a member of view 1 holds State(0) if it skipped that
+        self._state, self._position = "greeting", position
+        self.deadline = now + FORMING_DEADLINE_S
+        hello = Hello(view, self.me, position, self.fingerprint, self.model, self.store)
+        peers = tuple(w for w in view.workers if w != self.me)
+        early, self._early = self._early, {}
+        effects: list[Effect] = [Greet(hello, peers)]
+        for other in early.values():
+            effects += self._hear(other, now)
+        return effects + self._open_if_complete()
+
+    def _go_alone(self, position: Position) -> list[Effect]:
+        """With the view's number, because no other one is this worker's to take."""
+        assert self.view is not None
+        if position.applied is None or lost([position.owned]):
+            self._state = "broken"  # another view may still come
+            return []
+        members = tuple(member for member in self.view.members if member.worker == self.me)
+        plan = make_plan(replace(self.view, members=members, leaving=()), self.me, {self.me: position}, self.shards)
+        assert plan is not None
+        self._state = "over"
+        return [OpenGroup(replace(plan, stores=(self.store,), alone=True))]
+
+    def _hear(self, hello: Hello, now: float) -> list[Effect]:
+        effects: list[Effect] = []
+        if self.view is None or hello.view.number > self.view.number:
+            effects = self._see(hello.view, now)
+        if self.view is None or self._state == "over" or hello.view.number != self.view.number:
+            return effects
+        if hello.sender == self.me or hello.sender not in self.view.workers:
+            return effects
+        if self._state in ("catching", "closing"):
+            self._early.setdefault(hello.sender, hello)
+            return effects + self._freeze_if_level()
+        if self._state != "greeting" or hello.sender in self._hellos:
+            return effects
+        self._hellos[hello.sender] = hello
+        return effects + self._disagreement(hello) + self._reached() + self._open_if_complete()
+
+    def _disagreement(self, hello: Hello) -> list[Effect]:
+        if hello.fingerprint != self.fingerprint:
+            ours, theirs = self.fingerprint, hello.fingerprint
+            why = (
+                f"{self.me} and {hello.sender} would compute different results: {self.me} has {ours}, {hello.sender} "
+                f"has {theirs}; use the same versions and the same kind of processor for all workers"
+            )
+            self._state = "over"
+            return [Exit(2, why)]
+        if hello.model and self.model and hello.model != self.model:
+            self._state = "over"
+            return [Exit(2, difference(self.me, self.model, hello.sender, hello.model))]
+        return []
+
+    def _end(self, *, done: bool, gone: bool) -> list[Effect]:
+        """A follower waits until a member has gone through the rest of the script: if all of them die before that, the
+        end is taken back, and the follower's state is the last one. It does not run the rest of the script itself."""
+        follows = self.view is None and self._fed is not None
+        if follows and not gone:
+            return []
+        self._state, self.deadline = "over", None
+        if done and self.view is not None:
+            return [CloseGroup(), Rest()]
+        return [Exit(0 if done else EVICTED, "the job has ended without this worker")]
+
+    # all hellos are in
+
+    def _missing(self) -> tuple[WorkerId, ...]:
+        view = self.view
+        if view is None:
+            return ()
+        return tuple(w for w in view.workers if w != self.me and (w not in self._hellos or w not in self._greeted))
+
+    def _reached(self) -> list[Effect]:
+        """Withdraw the report of a peer that has answered after all."""
+        missing = self._missing()
+        if not any(w not in missing for w in self.unreachable):
+            return []
+        self.unreachable = tuple(w for w in self.unreachable if w in missing)
+        return [SendStatus()]
+
+    def _open_if_complete(self) -> list[Effect]:
+        if self._state != "greeting" or self.view is None or self._missing():
+            return []
+        view = self.view
+        positions = {w: self._position if w == self.me else self._hellos[w].position for w in view.workers}
+        if overtaken := stand(positions).overtaken:  # there will be a view without them
+            why = f"{self.me} came back with a state that is too old: the others are further ahead"
+            late = {w: p for w, p in positions.items() if w in overtaken}
+            ahead = {w: p for w, p in positions.items() if w not in late and p.applied is not None}
+            if lost(p.owned for p in ahead.values()) and not lost(p.owned for p in late.values()):
+                why = f"{self.me} has followed workers whose optimizer state died with them"
+                late = ahead
+            return self._give_way(why) if self.me in late else []
+        if view.rereads and all(position.applied is None for position in positions.values()):
+            return self._give_way("no worker has a state: new workers start from a checkpoint")
+        if start_of(positions, fresh=view.fresh) not in (None, BEFORE_FIRST_STEP) and (
+            gone := lost(p.owned for p in positions.values() if p.applied is not None)
+        ):
+            why = f"no worker has the optimizer state of {gone} parameters: new workers start from a checkpoint"
+            return self._give_way(why)
+        plan = make_plan(view, self.me, positions, self.shards, self.min_workers)
+        if plan is None:
+            return []  # nobody holds a state: only another view can help
+        plan = replace(plan, returns=self.returns or (self.has_followed and view.fresh))
+        plan = replace(plan, stores=tuple(self.store if w == self.me else self._hellos[w].store for w in view.workers))
+        self._state, self.deadline, self._begins = "open", None, plan.step
+        return [OpenGroup(plan)]
+
+    def _give_way(self, why: str) -> list[Effect]:
+        """Also one that leaves: without a leader that has heard so, its agent could not explain an exit code 0."""
+        self._state, self.deadline = "over", None
+        return [CloseGroup(), Exit(EVICTED, why)]
+
+    def _break(self, number: ViewNumber, peer: WorkerId, *, silent: bool) -> list[Effect]:
+        if (
+            self.view is None
+            or number != self.view.number
+            or self._state
+            not in (
+                "catching",  # an early hello came on it
+                "closing",
+                "greeting",
+                "open",
+                "broken",
+            )
+        ):
+            return []
+        first, catching = self._state != "broken", self._state == "catching"
+        if not first and peer in self.broken_peers and (not silent or peer in self.unreachable):
+            return []
+        self._state, self.broken, self.deadline = "broken", number, None
+        if peer not in self.broken_peers:
+            self.broken_peers = (*self.broken_peers, peer)
+        if silent and peer not in self.unreachable:  # it has not answered for seconds: another hello is not worth a try
+            self.unreachable = (*self.unreachable, peer)
+        if catching:
+            return [SendStatus()]  # nothing is frozen yet: it goes on receiving results
+        return [CloseGroup(), SendStatus()] if first else [SendStatus()]
+
+    def _complain(self, now: float) -> list[Effect]:
+        if self._state == "catching" and self.deadline is not None and now >= self.deadline:
+            return self._freeze()  # send the hello anyway, so that peers stop reporting it as unreachable
+        if self._state != "greeting" or self.deadline is None or now < self.deadline:
+            return []
+        self.deadline = now + FORMING_DEADLINE_S
+        self.unreachable = self._missing()
+        return [SendStatus()]
+
+
+def make_plan(
+    view: View, me: WorkerId, positions: dict[WorkerId, Position], shards: int, min_workers: int = 1
+) -> Plan | None:
+    """The same on every member. None if nobody holds a state and the view is not fresh.
+
+    `shards`: the job's own number, where neither a hello nor the view says another.
+    """
+    applied = start_of(positions, fresh=view.fresh)
+    if applied is None:
+        return None
+    if applied == BEFORE_FIRST_STEP and view.fresh:
+        positions = {w: replace(p, applied=BEFORE_FIRST_STEP) if p.applied is None else p for w, p in positions.items()}
+    step, standing = Step(applied + 1), stand(positions)
+    holders = [w for w in view.workers if positions[w].applied == applied]
+    ordered = [positions[w] for w in view.workers]
+    shards = next((positions[w].shards for w in holders if positions[w].shards), view.shards or shards)
+    able = carriers(view.workers, view.leaving, view.hosts)
+    busy = [member for member, p in enumerate(ordered) if p.applied == applied and p.has_begun]
+    now = sorted({*able, *busy})  # servers that were alone finish what they have begun
+    first = among(now, redeal([ordered[member] for member in now], step, shards), len(ordered))
+    later = among(able, begun([ordered[member].cost for member in able], shards), len(ordered))
+    return Plan(
+        view=view,
+        me=me,
+        step=step,
+        donor=holders[0],
+        behind=standing.behind,
+        lagging=standing.lagging,
+        feeder=standing.feeder,
+        without_state=tuple(w for w in view.workers if positions[w].applied is None),
+        first_deal=first,
+        next_deal=later,
+        first_moves=moves_at_start(view.workers, ordered, first, step),
+        min_workers=min_workers,
+        owned=tuple("" if p.applied is None else p.owned for p in ordered),
+    )
+
+
+class Standing(NamedTuple):
+    """Who can finish the last step that any member has applied, and how."""
+
+    behind: tuple[WorkerId, ...] = ()
+    lagging: tuple[WorkerId, ...] = ()
+    feeder: WorkerId | None = None
+    overtaken: tuple[WorkerId, ...] = ()  # they cannot finish it: their processes end, and new ones take their places
+
+
+def stand(positions: Mapping[WorkerId, Position]) -> Standing:
+    """`positions`: in the view's order.
+
+    A barrier's part is sent after all rounds. So a member that has taken part in the barrier that ended the step has
+    its sums, and lacks only the barrier parts of others. A member that has not taken part needs the sums, too. Other
+    members drop these when their script has them, unless they feed a follower.
+
+    Members that were in every view are never more than one step apart. A worker that is further behind was leaving, and
+    was taken back because no other seemed to have a state, although one had.
+    """
+    furthest = max((p.applied for p in positions.values() if p.applied is not None), default=BEFORE_FIRST_STEP)
+    holders = {w: p for w, p in positions.items() if p.applied == furthest}
+    late = {w: p for w, p in positions.items() if p.applied is not None and p.applied < furthest}
+    ended_in = {p.ended_in for p in holders.values()}
+    behind = tuple(w for w, p in late.items() if p.applied == furthest - 1 and p.summed_in and p.summed_in in ended_in)
+    feeder = next((w for w, p in holders.items() if p.keeps), behind[0] if behind else None)
+    lagging = tuple(w for w, p in late.items() if p.applied == furthest - 1 and w not in behind and feeder is not None)
+    overtaken = tuple(w for w in late if w not in behind and w not in lagging)
+    return Standing(behind, lagging, feeder if lagging else None, overtaken)
+
+
+def difference(me: WorkerId, ours: tuple[str, ...], other: WorkerId, theirs: tuple[str, ...]) -> str:
+    """One sentence that names the first thing in which two models differ."""
+    for mine, its in zip(ours, theirs, strict=False):
+        if mine != its:
+            break
+    else:
+        longer, lines = (me, ours) if len(ours) > len(theirs) else (other, theirs)
+        mine = its = ""
+        extra = lines[min(len(ours), len(theirs))]
+        return f"the models of {me} and {other} differ: only {longer} has {extra}; build the same model on every worker"
+    return (
+        f"the models of {me} and {other} differ: {mine} on {me}, {its} on {other}; "
+        "build the same model on every worker, after orch.init()"
+    )

@@ -1,0 +1,76 @@
+"""What a worker's status says of its two machines, :class:`Member` and :class:`Stepper`."""
+
+from collections.abc import Collection
+from typing import Protocol
+
+from orch_core.contracts.ids import Step, WorkerId, worker_order
+from orch_core.contracts.status import Phase, WorkerStatus
+from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker.catch_up import Follower
+from orch_core.protocol.worker.member import Member
+
+
+class Script(Protocol):
+    """A `Stepper`, or what was read of one in one instant."""
+
+    @property
+    def position(self) -> Position: ...
+    @property
+    def begun(self) -> Step | None: ...
+    @property
+    def exchanges(self) -> bool: ...
+    @property
+    def has_shard_state(self) -> bool: ...
+    @property
+    def settled(self) -> bool: ...
+    @property
+    def level(self) -> bool: ...
+
+
+def phase_of(member: Member, script: Script, follower: Follower | None, *, ready: bool, done: bool) -> Phase:
+    """`follower`: if it follows, or has followed. `ready`, `done`: what the script has announced."""
+    if done or not ready:
+        return Phase.DONE if done else Phase.STARTING
+    if member.view is not None:
+        return Phase.TRAINING
+    waits = follower is not None and follower.needs_feeding(level=script.level)
+    return Phase.FOLLOWING if waits else Phase.READY
+
+
+def status_of(
+    member: Member,
+    script: Script,
+    phase: Phase,
+    *,
+    reached: Collection[WorkerId],
+    sequence: int,
+    pid: int,
+    host: str,
+    address: str,
+) -> WorkerStatus:
+    """What the leader decides by, except for what the script itself reports. `reached`: the workers that have answered
+    a joining worker's probes."""
+    position = script.position
+    return WorkerStatus(
+        worker=member.me,
+        sequence=sequence,
+        pid=pid,
+        host=host,
+        address=address,
+        phase=phase,
+        view=None if member.view is None else member.view.number,
+        opened=member.opened,
+        opened_step=member.opened_step,
+        broken=member.broken,
+        broken_peers=member.broken_peers,
+        unreachable=member.unreachable,
+        reached=tuple(sorted(reached, key=worker_order)) if member.view is None else (),
+        leaving=member.leaving,
+        applied=position.applied,
+        computing=position.computing,
+        owned=position.owned,
+        entered=script.begun,
+        exchanges=script.exchanges,
+        has_shard_state=script.has_shard_state,
+        settled=script.settled,
+    )

@@ -1,0 +1,53 @@
+"""What people should hear about a checkpoint that has just been completed, each as one sentence."""
+
+import difflib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from orch_core.checkpoints import manifests
+from orch_core.contracts.checkpoint import Checkpoint
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.metric import Metric
+from orch_core.protocol.checkpoint.retention import best, to_go_on_from
+
+ALIKE = 0.85  # val_loss may come later than loss, and is no slip of it
+
+
+def warnings(there: Sequence[Checkpoint], manifest: Mapping[str, Any], metric: Metric | None) -> Iterator[str]:
+    """`there`: all checkpoints of the job, the new one last; `manifest`: its."""
+    *before, newest = there
+    if not newest.is_finite and (not before or before[-1].is_finite):
+        yield f"{_what_is_lost(manifest)}: {_way_back(there)}"
+    if metric is not None and best(there, metric) is None:
+        yield from _nothing_to_choose_by(metric.name, manifest)
+
+
+def _what_is_lost(manifest: Mapping[str, Any]) -> str:
+    weight = manifests.spoilt(manifest)
+    if not manifest["lost"]:
+        return f"{weight} is not finite any more"
+    name, step = min(manifest["lost"].items(), key=lambda row: row[1])
+    return f"{name} has not been finite since step {step}, and {weight} is not any more"
+
+
+def _way_back(there: Sequence[Checkpoint]) -> str:
+    good = next(to_go_on_from(reversed(there)), None)
+    if good is None or not good.is_finite:
+        return "no checkpoint is from before that, so write them more often (--checkpoint-every)"
+    return (
+        f"checkpoint {good.name} of step {good.step} is the last good one, and stays; to go back to it, end the job "
+        f"(orch stop) and repeat its command with --resume"
+    )
+
+
+def _nothing_to_choose_by(name: str, manifest: Mapping[str, Any]) -> Iterator[str]:
+    """An evaluation may come at the end of the first epoch only, but a misspelt name is told at once."""
+    header = manifest["header"]
+    known = sorted({*header["means"], *header["outer"], *manifest["measured"]})
+    if name in known:
+        return
+    said = f"--keep-best {name} has no effect yet, because the script has not logged {name}"
+    if near := difflib.get_close_matches(name, known, n=1, cutoff=ALIKE):
+        yield f"{said}: did you mean {near[0]}?"
+    elif Cursor.of(header["cursor"]).epoch or header["over"]:
+        yield f"{said}, but {', '.join(known) or 'nothing'}"

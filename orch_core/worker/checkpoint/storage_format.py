@@ -1,0 +1,214 @@
+"""One checkpoint in a store: State(s), of which each member has written a part.
+
+::
+
+    NAME/part-0-of-3.safetensors    some of the state's tensors
+    NAME/part-0-of-3.json           which, and their checksum: the part is durable
+    NAME/manifest.json              everything else, written last
+
+Without a manifest it is no checkpoint. The manifest is written by the first member, when all parts are there.
+"""
+
+import json
+import time
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_core.checkpoints import manifests
+from orch_core.checkpoints.tensors import pieces as pieces_of
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import Shard, Step
+from orch_core.dataplane.tensors.buffer_pool import empty_once
+from orch_core.dataplane.tensors.side_stream import HostCopy
+from orch_core.dataplane.wire.group import Blob
+from orch_core.protocol.checkpoint.parts import Writers
+from orch_core.worker.checkpoint import finite_check
+from orch_core.worker.state.owned_optimizer_state import put_together
+from orch_core.worker.state.snapshot import Snapshot
+from orch_core.worker.state.tensorfile import parse, pieces
+
+PIECE = 4 << 20  # bytes that a store is given at a time
+ORIGINS_KEPT = 100  # of a job that is interrupted again and again. What older runs have left is deleted by then
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """What one member has to write."""
+
+    name: str  # of the checkpoint
+    save_order: int
+    writers: Writers
+    tensors: Mapping[str, Tensor]  # they must not change before they are written
+    shards: Sequence[tuple[Any, Sequence[str]]]  # of each strategy state of a shard: its header, and its tensors' keys
+    manifest: Mapping[str, Any]  # but for the parts
+    apart: Sequence[tuple[Any, Sequence[str]]] = ()  # as `shards`, of parameters whose optimizer state has owners
+    names: Sequence[str] = ()  # of the models' tensors: parameters, then buffers
+    requires_grad: Sequence[bool] = ()  # of the parameters
+    last: bool = False  # no other one follows it
+    copy: HostCopy | None = None  # `tensors` are its, and some may not have come from the device yet
+
+    def copied(self, room: Tensor) -> "Part":
+        """With tensors of its own."""
+        copy = HostCopy(list(self.tensors.values()), room)
+        return replace(self, tensors=dict(zip(self.tensors, copy.tensors, strict=True)), copy=copy)
+
+    @property
+    def size(self) -> int:
+        """Bytes."""
+        return sum(tensor.nbytes for tensor in self.tensors.values())
+
+    def key(self, index: int, kind: str) -> str:
+        """Of the part `index`."""
+        return f"{self.name}/part-{index}-of-{self.writers.count}.{kind}"
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """What was read."""
+
+    name: str
+    facts: Mapping[str, Any]  # of the job that has written it
+    snapshot: Snapshot
+    model: Mapping[str, Tensor]  # the models' parameters and buffers, under their names
+    shards: Mapping[Shard, Blob] = field(default_factory=dict)  # what the strategy keeps for each
+
+    @property
+    def origins(self) -> tuple[str, ...]:
+        """Of a run that continues from here: see :class:`Snapshot`."""
+        return (*manifests.origins(self.facts), self.name)[-ORIGINS_KEPT:]
+
+
+def part_of(
+    snapshot: Snapshot, writers: Writers, order: int, facts: Mapping[str, Any], names: Sequence[str]
+) -> tuple[Part, int]:
+    """The part of `snapshot` that is this writers's, not copied yet; and the size of the whole state.
+
+    `facts`: of the job. `names`: of the first tensors of a state, which are the models'.
+    """
+    blob = snapshot.pack()
+    keys = [f"{manifests.WEIGHTS}{name}" for name in names]
+    keys += [f"state/{index}" for index in range(len(keys), len(blob.tensors))]
+    mine = share([tensor.nbytes for tensor in blob.tensors], writers.index, writers.count)
+    tensors = {keys[index]: blob.tensors[index] for index in mine}
+    shards = []
+    for shard, state in snapshot.shards.items():
+        inside = [f"shard/{shard}/{index}" for index in range(len(state.tensors))]
+        tensors |= dict(zip(inside, state.tensors, strict=True))
+        shards.append((state.header, inside))
+    apart = []
+    for state in snapshot.apart:
+        inside = [f"optimizer/{state.header[1]}/{index}" for index in range(len(state.tensors))]
+        tensors |= dict(zip(inside, state.tensors, strict=True))
+        apart.append((state.header, inside))
+    name = manifests.name_of(facts["started_at"], snapshot.made, writers.view)
+    owned = sorted(snapshot.owned)
+    about = {
+        "format": manifests.FORMAT,
+        "step": snapshot.step,
+        **facts,
+        "header": blob.header,
+        "tensors": keys,
+        "owned": owned,
+    }
+    part = Part(name, order, writers, tensors, shards, about, apart, names, snapshot.state.header["requires_grad"])
+    return part, sum(tensor.nbytes for tensor in blob.tensors)
+
+
+def share(sizes: Sequence[int], index: int, count: int) -> range:
+    """Which tensors are in part `index`: consecutive ones, with about equally many bytes in each part."""
+    whole, before, starts = max(1, sum(sizes)), 0, []
+    for size in sizes:
+        starts.append(min(count - 1, before * count // whole))
+        before += size
+    mine = [at for at, part in enumerate(starts) if part == index]
+    return range(mine[0], mine[-1] + 1) if mine else range(0)
+
+
+def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None:
+    """`check` is called whenever the store has taken a piece, and raises if the rest need not be written."""
+    crc, size = 0, 0
+    if part.copy is not None:
+        part.copy.complete()
+
+    def measured() -> Iterator[bytes]:
+        nonlocal crc, size
+        for whole in pieces(part.tensors):
+            for at in range(0, len(whole), PIECE):
+                check()
+                piece = whole[at : at + PIECE]
+                crc, size = zlib.crc32(piece, crc), size + len(piece)
+                yield piece  # type: ignore[misc]  # as good as bytes
+
+    key = part.key(part.writers.index, "safetensors")
+    store.put(key, measured())
+    check()
+    row = {"key": key, "crc32": crc, "bytes": size, "shards": part.shards, "apart": part.apart, "spoilt": _spoilt(part)}
+    store.put(part.key(part.writers.index, "json"), json.dumps(row).encode())
+
+
+def _spoilt(part: Part) -> str:
+    """The name of a weight in it that is not finite, if there is one."""
+    for name, may_be_infinite in finite_check.weights(part.names, part.requires_grad).items():
+        tensor = part.tensors.get(f"{manifests.WEIGHTS}{name}")
+        if tensor is not None and finite_check.is_spoilt(tensor, may_be_infinite=may_be_infinite):
+            return name
+    return ""
+
+
+def missing(store: CheckpointStore, part: Part) -> list[int]:
+    """The parts that are not durable yet."""
+    there = {*store.list(f"{part.name}/")}
+    return [index for index in range(part.writers.count) if part.key(index, "json") not in there]
+
+
+def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
+    """All parts are there: make it a checkpoint. Its manifest."""
+    rows = [json.loads(store.get(part.key(index, "json"))) for index in range(part.writers.count)]
+    written = {header[1] for row in rows for header, _ in row["apart"]}
+    if lost := [name for name in part.manifest["owned"] if name not in written]:
+        raise MalformedMessage(
+            f"no worker that writes to this store has the optimizer state of {lost[0]}: let all hosts write to one "
+            f"place, with --checkpoint s3://... or a folder that they share"
+        )
+    manifest = {**part.manifest, "written_at": time.time(), "parts": rows}
+    store.put(f"{part.name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
+    return manifest
+
+
+def load(store: CheckpointStore, name: str) -> Stored:
+    """Raises MalformedMessage, KeyError, and what the store raises."""
+    manifest = manifests.read(store, name)
+    tensors: dict[str, Tensor] = {}
+    shards: dict[Shard, Blob] = {}
+    for row in manifest["parts"]:
+        tensors |= _read(store, row)
+        for header, keys in row.get("shards", ()):
+            shards[Shard(int(header["shard"]))] = Blob(header, [tensors[key] for key in keys])
+    blob = Blob(manifest["header"], [tensors[key] for key in manifest["tensors"]])
+    model = {
+        key.removeprefix(manifests.WEIGHTS): tensors[key]
+        for key in manifest["tensors"]
+        if key.startswith(manifests.WEIGHTS)
+    }
+    snapshot = Snapshot.unpack(blob, Step(int(manifest["step"])))
+    snapshot = replace(snapshot, state=put_together(snapshot.state, manifest, tensors))
+    return Stored(name, manifest, snapshot, model, shards)
+
+
+def _read(store: CheckpointStore, row: Mapping[str, Any]) -> dict[str, Tensor]:
+    """One part, piece by piece, so that it is in memory once."""
+    memory, at = empty_once(int(row["bytes"]), torch.uint8).numpy().data, 0
+    for piece in pieces_of(store, row):
+        memory[at : at + len(piece)] = piece
+        at += len(piece)
+    return parse(memory)
+
+
+def described(tensor: Tensor | None) -> str:
+    return "missing" if tensor is None else f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)}"

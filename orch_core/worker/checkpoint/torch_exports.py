@@ -1,0 +1,154 @@
+"""A checkpoint in the forms that PyTorch reads: a file of `torch.save`, or a folder of its distributed checkpoints.
+
+Both are made of one state: `{"step": ..., "model": ..., "optimizer": ..., "others": ...}`, with lists `models` and
+`optimizers` where there are several. Its tensors lie in a file without a name beside the export, so a state may be
+larger than the memory.
+"""
+
+import mmap
+import os
+import shutil
+import tempfile
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed import checkpoint as dcp
+
+from orch_core.checkpoints import tensors
+from orch_core.checkpoints.manifests import WEIGHTS
+from orch_core.checkpoints.tensors import Tell
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.dataplane.wire.group import Blob
+from orch_core.local.atomic import write_atomically
+from orch_core.local.parameter_names import exported
+from orch_core.worker.state.owned_optimizer_state import put_together
+from orch_core.worker.state.packing import unpack
+from orch_core.worker.state.tensorfile import meant
+
+ALIGNED = 64  # bytes
+
+
+def write_file(store: CheckpointStore, manifest: Mapping[str, Any], path: Path, tell: Tell) -> None:
+    """What `torch.load(path, weights_only=True)` reads. Raises MalformedMessage, OSError."""
+    with _mapped(store, manifest, path.absolute().parent, tell) as found:
+        state = state_of(manifest, found)
+        write_atomically(path, lambda file: torch.save(state, file))
+
+
+def write_folder(store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, tell: Tell) -> None:
+    """What `torch.distributed.checkpoint.load` reads. Optimizers name parameters, as in its `get_state_dict`. Raises
+    ConfigurationError, MalformedMessage, OSError."""
+    if folder.exists() and any(folder.iterdir()):
+        raise ConfigurationError(f"{folder} is not empty: name another folder")
+    folder.absolute().parent.mkdir(parents=True, exist_ok=True)
+    scratch = folder.with_name(f".{folder.name}.{os.getpid()}.tmp")
+    try:
+        with _mapped(store, manifest, folder.absolute().parent, tell) as found:
+            state = state_of(manifest, found, by_name=True)
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # it says that it is alone, and that is as it should be
+                dcp.save(state, storage_writer=dcp.FileSystemWriter(scratch), no_dist=True)
+        os.replace(scratch, folder)
+    except dcp.CheckpointException as error:  # a BaseException, around what has gone wrong
+        [(cause, _), *_] = error.failures.values()
+        if isinstance(cause, OSError):
+            raise cause from error
+        raise ConfigurationError(f"torch cannot write this state into {folder} ({cause}): use a .pt file") from error
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+
+
+def state_of(manifest: Mapping[str, Any], found: Mapping[str, Tensor], *, by_name: bool = False) -> dict[str, Any]:
+    """`found`: all tensors by their keys. `by_name`: optimizers name parameters instead of counting them."""
+    own = manifest["header"]["own"]
+    inside = [found[key] for key in manifest["tensors"][:own]]
+    whole = put_together(Blob(manifest["header"]["state"], inside), manifest, found)
+    state, inside = whole.header, list(whole.tensors)
+    labels = _labels(manifest["models"]) if by_name else None
+    optimizers = [_optimizer(raw, inside, labels) for raw in state["optimizers"]]
+    others = {name: unpack(raw, inside[state["others_from"] :]) for name, raw in state["others"].items()}
+    models = [
+        {exported(name): found.get(f"{WEIGHTS}{stored}", others.get(stored)) for name, stored in model.items()}
+        for model in manifest["models"]
+    ]
+    return {
+        "step": manifest["step"],
+        **_one_or_all("model", models),
+        **_one_or_all("optimizer", optimizers),
+        "others": {name: value for name, value in others.items() if _is_plain(value)},
+    }
+
+
+def _one_or_all(name: str, found: Sequence[Any]) -> dict[str, Any]:
+    return {name: found[0]} if len(found) == 1 else {f"{name}s": list(found)}
+
+
+def _labels(models: Sequence[Mapping[str, str]]) -> dict[str, str]:
+    """What a parameter is called here -> in the exported models."""
+    labels: dict[str, str] = {}
+    for index, model in enumerate(models):
+        for name, stored in model.items():
+            labels.setdefault(stored, f"{index}:{exported(name)}" if len(models) > 1 else exported(name))
+    return labels
+
+
+def _optimizer(raw: Mapping[str, Any], inside: list[Tensor], labels: Mapping[str, str] | None) -> dict[str, Any]:
+    """As `Optimizer.state_dict()` has it: there parameters are numbers, in the order of the groups. `labels`: to name
+    them instead."""
+    names = list(dict.fromkeys(name for members, _ in raw["groups"] for name in members))
+    label: Mapping[str, Any] = {name: i if labels is None else labels.get(name, name) for i, name in enumerate(names)}
+    groups = [{**unpack(options, inside), "params": [label[n] for n in members]} for members, options in raw["groups"]]
+    if "own" not in raw:
+        return {"state": {label[name]: unpack(values, inside) for name, values in raw["state"]}, "param_groups": groups}
+    state = dict(unpack(raw["own"], inside))  # of an optimizer with a state_dict of its own
+    if labels is not None:
+        held = state.get("state", {}).items()
+        state["state"] = {label[names[key]] if isinstance(key, int) else key: value for key, value in held}
+    return {**state, "param_groups": groups}
+
+
+def _is_plain(value: Any) -> bool:
+    """`torch.load` takes it without being told to trust anything."""
+    match value:
+        case None | bool() | int() | float() | str() | bytes() | Tensor() | torch.dtype() | torch.device():
+            return type(value).__module__ != "numpy"
+        case dict():
+            return all(_is_plain(key) and _is_plain(item) for key, item in value.items())
+        case list() | tuple():
+            return all(_is_plain(item) for item in value)
+    return False
+
+
+@contextmanager
+def _mapped(
+    store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, tell: Tell
+) -> Iterator[dict[str, Tensor]]:
+    """All tensors of a checkpoint, in a file without a name: the kernel keeps as much of it in memory as there is room
+    for, and the disk is full here rather than when a page is touched."""
+    parts = tensors.parts(store, manifest)
+    places, end = dict[str, int](), 0
+    for _, inside in parts:
+        for tensor in inside:
+            places[tensor.key] = end
+            end += -(-tensor.size // ALIGNED) * ALIGNED
+    with tempfile.TemporaryFile(dir=folder) as file:
+        for tensor, at, piece in tensors.read(store, parts, places.__contains__, tell):
+            file.seek(places[tensor.key] + at)
+            file.write(piece)
+        file.truncate(max(end, 1))
+        file.flush()
+        memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+        yield {tensor.key: _tensor(memory, places[tensor.key], tensor) for _, inside in parts for tensor in inside}
+
+
+def _tensor(memory: mmap.mmap, begin: int, about: tensors.Stored) -> Tensor:
+    dtype, shape = meant(about.stored, about.dims, about.missing)
+    if not about.size:
+        return torch.empty(shape, dtype=dtype)
+    return torch.frombuffer(memory, dtype=torch.uint8, count=about.size, offset=begin).view(dtype).reshape(shape)

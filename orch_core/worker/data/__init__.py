@@ -1,0 +1,1 @@
+"""Map-style data loading: sampling, fetching and the pool of loader processes."""

@@ -1,0 +1,121 @@
+"""Loader processes that load a map-style data set's samples ahead.
+
+Unlike with a DataLoader, what is to be loaded next may change at any time: after a view change this worker may have
+other shards, and those come first. So a process gets one task at a time.
+"""
+
+import select
+import socket
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from torch.utils.data import _utils as torch_data
+
+from orch_core.worker.data import loader_process
+from orch_core.worker.data.loader_process import ENDS_WITHIN_S, Failed, Process
+from orch_core.worker.data.samples import Key, Samples, ShardSamples
+
+
+class Pool:
+    """Used by the script thread alone. Processes start with the first task."""
+
+    def __init__(self, samples: Samples, size: int) -> None:
+        self.size = size
+        self._samples = samples
+        self._children: list[_Child] = []
+        self._ready: dict[Key, Any] = {}
+        self._queue: deque[ShardSamples] = deque()
+
+    def expect(self, tasks: Sequence[ShardSamples]) -> None:
+        """Load these ahead, in this order, and nothing else."""
+        wanted = [task.key for task in tasks]
+        if wanted:  # a worker without shards, such as a follower, needs no processes
+            self._start()
+        keys = set(wanted)
+        self._ready = {key: data for key, data in self._ready.items() if key in keys}
+        under_way = {child.key for child in self._children if child.key is not None}
+        self._queue = deque(task for task in tasks if task.key not in self._ready and task.key not in under_way)
+        for child in self._children:
+            child.wanted = child.key in keys
+        self._pump(0)
+
+    def take(self, task: ShardSamples) -> Any:
+        """The loaded samples of a shard; waits for them. Raises what the data set raised, or LoaderDied."""
+        self._start()
+        key = task.key
+        if key not in self._ready and all(child.key != key for child in self._children):
+            self._queue = deque([task, *(other for other in self._queue if other.key != key)])
+        for child in self._children:
+            child.wanted = child.wanted or child.key == key
+        while key not in self._ready:
+            self._pump(None)
+        data = self._ready.pop(key)
+        self._pump(0)
+        if isinstance(data, Failed):
+            data.reraise()
+        return data
+
+    def close(self) -> None:
+        children, self._children = self._children, []
+        for child in children:
+            child.process.sock.close()
+        deadline = time.monotonic() + ENDS_WITHIN_S
+        for child in children:
+            child.process.reap(deadline)
+        self._ready.clear()
+        self._queue.clear()
+
+    def _start(self) -> None:
+        for number in range(len(self._children), self.size):
+            self._children.append(_Child(loader_process.start(number, partial(_serve, self._samples, number))))
+
+    def _pump(self, timeout: float | None) -> None:
+        """Give idle processes tasks, and take what is done; waits for one answer at most."""
+        self._assign()
+        busy = {child.process.sock.fileno(): child for child in self._children if child.key is not None}
+        if not busy:
+            return
+        poll = select.poll()
+        for fd in busy:
+            poll.register(fd, select.POLLIN)
+        for fd, _ in poll.poll(timeout):
+            child = busy[fd]
+            key, answer = child.key, child.process.receive()
+            if key is not None and child.wanted:
+                self._ready[key] = answer
+            child.key = None
+        self._assign()
+
+    def _assign(self) -> None:
+        for child in self._children:
+            if child.key is None and self._queue:
+                task = self._queue.popleft()
+                child.key, child.wanted = task.key, True
+                child.process.doing = f"loaded shard {task.shard} of batch {task.batch} in epoch {task.epoch}"
+                child.process.send(task)
+
+
+@dataclass(slots=True)
+class _Child:
+    process: Process
+    key: Key | None = None  # of the task that is under way
+    wanted: bool = False
+
+
+def _serve(samples: Samples, number: int, sock: socket.socket) -> None:
+    info = torch_data.worker.WorkerInfo(
+        id=number, num_workers=samples.num_workers, seed=samples.seed + number, dataset=samples.dataset
+    )
+    torch_data.worker._worker_info = info  # what torch.utils.data.get_worker_info() tells data sets
+    if samples.begin_process is not None:
+        samples.begin_process(number)
+    for task in loader_process.requests(sock):
+        try:
+            answer = samples.load(task)
+        except Exception as error:  # noqa: BLE001 - it is raised again in the parent
+            answer = Failed.of(error, number)
+        loader_process.reply(sock, answer, number)

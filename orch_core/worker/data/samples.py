@@ -1,0 +1,80 @@
+"""Reads and collates one shard's samples, each with its own seed. Runs in the script's process or in a loader's."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from orch_core.contracts.ids import Shard
+from orch_core.worker.internals import rank_patches
+from orch_core.worker.seeds import sample_seed, seed_of, seed_sample
+
+FEW = 2  # samples of a trip that does not count: BatchNorm wants more than one
+NO_SHARD = Shard(-1)
+
+Key = tuple[int, int, Shard, tuple[range, ...]]  # epoch, batch, shard and pieces
+
+
+@dataclass(frozen=True, slots=True)
+class ShardSamples:
+    """What one shard of a batch reads. Another trip through the batch reads the same."""
+
+    epoch: int
+    batch: int
+    shard: Shard
+    samples: Sequence[Any]
+    start: int = 0  # of the batch
+    pieces: tuple[range, ...] = ()  # positions in the batch; if given, each piece is collated separately
+
+    @property
+    def key(self) -> Key:
+        return self.epoch, self.batch, self.shard, self.pieces
+
+
+class Samples:
+    """A data set and how its samples become a batch."""
+
+    def __init__(
+        self,
+        dataset: Any,
+        collate: Callable[[list[Any]], Any],
+        seed: int,
+        num_workers: int,
+        begin_process: Callable[[int], None] | None = None,
+    ) -> None:
+        self.dataset = dataset
+        self.num_workers = num_workers
+        self.seed = seed
+        self.begin_process = begin_process
+        self._collate = collate
+
+    def same_as(self, other: "Samples") -> bool:
+        """Processes that have been started for one can serve the other."""
+        return (
+            self.dataset is other.dataset and self.num_workers == other.num_workers and self._collate is other._collate
+        )
+
+    @rank_patches.as_zero()
+    def load(self, task: ShardSamples, *, seeded: bool = True) -> Any:
+        """Return the collated samples, or a list with one collated value for each of the task's pieces."""
+        items = self.read(task, seeded=seeded)
+        if seeded:
+            seed_sample(seed_of("collate", self.seed, task.epoch, task.batch, task.shard))
+        if not task.pieces:
+            return self._collate(items)
+        first = task.pieces[0].start
+        return [self._collate(items[piece.start - first : piece.stop - first]) for piece in task.pieces]
+
+    @rank_patches.as_zero()
+    def read(self, task: ShardSamples, *, seeded: bool = True) -> list[Any]:
+        """Return the samples uncollated. An exception of the data set gets a note that names the sample."""
+        items = []
+        for index in task.samples:
+            if seeded:
+                seed_sample(sample_seed(self.seed, task.epoch, index))
+            try:
+                items.append(self.dataset[index])
+            except Exception as error:
+                place = f"shard {task.shard} of batch {task.batch} in epoch {task.epoch}"
+                error.add_note(f"(sample {index} of the data set, read for {place})")
+                raise
+        return items

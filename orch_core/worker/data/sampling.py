@@ -1,0 +1,172 @@
+"""Which samples an epoch reads, and in which batches: the job's own order, or what the script's samplers draw.
+
+A sampler draws from a seed that belongs to the job and the epoch, also if it has a generator of its own. So it draws
+the same on every worker, and on one that has just come. One with ``set_epoch`` is told which epoch it is, and what it
+gives has to follow from that.
+"""
+
+import zlib
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import BatchSampler
+from torch.utils.data.distributed import DistributedSampler
+
+from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_core.protocol.sharding.sample_order import batch_from, batches_in, epoch_order
+from orch_core.worker.internals import rank_patches
+from orch_core.worker.seeds import Generators, seed_of, seed_sample
+
+
+@dataclass(frozen=True, slots=True)
+class ReadingOrder:
+    """One epoch's samples. A batch is named by its `start`: how many samples of the order come before it."""
+
+    samples: Any  # a sequence of what the data set is asked for: numbers, or whatever a sampler gives
+    usual: int  # the size of a batch
+    checksum: int
+    drop_last: bool = False
+    starts: Sequence[int] = ()  # where the script's own batches begin, and where the last one ends
+
+    def __len__(self) -> int:
+        """In batches."""
+        return self.count(0)
+
+    @property
+    def span(self) -> int:
+        """What a loop takes up of its epoch, in samples."""
+        return len(self.samples)
+
+    def is_last(self, start: int) -> bool:
+        return not self.batch(self.batch(start).stop)
+
+    def count(self, start: int) -> int:
+        """Batches from there on."""
+        if self.starts:
+            return len(self.starts) - 1 - self.number(start)
+        return batches_in(len(self.samples) - start, self.usual, drop_last=self.drop_last)
+
+    def number(self, start: int) -> int:
+        """Of the batch that begins there: how many of the usual size come before it."""
+        return bisect_right(self.starts, start) - 1 if self.starts else start // self.usual
+
+    def batch(self, start: int) -> range:
+        """What the batch that begins there reads, as positions in `samples`. Empty: there is none."""
+        if not self.starts:
+            return batch_from(start, len(self.samples), self.usual, drop_last=self.drop_last)
+        after = bisect_right(self.starts, start)
+        return range(start, self.starts[after] if after < len(self.starts) else start)
+
+
+@dataclass(frozen=True, slots=True)
+class Sampling:
+    """What ``batches()`` was told about the order."""
+
+    length: int  # of the data set
+    batch_size: int
+    shuffle: bool = True
+    drop_last: bool = False
+    sampler: Any = None
+    batch_sampler: Any = None
+    subset: int = 0  # a checksum of the numbers that a Subset's samples have in the whole data set
+
+    def check(self) -> None:
+        """Raise LoopError, ConfigurationError."""
+        for name, sampler in (("sampler", self.sampler), ("batch_sampler", self.batch_sampler)):
+            if any(isinstance(part, DistributedSampler) for part in _parts(sampler)):
+                raise LoopError(
+                    f"{name} is a DistributedSampler: orch shares each batch out by itself, so leave it out, and give "
+                    f"batches() the global batch size"
+                )
+        if self.sampler is not None and self.batch_sampler is not None:
+            raise ConfigurationError("batches() was given a sampler and a batch_sampler: one of them decides")
+
+    @property
+    def unbatched(self) -> "Sampling":
+        """The same without a BatchSampler of torch's: it makes batches as this class does, which can go on anywhere."""
+        if type(own := self.batch_sampler) is not BatchSampler:
+            return self
+        return replace(
+            self, sampler=own.sampler, batch_size=own.batch_size, drop_last=own.drop_last, batch_sampler=None
+        )
+
+    @property
+    def is_foreseeable(self) -> bool:
+        """Each epoch's order follows from the job's seed, or from the epoch: samplers of the script's own may keep
+        count of something."""
+        for own in (self.sampler, self.batch_sampler):
+            parts = _parts(own)
+            plain = all(type(part).__module__ == "torch.utils.data.sampler" for part in parts)
+            if not plain and not callable(getattr(own, "set_epoch", None)):
+                return False
+        return True
+
+    def count(self) -> int:
+        """Batches in an epoch, as far as they are known before it begins. Raises TypeError."""
+        if self.batch_sampler is not None:
+            return len(self.batch_sampler)
+        length = self.length if self.sampler is None else len(self.sampler)
+        return batches_in(length, self.batch_size, drop_last=self.drop_last)
+
+    def order(self, seed: int, epoch: int) -> ReadingOrder:
+        """Raises ConfigurationError if there is nothing to read."""
+        if self.batch_sampler is not None:
+            return self._batched(_drawn(self.batch_sampler, seed, epoch))
+        if self.sampler is not None:
+            samples: Any = _drawn(self.sampler, seed, epoch)
+            found = checksum(samples, self.subset)
+        else:
+            samples = epoch_order(seed, epoch, self.length, shuffle=self.shuffle)
+            found = zlib.crc32(repr((self.length, seed if self.shuffle else None)).encode(), self.subset)
+        order = ReadingOrder(samples, self.batch_size, found, self.drop_last)
+        if not order.batch(0):
+            raise ConfigurationError(f"the sampler gives {len(samples)} samples, which make no batch")
+        return order
+
+    def _batched(self, drawn: Iterable[Sequence[Any]]) -> ReadingOrder:
+        samples: list[Any] = []
+        starts = [0]
+        for batch in drawn:
+            samples.extend(batch)
+            starts.append(len(samples))
+        if len(starts) == 1 or 0 in np.diff(starts):
+            raise ConfigurationError("batch_sampler gives an empty batch, or none: each needs at least one sample")
+        usual = max(np.diff(starts).tolist())
+        return ReadingOrder(samples, usual, checksum([*samples, *starts], self.subset), starts=starts)
+
+
+def checksum(samples: Sequence[Any], before: int = 0) -> int:
+    """Of a sequence of samples. `before`: a checksum to go on from."""
+    try:
+        return zlib.crc32(np.asarray(samples, dtype=np.int64).tobytes(), before)
+    except (TypeError, ValueError, OverflowError):
+        return zlib.crc32(repr(samples).encode(), before)
+
+
+@rank_patches.as_zero()
+def _drawn(sampler: Iterable[Any], seed: int, epoch: int) -> list[Any]:
+    """Everything that it gives, from the job's seed. Leaves the script's generators as they were."""
+    before, value = Generators.now(), seed_of("sampler", seed, epoch)
+    try:
+        seed_sample(value)
+        for part in _parts(sampler):
+            if isinstance(own := getattr(part, "generator", None), torch.Generator):
+                own.manual_seed(value)
+            if callable(set_epoch := getattr(part, "set_epoch", None)):
+                set_epoch(epoch)
+        return list(sampler)
+    finally:
+        before.put_back()
+
+
+def _parts(sampler: Any) -> list[Any]:
+    """It, and the samplers that it draws from."""
+    parts: list[Any] = []
+    while sampler is not None and all(part is not sampler for part in parts):
+        parts.append(sampler)
+        sampler = getattr(sampler, "sampler", None)
+    return parts

@@ -1,0 +1,1 @@
+"""Detection of scripts whose results would differ between workers or from plain Python."""

@@ -1,0 +1,62 @@
+"""Messages for members whose scripts or states differ. The cause is always in the script."""
+
+from collections.abc import Sequence
+
+from orch_core.contracts.cursor import EVALUATION, Cursor
+from orch_core.contracts.errors import OrchError
+from orch_core.contracts.ids import Made, WorkerId
+from orch_core.dataplane.step.step_results import Decision
+
+
+class StatesDiffer(OrchError):
+    """Members hold different bits at one step, or are at different places of the script."""
+
+
+CAUSES = (
+    "the usual causes are a run.evaluate() that only some workers call, such as after `if run.is_main`, and a `break` "
+    "or a data set that depends on the process, the time or random numbers"
+)
+EVALUATES = (
+    "all workers share an evaluation, so call run.evaluate() on every one of them, and use run.is_main only for what "
+    "comes after it, such as printing"
+)
+
+
+def who_is_elsewhere(me: WorkerId, other: WorkerId, step: Made, here: Cursor) -> str:
+    return f"the scripts of {me} and {other} are at different points in step {step}: {me} is at {here}; {_why(here)}"
+
+
+def who_strays(results: Decision, workers: Sequence[WorkerId], step: Made) -> str:
+    """`workers`: the members of the view."""
+    one, other = results.parts[0], results.parts[results.strays[0]]
+    names = [workers[part.member] if part.member < len(workers) else "a worker" for part in (one, other)]
+    return (
+        f"the scripts of {names[0]} and {names[1]} are at different points in step {step}: {one.cursor} and "
+        f"{other.cursor}; {_why(one.cursor, other.cursor)}"
+    )
+
+
+def _why(*places: Cursor | None) -> str:
+    return EVALUATES if any(place is not None and place.trip == EVALUATION for place in places) else CAUSES
+
+
+def what_differs(
+    results: Decision, entries: Sequence[str], workers: Sequence[WorkerId], step: Made, check_every: int
+) -> str:
+    """`entries`: what each digest was of. `step`: whose State(step) was compared."""
+    difference = results.difference
+    assert difference is not None
+    groups = [", ".join(workers[m] for m in group if m < len(workers)) for group in difference.groups]
+    known = difference.index is not None and difference.index < len(entries)
+    where = f"in {entries[difference.index or 0]}" if known else "in number"
+    if step == 0:
+        return (
+            f"the initial states differ {where}: {' and '.join(groups)} do not match; build the same model on every "
+            f"worker, after orch.init(), and do not seed with a process id, the time or random numbers"
+        )
+    since = max(0, step - check_every)
+    return (
+        f"the states of {' and '.join(groups)} differ {where}: they drifted apart between step {since} and {step}; "
+        f"usually the code after the inner loop depends on a local loss, a clock or a counter of its own, instead of "
+        f"batch.means, run.step and objects given to run.keep, or on a random generator of its own"
+    )

@@ -1,0 +1,130 @@
+"""Finds out whether the weights depend on which worker computes what. Then `bit_exact` is false, and a line says why.
+
+They do if a pass uses something that is no part of State(s): a worker that replaces a dead one does not have it.
+
+* **What an earlier pass has left behind**, such as a hidden state in a variable. Pairs of steps are watched, ever more
+  rarely: 1 and 2, 10 and 11, 100 and 101, the same ones on every worker.
+* **Anything else**: a joining worker rehearses a shard that a member computes, too. If their gradients differ it lacks
+  something, whatever that is.
+
+What one member finds travels in the barrier, so all of them know.
+"""
+
+import sys
+import zlib
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.ids import Shard
+from orch_core.dataplane.step.barrier import STATE_LOST
+from orch_core.dataplane.step.step_results import Decision
+from orch_core.dataplane.wire.tcp import bytes_of
+from orch_core.protocol.checkpoint.parts import News
+from orch_core.protocol.worker.stepper import REHEARSED
+from orch_core.worker import accelerator
+from orch_core.worker.diagnostics.provenance import Left, Observer, Provenance
+from orch_core.worker.state.packing import tensors_in
+from orch_core.worker.state.prepared import Prepared
+
+LEFT_BEHIND = "gradients were computed from {}, which an earlier pass had left behind"
+DIFFERENT = "a new worker got another gradient than the others from the same data"
+OTHER_DATA = "the job has gone on within an epoch, and reads other data there than before"
+OTHER_SAMPLES = "a stream gave other samples when it was read again, so some may be left out or come twice"
+CARRY = (
+    "Another worker does not have it, so the weights depend on which worker computes what. Let run.carry() hold it: "
+    "see Values that are carried over in docs/training-api.md"
+)
+ADVICE = {
+    OTHER_SAMPLES: (
+        "Its data have changed, or it draws random numbers that orch does not seed: seed them with "
+        "torch.initial_seed() in its __iter__. See docs/streams.md"
+    ),
+    DIFFERENT: (
+        "It lacks something that your script has made before, or draws random numbers that orch does not seed. Let "
+        "run.keep() hold what the outer body changes, and run.carry() what a pass changes: see docs/training-api.md"
+    ),
+    OTHER_DATA: (
+        "So your script makes them anew in each epoch, from the model or from random numbers that orch does not seed. "
+        "--resume-from goes on from another checkpoint, such as one from between two epochs"
+    ),
+}
+TASTED = 256  # numbers of a gradient
+_WATCHED = frozenset(10**power + later for power in range(19) for later in (0, 1))
+
+
+class Exactness:
+    """One per worker."""
+
+    def __init__(self, prepared: Prepared, news: Callable[[], News]) -> None:
+        self.why = ""  # the weights depend on the workers, as all members know; "" if they do not
+        self.found = ""  # the same, as this worker has found out: the barrier tells the others
+        self.learnt = 0  # a checksum of some of shard 0's gradient in the open step, if a worker is to compare it
+        self._prepared, self._news = prepared, news
+        self._passes = 0
+        self._watch: Provenance | None = None
+        self._left: dict[int, Left] = {}  # by the pass before, if that was watched, too
+
+    def begin_step(self) -> None:
+        self.learnt = 0
+
+    def watch(self, step: int, data: Any, observe: Observer | None = None) -> AbstractContextManager[object]:
+        """Return the context in which the script runs a pass over `data`. `observe` sees it, if it is watched."""
+        self._passes += 1
+        if not is_watched(step) or self._knows_of_leftovers or self._passes == 1 or _compiles():
+            self._left = {}
+            return nullcontext()
+        trained = [parameter for parameter in self._prepared.parameters if parameter.requires_grad]
+        self._watch = Provenance(self._left, [*tensors_in([data]), *trained], self._restored(), observe)
+        return self._watch
+
+    def end_pass(self, shard: Shard, gradients: Sequence[Tensor | None]) -> None:
+        watch, self._watch = self._watch, None
+        if watch is not None:
+            self._left, used = watch.end(gradients, self._restored())
+            if used:
+                self.found = LEFT_BEHIND.format(" and ".join(dict.fromkeys(map(str, used))))
+        if shard == REHEARSED and self._news().awaits and accelerator.is_exact(self._prepared.parameters):
+            self.learnt = taste(gradients)
+
+    def compare(self, results: Decision) -> None:
+        """The members' results of a step that this worker has rehearsed."""
+        if self.learnt and results.learnt not in (0, self.learnt):
+            self.found = self.found or DIFFERENT
+
+    def apply(self, results: Decision, *, aloud: bool) -> None:
+        """A step is applied. `aloud`: this worker prints for all."""
+        if not results.inexact or self.why not in ("", STATE_LOST):
+            return
+        self.why, self.found = results.inexact, ""
+        if aloud and self.why != STATE_LOST:
+            print(f"orch: {self.why}. {ADVICE.get(self.why, CARRY)}", file=sys.stderr, flush=True)
+
+    @property
+    def _knows_of_leftovers(self) -> bool:
+        return bool(self.found) or self.why not in ("", STATE_LOST)
+
+    def _restored(self) -> list[Tensor]:
+        return [*self._prepared.parameters, *self._prepared.buffer_tensors()]
+
+
+def is_watched(step: int) -> bool:
+    """1, 10, 100 and so on, and the step after each."""
+    return step in _WATCHED
+
+
+def taste(gradients: Sequence[Tensor | None]) -> int:
+    """A checksum of a little of the last parameter's, never 0: all layers before it have a part in that."""
+    last = next((g for g in reversed(gradients) if g is not None and g.layout == torch.strided and g.numel()), None)
+    return 0 if last is None else zlib.crc32(bytes_of(last.detach().reshape(-1)[:TASTED].cpu())) or 1
+
+
+def _compiles() -> bool:
+    """Whether `torch.compile` is at work in this process. Nobody sees what its kernels compute. And some releases of
+    PyTorch never compile a function that is first called while it is watched, which is why a process's first pass never
+    is."""
+    dynamo = sys.modules.get("torch._dynamo.convert_frame")
+    return dynamo is not None and bool(dynamo.input_codes.seen)

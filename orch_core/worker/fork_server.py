@@ -1,0 +1,371 @@
+"""A process that has imported what every worker imports, and from which workers are forked.
+
+Importing torch takes seconds, so a forked worker starts much sooner than a program. `orch_core.agent.spawn.fork_client` keeps one
+nursery for each host; `benchmarks/join.py` measures what it saves. With ORCH_COLD_START=1 there is none.
+
+``python -P -m orch_core.worker.fork_server_start [--bare] AGENT CONTROL SCRIPT [ARGS...]``, where AGENT is the agent's pid
+and CONTROL the number of a socket that is inherited from it. It sends ``ready`` there once. From then on each message
+from the agent brings four descriptors: an *order* (a memory file with arguments and environment), the worker's output,
+its working directory, and a *cradle*, a socket that is used for this one start only:
+
+* ``pid N`` from here, as soon as the process exists, or ``no WHY``;
+* ``ready N`` from the new process, when it is ready to run the script;
+* ``go`` from the agent. Without it nothing runs: if the agent has given up, the cradle is closed and the process ends.
+
+So the agent alone decides whether a start counts, and this process may be killed or stopped at any moment without two
+processes running as one worker.
+
+A fork must hardly differ from a program that was just started, so nothing here may start a thread, open a device or
+keep a descriptor. In addition to orch and torch, this process makes the imports with which the script *begins*: up to
+the first line that is no import, and only of the standard library and installed packages. The script would import these
+anyway before it can do anything. If that starts a thread or opens a device, this process starts again without them.
+
+**The agent is the parent.** A worker is cloned with CLONE_PARENT: it is the agent's child from its first instruction
+on, so the agent reaps it, and it survives the death of the nursery. ``os.fork`` cannot do that, and the alternative, a
+double fork under a subreaper, would make the agent adopt every orphan of its workers just when one was killed. The C
+library's state is set up as by its own fork: the kernel writes the thread's id, and the list of robust locks is
+registered again. The library's handlers around a fork are not called; those of the libraries that are loaded here deal
+with threads and devices, and there are none.
+"""
+
+import ast
+import contextlib
+import ctypes
+import gc
+import importlib.machinery
+import importlib.util
+import io
+import json
+import multiprocessing.process
+import os
+import platform
+import select
+import signal
+import site
+import socket
+import sys
+import sysconfig
+import threading
+import traceback
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+
+import orch_core.worker.main as worker_main
+from orch_core import plugins
+from orch_core.contracts import codec
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.job import JobFile
+from orch_core.local import proc
+from orch_core.network.hosts import leaves_host
+from orch_core.network.tls import prepare
+
+BARE = "--bare"
+PLACE_HOLDER = b"ORCH_WORKER=nursery"  # ... and some more characters, so that any worker's id fits
+UNFIT = 3  # exit code: workers cannot be forked here, and trying again does not help
+
+_PR_SET_PDEATHSIG, _PR_GET_TID_ADDRESS = 1, 40
+_CLONE_PARENT, _CLONE_CHILD_CLEARTID, _CLONE_CHILD_SETTID = 0x00008000, 0x00200000, 0x01000000
+#: clone, get_robust_list, set_robust_list; whether clone takes the thread's area before the address of the id
+_CALLS = {"x86_64": (56, 274, 273, False), "aarch64": (220, 100, 99, True)}
+_DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dri")
+
+_libc = ctypes.PyDLL(None, use_errno=True)  # PyDLL keeps the GIL: there is only this one thread
+_libc.syscall.restype = ctypes.c_long
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """What one worker is to be."""
+
+    program: tuple[str, ...]  # as it would be executed
+    environment: Mapping[str, str]
+
+    @property
+    def arguments(self) -> list[str]:
+        """The script's path and its arguments, or -m, the module and its arguments."""
+        return list(self.program[self.program.index(worker_main.__name__) + 1 :])
+
+
+def main(argv: Sequence[str]) -> Order:
+    """Returns in each worker; the nursery itself ends in here."""
+    bare = argv[0] == BARE
+    agent, number, *target = argv[bare:]
+    control = socket.socket(fileno=int(number))
+    control.set_inheritable(False)
+    found = _script_of(target)
+    with _finding_modules_beside(found):
+        load()
+        if found is not None and not bare:
+            load_beginning(*found)
+    if not bare and (why := unfit()):
+        control.send(f"without: {why}".encode())
+        control.set_inheritable(True)
+        os.execv(sys.executable, [sys.executable, "-P", "-m", f"{__name__}_start", BARE, *argv])
+    if why := unfit():
+        control.send(f"unfit: {why}".encode())
+        os._exit(UNFIT)
+    gc.collect()
+    gc.freeze()  # these objects stay for ever: a garbage collection would write to their pages, and so copy them
+    gc.enable()
+    control.send(b"ready")
+    return serve(control, int(agent))
+
+
+def serve(control: socket.socket, agent: int) -> Order:
+    """One order after the other, until the agent is gone. Returns in the worker."""
+    while True:
+        data, fds, _, _ = socket.recv_fds(control, 16, 4, socket.MSG_CMSG_CLOEXEC)
+        if not data:
+            os._exit(0)
+        if len(fds) == 4:
+            order = _bear(control, agent, fds)
+            if order is not None:
+                return order
+        for fd in fds:
+            os.close(fd)
+
+
+# ---------------------------------------------------------------- what is imported
+
+
+def load() -> None:
+    """What a worker needs before and in its first step, whatever its script."""
+    import_optimizers()
+    try:
+        job = codec.decode(JobFile, Path(os.environ["ORCH_JOB_FOLDER"], "job.json").read_bytes())
+        plugins.installed().make_sync(job.spec.sync, job.spec.sync_options)
+        plugins.make_exporter(job.spec, "nursery", "worker")
+        if job.tls_token and any(leaves_host(coordinator.address) for coordinator in job.coordinators):
+            prepare(job.tls_token)
+    except (OrchError, OSError, KeyError) as error:
+        print(f"orch: {error}", file=sys.stderr)  # each worker will report it, too
+
+
+def import_optimizers() -> None:
+    """The first optimizer of a process imports half of torch."""
+    torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+
+
+def load_beginning(path: str, folder: str) -> None:
+    """Make the script's first imports. If one fails, it fails again in the script, which then reports it."""
+    try:
+        with io.open_code(path) as file:
+            source = file.read()
+        for statement in beginning(ast.parse(source), folder):
+            exec(compile(ast.Module([statement], []), path, "exec", dont_inherit=True), {})
+    except BaseException as error:  # noqa: BLE001 - code of others, which may even try to end the process
+        print(f"orch: stopped at {type(error).__name__}: {error}", file=sys.stderr)
+
+
+def beginning(module: ast.Module, folder: str) -> Iterator[ast.stmt]:
+    """The imports that a script in `folder` starts with, up to the first of a file of its user."""
+    for statement in module.body:
+        match statement:
+            case ast.Expr(ast.Constant(str())) | ast.ImportFrom(module="__future__"):
+                continue
+            case ast.Import(names):
+                roots = [alias.name.partition(".")[0] for alias in names]
+            case ast.ImportFrom(module=str(name), level=0):
+                roots = [name.partition(".")[0]]
+            case _:
+                return
+        if not all(_is_installed(root, folder) for root in roots):
+            return
+        yield statement
+
+
+def _is_installed(root: str, folder: str) -> bool:
+    """It is neither a file next to the script nor an editable install: code under development may do anything."""
+    if importlib.machinery.PathFinder.find_spec(root, [folder]) is not None:
+        return False
+    if root in sys.modules or root in sys.stdlib_module_names:
+        return True
+    found = importlib.util.find_spec(root)
+    if found is None or found.origin is None:
+        return False
+    paths = {
+        sysconfig.get_path("purelib"),
+        sysconfig.get_path("platlib"),
+        *site.getsitepackages(),
+        site.getusersitepackages(),
+    }
+    return any(Path(found.origin).is_relative_to(path) for path in paths)
+
+
+@contextlib.contextmanager
+def _finding_modules_beside(found: tuple[str, str] | None) -> Iterator[None]:
+    """Modules are looked for as they will be when the script runs."""
+    before = list(sys.path)
+    if found is not None:
+        sys.path.insert(0, found[1])
+    try:
+        yield
+    finally:
+        sys.path[:] = before
+
+
+def _script_of(target: Sequence[str]) -> tuple[str, str] | None:
+    """Its file, and the folder in which it finds its own modules first."""
+    if target[:1] != ["-m"]:
+        full = os.path.abspath(target[0])
+        return full, os.path.dirname(os.path.realpath(full))
+    folder, name = os.getcwd(), target[1]
+    found = None if "." in name else importlib.machinery.PathFinder.find_spec(name, [folder, *sys.path])
+    if found is None or not isinstance(found.loader, importlib.machinery.SourceFileLoader) or found.origin is None:
+        return None
+    return None if found.submodule_search_locations is not None else (found.origin, folder)
+
+
+def unfit() -> str:
+    """Why a fork of this process would not be a worker; empty if it would."""
+    if platform.machine() not in _CALLS:
+        return f"it is not known how to clone on {platform.machine()}"
+    if (threads := len(os.listdir("/proc/self/task"))) != 1:
+        return f"there are {threads} threads"
+    devices = [path for path in proc.own_files().values() if path.startswith(_DEVICES)]
+    if devices or torch.cuda.is_initialized():
+        return f"a device is in use: {', '.join(devices) or 'cuda'}"
+    return ""
+
+
+# ---------------------------------------------------------------- starting a worker
+
+
+def _bear(control: socket.socket, agent: int, fds: Sequence[int]) -> Order | None:
+    """The order in the new process, None in this one."""
+    cradle = socket.socket(fileno=os.dup(fds[3]))
+    if _given_up(cradle):
+        cradle.close()
+        return None
+    if why := unfit():
+        cradle.send(f"no {why}".encode())
+        os._exit(UNFIT)
+    try:
+        pid = clone()
+    except OSError as error:
+        cradle.send(f"no process: {error.strerror}".encode())
+        cradle.close()
+        return None
+    if pid:
+        try:
+            cradle.send(f"pid {pid}".encode())
+        except OSError:
+            pass  # given up: the new process sees that, too
+        cradle.close()
+        return None
+    try:
+        return _become(control, cradle, agent, fds)
+    except BaseException:  # noqa: BLE001 - a failed start, which must not return into the nursery's loop
+        traceback.print_exc()
+        os._exit(1)
+
+
+def _given_up(cradle: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(cradle, select.POLLRDHUP)
+    return bool(poll.poll(0))
+
+
+def clone() -> int:
+    """As ``os.fork()``, but the new process is a child of this one's parent. Raises OSError."""
+    number, get_robust, set_robust, area_first = _CALLS[platform.machine()]
+    thread_id, robust, size = ctypes.c_void_p(), ctypes.c_void_p(), ctypes.c_size_t()
+    if _libc.prctl(_PR_GET_TID_ADDRESS, ctypes.byref(thread_id), 0, 0, 0) != 0:
+        raise OSError(ctypes.get_errno(), "the address of the thread's id is unknown")
+    _libc.syscall(ctypes.c_long(get_robust), ctypes.c_long(0), ctypes.byref(robust), ctypes.byref(size))
+    flags = ctypes.c_ulong(_CLONE_PARENT | _CLONE_CHILD_SETTID | _CLONE_CHILD_CLEARTID | signal.SIGCHLD)
+    none = ctypes.c_void_p()
+    tail = (none, thread_id) if area_first else (thread_id, none)
+    ctypes.pythonapi.PyOS_BeforeFork()
+    pid = int(_libc.syscall(ctypes.c_long(number), flags, none, none, *tail))
+    error = ctypes.get_errno()
+    if pid == 0:
+        ctypes.pythonapi.PyOS_AfterFork_Child()
+        if robust.value:
+            _libc.syscall(ctypes.c_long(set_robust), robust, size)
+        return 0
+    ctypes.pythonapi.PyOS_AfterFork_Parent()
+    if pid < 0:
+        raise OSError(error, os.strerror(error))
+    return pid
+
+
+def _become(control: socket.socket, cradle: socket.socket, agent: int, fds: Sequence[int]) -> Order:
+    """In the new process: be what :mod:`orch_core.agent.spawn.exec_child` and a start of Python make of a process."""
+    order_fd, output, folder, spare = fds
+    _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    if os.getppid() != agent:
+        os._exit(0)
+    os.setsid()
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    os.fchdir(folder)
+    control.close()
+    for fd in (output, folder, spare):
+        os.close(fd)
+    with open(order_fd, "rb") as file:
+        file.seek(0)
+        told = json.load(file)
+    order = Order(tuple(told["program"]), told["environment"])
+    adapt(order.environment)
+    _show(order)
+    renew()
+    sys.orig_argv = list(order.program)
+    sys.argv = [worker_main.__file__, *order.arguments]
+    cradle.send(f"ready {os.getpid()}".encode())
+    if cradle.recv(16) != b"go":
+        os._exit(0)
+    cradle.close()
+    return order
+
+
+def renew() -> None:
+    """What no two processes may share, and what a fork leaves as it was in its origin."""
+    torch.default_generator.seed()  # Python's own is seeded again by every fork
+    np.random.seed()
+    threading.main_thread()._set_native_id()  # type: ignore[attr-defined]  # Python 3.11 forgets it
+    multiprocessing.process.current_process().authkey = os.urandom(32)
+
+
+def adapt(wanted: Mapping[str, str]) -> None:
+    """Take over the wanted environment, but keep what the imports have changed, as if this process had made them."""
+    entries = (entry.partition(b"=") for entry in Path("/proc/self/environ").read_bytes().split(b"\0"))
+    had = {os.fsdecode(name): os.fsdecode(value) for name, sign, value in entries if sign}
+    for name in had.keys() - wanted.keys():
+        os.environ.pop(name, None)
+    os.environ.update({name: value for name, value in wanted.items() if had.get(name) != value})
+
+
+def _show(order: Order) -> None:
+    """Look like the worker from outside: overwrite the memory that /proc/PID/environ and /proc/PID/cmdline show.
+
+    The first says which worker a process belongs to, also one that the worker has forked; the second is for people.
+    """
+    numbers = proc.fields(Path("/proc/self/stat").read_bytes())[proc.ARGUMENTS]
+    arguments, arguments_end, environment, environment_end = map(int, numbers)
+    names = ctypes.string_at(environment, environment_end - environment)
+    at = names.find(PLACE_HOLDER)
+    if at >= 0 and (at == 0 or names[at - 1] == 0):
+        room = names.index(b"\0", at) - at
+        name = f"ORCH_WORKER={order.environment['ORCH_WORKER']}".encode()
+        if len(name) > room:
+            raise ConfigurationError(f"the id {name.decode()} is too long")
+        ctypes.memmove(environment + at, name.ljust(room, b"\0"), room)
+    write_words(arguments, arguments_end, order.program)
+
+
+def write_words(begin: int, end: int, words: Sequence[str]) -> None:
+    """Into this process's memory from `begin` to `end`, as the kernel lays out arguments and environment."""
+    room = end - begin
+    line = b"\0".join(map(os.fsencode, words))[: room - 1]
+    ctypes.memmove(begin, line.ljust(room, b"\0"), room)
+
+
+def enter() -> None:
+    """As a process of its own, and in each worker on the way to its own entry."""
+    main(sys.argv[1:])
+    worker_main.enter()

@@ -1,0 +1,1 @@
+"""Code that depends on CPython's internals or patches PyTorch. See docs/internals.md."""

@@ -1,0 +1,293 @@
+"""``for x, y in run.loader(...)``: the loop of any PyTorch script, with one trip for each batch.
+
+::
+
+    for x, y in loader:                 gives the samples of a shard that this worker probably has to compute
+        optimizer.zero_grad()
+        loss = f(model(x), y)
+        loss.backward()                 ends that pass, runs the loop's body for this worker's other shards, and waits
+        optimizer.step()                `.grad` holds the mean: from here on the trip is the outer body
+
+So a trip is a step, on every worker. One that has no shard to compute (it follows, or there are fewer shards than
+workers) makes its trip with two samples, whose gradient does not count. So does one whose script has left its trip
+before the backward pass, if other shards had a gradient.
+"""
+
+import functools
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
+from enum import Enum
+from types import FrameType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import LoopError
+from orch_core.worker.internals import frames
+from orch_core.worker.internals.loop_body import OTHER_LOOP, Body, Done, variables_again
+from orch_core.worker.loops.iterables import Batch
+from orch_core.worker.loops.passes import Passes
+from orch_core.worker.step.gradients import Gradients
+
+if TYPE_CHECKING:
+    from orch_core.worker.loops.loops import AnyLoader, Loops
+
+T = TypeVar("T")
+
+
+class TripStage(Enum):
+    """Of a trip."""
+
+    OVER = "there is none"
+    PASS = "before its backward pass"
+    AGAIN = "in its backward pass, with the body running for another shard"
+    LATE = "before its backward pass, although the step is applied"
+    OUTER = "after its backward pass"
+
+
+class Trips:
+    """The iterator of one such loop. `shares`: this worker may have to compute more than one shard of a batch."""
+
+    def __init__(self, loops: "Loops", loader: "AnyLoader", *, shares: bool) -> None:
+        self._loops, self._steps, self._loader = loops, loops.steps, loader
+        self._batches = loops.batches(loader, "run.loader()")
+        self._variables, self._carried = loops.variables, self._steps.carried
+        self._shares = shares
+        self._body: Body | None = None
+        self._given = 0  # trips, as an enumerate() around this counts them
+        self._stage = TripStage.OVER
+        self._trip: _Trip | None = None
+        self._computed: Sequence[Tensor | None] = []  # by the body, when it has run again
+        _OPEN.trips = weakref.ref(self)
+        _watch_backward()
+
+    def __iter__(self) -> "Trips":
+        return self
+
+    def __next__(self) -> Any:
+        frame = sys._getframe(1)
+        if self._body is None and (self._shares or self._variables.names or self._carried.variables):
+            self._body = body = self._act(Body.of, self, frame)
+            self._act(frames.check, body.frame, (*self._variables.names, *self._carried.variables))
+            self._carried.begin_loop(self._body.variables)
+        elif self._body is not None and self._carried.variables:
+            self._act(self._carried.begin_trip, self._body.variables)
+        if self._variables.names and self._body is not None:
+            self._variables.read(frames.find(self._body.frame, self._variables.names))
+        try:
+            data = self._act(self._next)
+        except StopIteration:
+            if self._body is not None:  # a resumed job may go on after the loop
+                frames.assign(self._body.frame, self._variables.take_arrived())
+            raise
+        if self._body is not None:
+            is_named = self._variables.names or self._carried.variables
+            self._body.begin({**self._variables.take_arrived(), **self._carried.give_variables()} if is_named else {})
+        if not self._given:
+            self._loops.partial_values.check_loop("run.loader()")
+        self._count(frame)
+        return data
+
+    def _act(self, act: Callable[..., T], *arguments: Any) -> T:
+        """What it returns. What it raises is raised again if the script swallows it."""
+        try:
+            return act(*arguments)
+        except BaseException as error:
+            if not isinstance(error, StopIteration):
+                self._loops.remember(error)
+            self._stage = TripStage.OVER  # the error may keep this object alive
+            raise
+
+    def __del__(self) -> None:
+        if self._trip is not None:
+            self._trip.watch(None)
+
+    def _next(self) -> Any:
+        trip = self._trip
+        if trip is not None and self._stage in (TripStage.PASS, TripStage.LATE):
+            if self._stage is TripStage.LATE:
+                raise LoopError(
+                    f"the script has left two trips through batch {self._steps.cursor.batch} before loss.backward(), "
+                    f"while other workers have a gradient for it: give every batch a loss, {OTHER_LOOP}"
+                )
+            if not any(model.training for model in self._loops.models):
+                raise LoopError(
+                    "a loop over run.loader() without loss.backward(), while the model is in eval(): put it under "
+                    "`with torch.no_grad():`, where each worker gets all samples, or loop over run.evaluate()"
+                )
+            self._check_order()
+            left = self._steps.gradients.take()
+            self._compute(trip, lambda: None)
+            if self._steps.learnt:
+                self._stage = TripStage.LATE  # for the code after the backward pass
+                return trip.begin_late(left)
+            self._steps.gradients.put(left)
+        self._stage = TripStage.OVER
+        batch = next(self._batches)
+        self._trip = trip = _Trip(batch, self._loops.passes_of(batch), self._steps.gradients)
+        self._stage = TripStage.PASS
+        return trip.begin()
+
+    def _count(self, frame: FrameType) -> None:
+        """An enumerate() or a progress bar around the loader counts batches, also if this worker has joined later."""
+        assert self._trip is not None
+        number = self._loader.order.number(self._trip.passes.start)
+        if number != self._given:
+            frames.shift_count(self, frame, number - self._given)
+        self._given = number + 1
+
+    def backward(self, loss: Tensor | Sequence[Tensor], run: Callable[[], None]) -> None:
+        """The script calls it. `run`: torch's own."""
+        trip = self._trip
+        if trip is None or self._stage in (TripStage.OVER, TripStage.OUTER):
+            run()  # if it reaches a prepared parameter, `Gradients` says what is wrong
+        elif self._stage is TripStage.LATE:
+            trip.put_back()
+            self._end(trip)
+        elif self._stage is TripStage.AGAIN:
+            self._stage = TripStage.OUTER  # an autograd function may call it, too
+            run()
+            self._loops.log_loss(loss)
+            if self._carried.variables:
+                self._carried.take_variables(variables_again(sys._getframe(1)))
+            self._computed = self._steps.gradients.take()  # before a `finally` of the script's clears them
+            raise Done
+        else:
+
+            def compute() -> None:
+                self._stage = TripStage.OUTER
+                run()
+                self._loops.log_loss(loss)
+
+            self._act(self._check_line)
+            self._act(self._compute, trip, compute)
+
+    def _check_line(self) -> None:
+        """Of the script's backward pass: the body can run up to there again."""
+        if self._body is None:
+            return
+        if not self._body.is_under_way:
+            raise LoopError(
+                f"loss.backward() was called outside of the loop over run.loader(): put it there, {OTHER_LOOP}"
+            )
+        self._check_order()
+
+    def _check_order(self) -> None:
+        if self._body is not None and self._steps.gradients.stepped:
+            raise LoopError(
+                f"an optimizer was stepped before loss.backward(), or without it: call that first, and then "
+                f"optimizer.step() without a closure, {OTHER_LOOP}"
+            )
+
+    def _compute(self, trip: "_Trip", run: Callable[[], None]) -> None:
+        """The trip's own shard, and all others of this worker. Then the step is applied."""
+        passes = trip.passes
+        self._loops.enter(trip.batch)
+        is_own = trip.shard is not None and trip.shard == passes.expected
+        if not is_own:
+            trip.watch(None)
+            passes.drop()
+        shard = passes.next()
+        if is_own and shard == trip.shard:
+            passes.count(trip.began)
+            run()
+            trip.watch(None)
+            if self._carried.variables and self._body is not None:
+                self._carried.take_variables(self._body.variables)
+            passes.end()
+            shard = passes.next()
+        trip.watch(None)
+        while shard is not None:
+            assert self._body is not None
+            data = passes.begin(shard)
+            self._stage = TripStage.AGAIN
+            with suppress(Done), passes.watched(data):
+                self._body.run(data, self._carried.give_variables())
+            if self._computed:
+                self._steps.gradients.put(self._computed)
+                self._computed = []  # gradients to which anything else refers have to be copied
+            passes.end()
+            shard = passes.next()
+        self._end(trip)
+
+    def _end(self, trip: "_Trip") -> None:
+        if self._carried.variables and self._body is not None:
+            self._carried.leave_variables(self._body.variables)
+        self._loops.leave(trip.passes)
+        self._stage = TripStage.OUTER
+
+
+class _Trip:
+    """Through one batch, with the samples of one shard."""
+
+    def __init__(self, batch: Batch, passes: Passes, gradients: Gradients) -> None:
+        self.batch, self.passes, self._gradients = batch, passes, gradients
+        self.shard = passes.expected
+        self.began = time.perf_counter()
+        self._mean: list[Tensor | None] = []  # while a late one computes
+        self._buffers: list[Tensor] = []
+        self._watched: AbstractContextManager[object] | None = None
+
+    def begin(self) -> Any:
+        if self.shard is None:
+            return self.passes.load_few()
+        data = self.passes.load(self.shard)
+        self.watch(self.passes.watched(data))
+        return data
+
+    def begin_late(self, left: Sequence[Tensor | None]) -> Any:
+        """The step is applied, and the script's code after its backward pass is still to come. `left`: what was in
+        `.grad` when the script left the trip."""
+        self._mean, self._buffers = self._gradients.take(), self.passes.copy_buffers()
+        self._gradients.put(left)
+        return self.passes.load_few(late=True)
+
+    def put_back(self) -> None:
+        self._gradients.add(self._mean)
+        self.passes.put_buffers(self._buffers)
+
+    def watch(self, watched: AbstractContextManager[object] | None) -> None:
+        """From now on, or not any more."""
+        before, self._watched = self._watched, watched
+        if before is not None:
+            before.__exit__(None, None, None)
+        if watched is not None:
+            watched.__enter__()
+
+
+# ---------------------------------------------------------------- torch.autograd.backward
+
+
+class _Open(threading.local):
+    """The loop that the script's thread is in."""
+
+    trips: Callable[[], Trips | None] = staticmethod(lambda: None)
+
+
+_OPEN = _Open()
+
+
+def _watch_backward() -> None:
+    """torch has no hook for the beginning of a backward pass. So the function that a tensor's method calls is replaced,
+    once. Outside of these loops it does what it did."""
+    plain: Callable[..., None] = torch.autograd.backward
+    if hasattr(plain, "is_watched"):
+        return
+
+    @functools.wraps(plain)
+    def backward(tensors: Tensor | Sequence[Tensor], *args: Any, **options: Any) -> None:
+        trips = _OPEN.trips()
+        if trips is None:
+            plain(tensors, *args, **options)
+        else:
+            trips.backward(tensors, lambda: plain(tensors, *args, **options))
+
+    # Inside a compiled function Dynamo would trace every frame of orch that this one calls.
+    untraced: Any = torch.compiler.disable(backward)
+    untraced.is_watched = True
+    torch.autograd.backward = untraced

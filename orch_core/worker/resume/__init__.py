@@ -1,0 +1,1 @@
+"""Adapting the state in a checkpoint to the script that resumes from it."""

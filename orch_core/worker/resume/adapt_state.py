@@ -1,0 +1,256 @@
+"""From a checkpoint of another job to State(s) of this script.
+
+The script may have changed since, and so may PyTorch. Between the members of one job a state is put back as it is. Here
+objects take it as their `load_state_dict` does, and what does not fit is refused.
+
+Of each option three values are known: what the script sets now, what it had set when the checkpoint's job began
+(:mod:`orch_core.worker.resume.initial_options`), and what the checkpoint has, because schedulers and loops change options, too.
+If the first two are equal the checkpoint's counts, else the script's. Whatever does not go on as the checkpoint has it
+is told.
+
+The script's objects are only tried out. The result is a state that is installed, and sent to others, like any other.
+"""
+
+import re
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.dataplane.wire.group import Blob
+from orch_core.worker.checkpoint.storage_format import Stored, described
+from orch_core.worker.resume.initial_options import changed, goes_on, is_adaptive
+from orch_core.worker.resume.load_optimizer import Refilled, on_trial, refill
+from orch_core.worker.resume.lr_schedules import Standing, go_on, plain, schedulers_of
+from orch_core.worker.resume.saved_state import Before, Options, Saved
+from orch_core.worker.state.capture import Start, capture, value_of, without_params
+from orch_core.worker.state.digests import raw
+from orch_core.worker.state.packing import Frozen
+from orch_core.worker.state.prepared import EXTRA_STATE, Prepared
+
+ADVICE = "run the script that has written it, or begin anew without --resume"
+OLD = (
+    "the checkpoint was written by an older version of orch, which did not note what the script had set: where your "
+    "script now sets another learning rate, or another option of an optimizer or a scheduler, the checkpoint's stays "
+    "in force"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Fitted:
+    """`told`: sentences about what does not go on as the checkpoint has it."""
+
+    state: Blob
+    told: Sequence[str]
+    optimizers: Sequence[tuple[Standing, Sequence[Refilled]]]
+
+    def remarks(self, prepared: Prepared) -> list[str]:
+        """The same, with options of optimizers, when the state is about to be installed."""
+        found = [*self.told]
+        for optimizer, (standing, groups) in zip(prepared.optimizers, self.optimizers, strict=True):
+            for group, present in zip(groups, optimizer.param_groups, strict=False):
+                found += group.remarks(type(optimizer).__name__, standing, present)
+        return [*dict.fromkeys(found)]
+
+
+def fitted(prepared: Prepared, stored: Stored) -> Fitted:
+    """Raises ConfigurationError with the first thing that does not fit."""
+    before = Before(stored)
+    told = [] if before.options is not None else [OLD]
+    match = _counterparts(prepared.named_others(), before.others)
+    try:
+        parameters, buffers = _weights(prepared, before, told)
+        requires_grad, grads = _trained(prepared, before, told)
+        with ExitStack() as trials:
+            for optimizer in prepared.optimizers:
+                trials.enter_context(on_trial(optimizer))
+            optimizers = [_optimizer(prepared, i, before, match, told) for i in range(len(prepared.optimizers))]
+            schedulers = {name: state for standing, _ in optimizers for name, state in standing.states.items()}
+            others = [*_others(prepared, before, match, schedulers, told), *_kept(prepared, before, told)]
+            options = [[*map(without_params, optimizer.param_groups)] for optimizer in prepared.optimizers]
+            resting = [name for name, module in prepared.modules if not module.training] or before.resting
+            captured = capture(prepared, Start(buffers, grads, requires_grad, resting, options, Frozen.of(others)))
+    except ConfigurationError as error:
+        raise ConfigurationError(f"your script cannot go on from checkpoint {stored.name}: {error}") from error
+    # Not on the device, which has no room for a second optimizer state.
+    tensors = [*parameters, *(tensor.cpu() for tensor in captured.tensors[len(parameters) :])]
+    for packed, (_, groups) in zip(captured.header["optimizers"], optimizers, strict=True):
+        packed["mine"] = [group.mine for group in groups] or [()] * len(packed["groups"])
+    return Fitted(Blob(captured.header, tensors), told, optimizers)
+
+
+def _weights(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[Tensor], list[Tensor]]:
+    """The values of parameters and buffers."""
+    persistent = {name for model in prepared.layout() for name in model.values()}
+
+    def value(name: str, here: Tensor) -> Tensor:
+        there = before.model.get(name)
+        if there is None or there.shape != here.shape:
+            raise _other_model(name, there, here)
+        if there.dtype != here.dtype:
+            kinds = [str(tensor.dtype).removeprefix("torch.") for tensor in (there, here)]
+            told.append(f"{kinds[0]} weights become {kinds[1]}, which your model has now")
+        return there.to(here.dtype)
+
+    def buffer(name: str, here: Tensor) -> Tensor:
+        """One that no `state_dict()` has is the checkpoint's only if the script makes the same one as before."""
+        there = before.model.get(name)
+        noted = None if before.options is None else before.options["buffers"].get(name)
+        is_same = noted in (None, zlib.crc32(raw(here)))
+        if name in persistent:
+            found = value(name, here)
+            if not is_same and zlib.crc32(raw(found)) == noted:  # training does not change it
+                told.append(
+                    f"buffer {name} stays as in the checkpoint, although your script now gives it another value"
+                )
+            return found
+        if there is None or (there.shape, there.dtype) != (here.shape, here.dtype) or not is_same:
+            return here.clone()
+        return there
+
+    parameters = [value(name, p) for name, p in zip(prepared.names, prepared.parameters, strict=True)]
+    buffers = [buffer(one.name, one.tensor) for one in prepared.buffers]
+    here = {*prepared.names, *(one.name for one in prepared.buffers)}
+    for name, there in before.model.items():
+        if name in before.persistent and name not in here:
+            raise _other_model(name, there, None)
+    return parameters, buffers
+
+
+def _trained(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[bool], list[Tensor | None]]:
+    """Which parameters require a gradient, and what was left in their `.grad`."""
+    found, anew = [], []
+    for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
+        own = parameter.requires_grad
+        saved, left = before.trained.get(name, (own, None))
+        if before.options is not None and own == (name in before.options["frozen"]) and own != saved:
+            anew.append(f"{name} is {'trained' if own else 'frozen'} now, as your script sets it")
+            saved, left = own, None
+        found.append((saved, left))
+    if anew:
+        told.append(f"{anew[0]}{f' (and {len(anew) - 1} more)' if len(anew) > 1 else ''}")
+    return [saved for saved, _ in found], [left for _, left in found]
+
+
+def _optimizer(
+    prepared: Prepared, index: int, before: Before, match: Mapping[str, str | None], told: list[str]
+) -> tuple[Standing, list[Refilled]]:
+    """Fill one that is on trial."""
+    optimizer = prepared.optimizers[index]
+    schedulers, kind = schedulers_of(prepared, optimizer), type(optimizer).__name__
+    members = [[prepared.name_of[id(parameter)] for parameter in group["params"]] for group in optimizer.param_groups]
+    saved = _saved_of({name for names in members for name in names}, before, index)
+    if saved is None:
+        told.append(f"{kind} begins anew, because the checkpoint has no state of its parameters")
+        return Standing({name: scheduler.state_dict() for name, scheduler in schedulers.items()}), []
+    had = [match[name] for name in schedulers] if saved.begun is None else saved.begun.schedules
+    standing = go_on(prepared, optimizer, [before.others[name] for name in had if name is not None], saved.begun)
+    groups = refill(prepared, optimizer, saved, before, standing)
+    if [group.members for group in groups] != [group.members for group in saved.groups]:
+        told.append(f"{kind} has the parameter groups that your script makes now")
+    return standing, groups
+
+
+def _saved_of(members: set[str], before: Before, index: int) -> Saved | None:
+    """Optimizers have no names: this is the one that had most of these parameters, whatever their order."""
+    shared = [(len(members & saved.members), at == index, saved) for at, saved in enumerate(before.optimizers)]
+    count, _, saved = max(shared, key=lambda row: row[:2], default=(0, False, None))
+    return saved if count else None
+
+
+def _others(
+    prepared: Prepared, before: Before, match: Mapping[str, str | None], schedulers: Mapping[str, Any], told: list[str]
+) -> Iterator[tuple[str, Any]]:
+    """What else is prepared. `schedulers`: their states."""
+    for name, other in prepared.named_others().items():
+        there = match[name]
+        if name in schedulers:
+            yield name, schedulers[name]
+        elif there is None:
+            if name.startswith(EXTRA_STATE):
+                raise ConfigurationError(f"it has no {name}; {ADVICE}")
+            told += _missing(prepared, name)
+            yield name, other.state_dict()
+        elif is_adaptive(other):
+            noted = {} if before.options is None else before.options["others"].get(there, {})
+            yield name, _adapted(name, other.state_dict(), before.others[there], noted, told)
+        else:
+            yield name, before.others[there]
+    for name in sorted(before.others.keys() - {*match.values()}):
+        if name.startswith(EXTRA_STATE):
+            raise ConfigurationError(f"your model has no {name}; {ADVICE}")
+        if not name.startswith("keep("):
+            told.append(f"{name} is left out, because your script does not prepare it")
+
+
+def _adapted(name: str, own: Options, saved: Options, noted: Options, told: list[str]) -> Options:
+    """Of an object whose state has options, too. `noted`: what it began with."""
+    if not own or not saved:  # a GradScaler that is switched off
+        told += [f"{name} begins anew, because it was switched off"] if own else []
+        return own
+    anew = changed(own, noted)
+    for key, value in anew.items():
+        if not key.startswith("_") and plain(value) != plain(saved.get(key)):
+            told.append(goes_on(name, key, value, saved.get(key)))
+    return {**own, **saved, **anew}
+
+
+def _kept(prepared: Prepared, before: Before, told: list[str]) -> Iterator[tuple[str, Any]]:
+    for name, obj in sorted(prepared.kept.items()):
+        own, label = value_of(obj), f"keep({name})"
+        if label not in before.others:
+            told += _missing(prepared, label)
+            yield label, own
+            continue
+        saved = before.others[label]
+        if any(isinstance(own, kind) != isinstance(saved, kind) for kind in (dict, list, Tensor)):
+            raise ConfigurationError(f"{label} is a {type(own).__name__}, and was a {type(saved).__name__}")
+        if isinstance(own, Tensor) and own.shape != saved.shape:
+            raise ConfigurationError(f"{label} has the shape {tuple(own.shape)}, and had {tuple(saved.shape)}")
+        noted = None if before.options is None else before.options["kept"].get(name)
+        yield label, _with_new_keys(obj, own, saved, noted)
+    for label in before.others:
+        if label.startswith("keep(") and label[5:-1] not in prepared.kept:
+            told.append(f"{label} is left out, because your script does not keep it")
+
+
+def _missing(prepared: Prepared, name: str) -> list[str]:
+    """Return the message about an object that the checkpoint lacks, unless the script does not know that object."""
+    return [] if name in prepared.internal else [f"{name} begins anew, because the checkpoint has none"]
+
+
+def _with_new_keys(obj: Any, own: Any, saved: Any, noted: Sequence[str] | None) -> Any:
+    """What the script puts into a kept object only now stays, and what training has removed does not come back.
+    `noted`: what was in it at first, if that is known."""
+    if callable(getattr(obj, "load_state_dict", None)) or not isinstance(own, dict):
+        return saved
+    if noted is None:
+        if isinstance(obj, dict):
+            return saved
+        noted = ()  # an object loses no attributes
+    new = {key: value for key, value in own.items() if key not in saved and str(key) not in noted}
+    return {**saved, **new} if new else saved
+
+
+def _counterparts(here: Iterable[str], there: Iterable[str]) -> dict[str, str | None]:
+    """Prepared objects are only numbered, all together: the second GradScaler is the second one there."""
+    left = defaultdict[str, list[str]](list)
+    for name in there:
+        left[_kind_of(name)].append(name)
+    return {name: left[_kind_of(name)].pop(0) if left[_kind_of(name)] else None for name in here}
+
+
+def _kind_of(name: str) -> str:
+    return name if name.startswith(EXTRA_STATE) else re.sub(r" \d+$", "", name)
+
+
+def _other_model(name: str, there: Tensor | None, here: Tensor | None) -> ConfigurationError:
+    return ConfigurationError(
+        f"it is of another model: {name} is {described(there)} in the checkpoint and {described(here)} in your script; "
+        f"{ADVICE}"
+    )

@@ -1,0 +1,91 @@
+"""What a checkpoint of another job has, by the true names of parameters: for :mod:`orch_core.worker.resume.adapt_state`."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_core.local.parameter_names import bare, true_names
+from orch_core.worker.checkpoint.storage_format import Stored
+from orch_core.worker.state.packing import unpack
+from orch_core.worker.state.prepared import EXTRA_STATE
+
+Options = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """Some parameters of an optimizer, by their names."""
+
+    members: Sequence[str]
+    options: Options
+
+
+@dataclass(frozen=True, slots=True)
+class Begun:
+    """What the script had set for an optimizer when the checkpoint's job began, in JSON."""
+
+    kinds: Sequence[str]
+    groups: Sequence[Group]
+    schedules: Mapping[str, Any]  # of each of its schedulers, what it was made with
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """Of an optimizer."""
+
+    groups: Sequence[Group]
+    state: Mapping[str, Any]  # of each parameter that has one
+    own: Options | None  # instead of that: of an optimizer with a state_dict of its own, which numbers parameters
+    begun: Begun | None  # None: an older version of orch has not noted it
+
+    @property
+    def members(self) -> set[str]:
+        """The names of its parameters."""
+        return {name for group in self.groups for name in group.members}
+
+
+class Before:
+    def __init__(self, stored: Stored) -> None:
+        state = stored.snapshot.state
+        self._tensors = list(state.tensors)
+        self._called = true_names(stored.model)
+        self.model: Mapping[str, Tensor] = {self._called[name]: tensor for name, tensor in stored.model.items()}
+        in_state_dicts = {name for model in stored.facts["models"] for name in model.values()}
+        self.persistent = {self._called[name] for name in self._called if name in in_state_dicts}
+        self.resting: list[str] = state.header.get("eval", [])  # older checkpoints lack it
+        flags = zip(state.header["requires_grad"], state.header["grads"], strict=True)
+        self.trained: Mapping[str, tuple[bool, Tensor | None]] = {
+            name: (requires_grad, None if left is None else self._tensors[left])
+            for name, (requires_grad, left) in zip(self.model, flags, strict=False)  # parameters come first
+        }
+        arrived = self._tensors[state.header["others_from"] :]
+        self.others = {_true_name(name): unpack(packed, arrived) for name, packed in state.header["others"].items()}
+        self.options: Mapping[str, Any] | None = stored.facts.get("options")  # what the script had set; None: see above
+        self.optimizers = [self._optimizer(index, packed) for index, packed in enumerate(state.header["optimizers"])]
+
+    def _optimizer(self, index: int, packed: Mapping[str, Any]) -> Saved:
+        begun = None
+        if self.options is not None:
+            noted = self.options["optimizers"][index]
+            begun = Begun(noted["kinds"], self._groups(noted["groups"]), noted["schedules"])
+        return Saved(
+            groups=self._groups([members, unpack(options, self._tensors)] for members, options in packed["groups"]),
+            state={self._called[name]: unpack(held, self._tensors) for name, held in packed.get("state", ())},
+            own=unpack(packed["own"], self._tensors) if "own" in packed else None,
+            begun=begun,
+        )
+
+    def dtype(self, name: str) -> torch.dtype:
+        return self.model[name].dtype
+
+    def _groups(self, rows: Iterable[Any]) -> list[Group]:
+        return [Group([self._called.get(name, name) for name in members], options) for members, options in rows]
+
+
+def _true_name(other: str) -> str:
+    """Of an object that is no optimizer: a module's extra state has the module's name."""
+    path = other.removeprefix(EXTRA_STATE)
+    return other if path == other else f"{EXTRA_STATE}{bare(f'{path}.').rstrip('.') or path}"

@@ -1,0 +1,103 @@
+"""A job of one, under plain ``python train.py``: the same engine, and a summary of its own."""
+
+import sys
+import time
+
+from orch_core.contracts.cluster_state import Cause, Document, View, ViewMember
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import Made, ViewNumber
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.status import Progress
+from orch_core.local.atomic import write_atomically
+from orch_core.protocol.job_summary import summarize, summary_json
+from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker.member import make_plan
+from orch_core.protocol.worker.stepper import Instructions
+from orch_core.worker.settings import Setting
+from orch_core.worker.view.thread_bridge import Handover, Told
+
+REASON = "a job of one"
+
+
+def handover_alone(setting: Setting) -> Handover:
+    """A plan that is never replaced, and an end that no coordinator has to commit. If the job resumes another one, the
+    plan comes when a checkpoint is read."""
+    view, me, spec = _view(setting), setting.worker, setting.spec
+    handover = Handover.of(spec)
+    resuming = bool(spec.resume)
+    said: tuple[str, ...] = ()
+
+    def begin(position: Position) -> None:
+        plan = make_plan(view, me, {me: position}, spec.shards)
+        assert plan is not None
+        handover.offer(plan)
+
+    def decide() -> None:
+        nonlocal resuming, said
+        reading = handover.read()
+        for warning in reading.told.warnings:
+            if warning not in said:
+                print(f"orch: {warning}", file=sys.stderr, flush=True)
+        said = reading.told.warnings
+        if reading.told.done is not None:
+            handover.end()
+        elif reading.told.stops is not None:
+            handover.hear(Instructions(end_at=reading.told.stops + 1), job_runs=False)
+        elif resuming and reading.told.starts_anew:
+            resuming = False
+            if why := reading.told.unread:
+                raise ConfigurationError(f"no checkpoint in {spec.checkpoint} can be read: {why}")
+            if not spec.auto_resume:
+                raise ConfigurationError(
+                    f"there is no complete checkpoint in {spec.checkpoint} that this job can go on with: start without"
+                    f" ORCH_RESUME, or set ORCH_AUTO_RESUME=1 instead"
+                )
+            begin(Position())
+        elif resuming and reading.position.applied is not None:
+            resuming = False
+            begin(handover.close())
+
+    handover.wake = decide
+    handover.hear(Instructions(restore=spec.resume), job_runs=resuming)
+    if not resuming:
+        begin(Position())
+    return handover
+
+
+def _view(setting: Setting) -> View:
+    me = setting.worker
+    members = (ViewMember(me, ""),)
+    return View(ViewNumber(1), members, Cause.START, REASON, at_step=Made(0), at_s=0.0, fresh=True, origin=(me,))
+
+
+class SummaryFile:
+    """Written when training ends, or when the process does."""
+
+    def __init__(self, setting: Setting) -> None:
+        self._setting = setting
+        self._began = time.time()
+        self._written = False
+
+    def check(self) -> None:
+        """Raise ConfigurationError now rather than after hours of training."""
+        path = self._setting.summary
+        if path is not None and not path.absolute().parent.is_dir():
+            raise ConfigurationError(f"ORCH_SUMMARY is {path}: there is no folder {path.absolute().parent}")
+
+    def write(self, status: JobStatus, told: Told, resumed_at: Made = Made(0)) -> None:
+        path, spec = self._setting.summary, self._setting.spec
+        if path is None or self._written:
+            return
+        self._written = True
+        views = (_view(self._setting),)
+        document = Document(
+            spec,
+            self._began,
+            first_step_at=told.first_step_at,
+            views=views,
+            finished=told.done,
+            resumed_at=resumed_at,
+        )
+        progress = Progress(evaluated=told.evaluated, evaluated_at=told.evaluated_at)
+        summary = summarize(spec, document, progress, status, self._began, time.time())
+        write_atomically(path, summary_json(summary))

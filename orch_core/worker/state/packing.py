@@ -1,0 +1,221 @@
+"""Turns values into JSON and tensors and back, to send State(s) to other workers. No pickle.
+
+It takes what optimizers, schedulers and scripts keep: numbers, strings, None, lists, tuples, dicts, sets, bytes, numpy
+arrays and tensors, nested in any way. Anything else is refused before training, with a message that says where it is:
+otherwise the user would find out when a worker dies.
+"""
+
+import base64
+import math
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.dataplane.tensors.dtypes import why_not
+
+
+class Packer:
+    """Collects tensors by reference while it turns values into JSON. `names`: where each tensor was found."""
+
+    def __init__(self, name_of: Callable[[Tensor], str | None] = lambda tensor: None) -> None:
+        self.tensors: list[Tensor] = []
+        self.names: list[str] = []
+        self._name_of = name_of
+
+    def pack(self, value: Any, where: str) -> Any:
+        """Raises ConfigurationError for what cannot be sent."""
+        match value:
+            case None | bool():
+                return value
+            case Tensor():
+                packed = {"tensor": self.add(value, where)}
+                return packed if value.is_cpu else {**packed, "there": True}
+            case np.ndarray():
+                if value.dtype.hasobject:
+                    raise _unknown(value, where)
+                return {
+                    "array": self.add(torch.from_numpy(np.array(value, order="C")), where),
+                    "shape": list(value.shape),
+                }
+            case np.generic():
+                return {"scalar": [value.dtype.str, self.pack(value.item(), where)]}
+            case int() | str() if type(value) in (int, str):
+                return value
+            case float() if type(value) is float:
+                return value if math.isfinite(value) else {"float": repr(value)}
+            case complex():
+                return {"complex": [repr(value.real), repr(value.imag)]}
+            case bytes():
+                return {"bytes": base64.b64encode(value).decode()}
+            case torch.dtype():
+                return {"dtype": str(value).removeprefix("torch.")}
+            case torch.device():
+                return {"device": str(value)}
+        return self._pack_container(value, where)
+
+    def add(self, tensor: Tensor, name: str) -> int:
+        if why := why_not(tensor):
+            raise ConfigurationError(f"{name} {why}")
+        self.tensors.append(tensor.detach().resolve_conj().resolve_neg())
+        self.names.append(name)
+        return len(self.tensors) - 1
+
+    def _pack_container(self, value: Any, where: str) -> Any:
+        kind = type(value)
+        if kind is list:
+            return self._items(value, where)
+        if kind in (tuple, torch.Size):
+            return {"tuple": self._items(value, where)}
+        if kind in (set, frozenset):
+            return {kind.__name__: sorted(self._items(value, where), key=repr)}
+        if kind is deque:
+            return {"deque": self._items(value, where), "maxlen": value.maxlen}
+        if kind in (dict, OrderedDict, Counter) or isinstance(value, defaultdict):
+            name = "ordered" if kind is OrderedDict else "counter" if kind is Counter else "dict"
+            return {name: [[self.pack(k, where), self.pack(v, f"{where}.{self._label(k)}")] for k, v in value.items()]}
+        raise _unknown(value, where)
+
+    def _items(self, values: Iterable[Any], where: str) -> list[Any]:
+        return [self.pack(item, f"{where}.{i}") for i, item in enumerate(values)]
+
+    def _label(self, key: Any) -> str:
+        return (self._name_of(key) if isinstance(key, Tensor) else None) or str(key)
+
+
+SMALL_BYTES = 64 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Frozen:
+    """Values as they were at one moment. Small tensors are copied, large ones must not change: :meth:`check`."""
+
+    values: dict[str, Any]
+    tensors: list[Tensor]
+    names: list[str]
+    versions: list[int]
+
+    @classmethod
+    def of(cls, values: Iterable[tuple[str, Any]]) -> "Frozen":
+        """Pairs of a name, unique, and a value. Raises ConfigurationError for what cannot be sent."""
+        packer = Packer()
+        packed = {name: packer.pack(value, name) for name, value in values}
+        small = [tensor.nbytes <= SMALL_BYTES for tensor in packer.tensors]
+        tensors = [t.clone() if copied else t for t, copied in zip(packer.tensors, small, strict=True)]
+        return cls(packed, tensors, packer.names, [tensor._version for tensor in tensors])
+
+    def check(self) -> None:
+        """Raises ConfigurationError if a large tensor has changed since."""
+        for tensor, name, version in zip(self.tensors, self.names, self.versions, strict=True):
+            if tensor._version != version:
+                raise ConfigurationError(
+                    f"{name} was changed between the yield of run.batches() and the end of the inner loop: change kept "
+                    f"and prepared objects in the outer body, after the inner loop"
+                )
+
+
+def unpack(raw: Any, tensors: list[Tensor], there: torch.device | None = None) -> Any:
+    """The inverse of :meth:`Packer.pack`; tensors are those of the list, not copies, but for those that were on an
+    accelerator, if it is known what that is here: `there`. Raises MalformedMessage."""
+    try:
+        return _unpack(raw, tensors, there)
+    except (KeyError, IndexError, TypeError, ValueError, AttributeError) as error:
+        raise MalformedMessage(f"a state cannot be read: {error!r}") from error
+
+
+def copied(value: Any) -> Any:
+    """With tensors of its own: those that have arrived may be sent to others, so the script's objects get copies."""
+    match value:
+        case Tensor():
+            return value.clone()
+        case dict():
+            items = {key: copied(item) for key, item in value.items()}
+            return items if type(value) is dict else type(value)(items)
+        case list():
+            return [copied(item) for item in value]
+        case tuple():
+            return tuple(copied(item) for item in value)
+    return value
+
+
+def tensors_in(values: Iterable[Any]) -> list[Tensor]:
+    """In lists, tuples and mappings, nested in any way."""
+    found: list[Tensor] = []
+    for value in values:
+        if isinstance(value, Tensor):
+            found.append(value)
+        elif isinstance(value, list | tuple):
+            found += tensors_in(value)
+        elif isinstance(value, Mapping):
+            found += tensors_in(value.values())
+    return found
+
+
+def shifted(raw: Any, by: int) -> Any:
+    """What :meth:`Packer.pack` has made, for a list in which `by` other tensors come first."""
+    match raw:
+        case list():
+            return [shifted(item, by) for item in raw]
+        case {"tensor": int(index)}:
+            return {**raw, "tensor": index + by}
+        case {"array": int(index), "shape": shape}:
+            return {"array": index + by, "shape": shape}
+        case dict():
+            return {key: shifted(value, by) for key, value in raw.items()}
+    return raw
+
+
+def _unpack(raw: Any, tensors: list[Tensor], there: torch.device | None) -> Any:
+    if isinstance(raw, list):
+        return [_unpack(item, tensors, there) for item in raw]
+    if not isinstance(raw, dict):
+        return raw
+    kind = next(iter(raw))
+    value = raw[kind]
+    match kind:
+        case "tensor":
+            return tensors[value].to(there) if there is not None and raw.get("there") else tensors[value]
+        case "array":
+            return tensors[value].cpu().numpy().reshape(raw["shape"])
+        case "scalar":
+            return np.dtype(value[0]).type(_unpack(value[1], tensors, there))
+        case "float":
+            return float(value)
+        case "complex":
+            return complex(float(value[0]), float(value[1]))
+        case "bytes":
+            return base64.b64decode(value)
+        case "dtype":
+            found = getattr(torch, value)
+            if not isinstance(found, torch.dtype):
+                raise ValueError(value)
+            return found
+        case "device":
+            return torch.device(value)
+        case "tuple":
+            return tuple(_unpack(item, tensors, there) for item in value)
+        case "set":
+            return {_unpack(item, tensors, there) for item in value}
+        case "frozenset":
+            return frozenset(_unpack(item, tensors, there) for item in value)
+        case "deque":
+            return deque((_unpack(item, tensors, there) for item in value), maxlen=raw["maxlen"])
+        case "dict" | "ordered" | "counter":
+            made = {"dict": dict, "ordered": OrderedDict, "counter": Counter}[kind]()
+            for key, item in value:
+                made[_unpack(key, tensors, there)] = _unpack(item, tensors, there)
+            return made
+    raise ValueError(kind)
+
+
+def _unknown(value: Any, where: str) -> ConfigurationError:
+    kind = type(value)
+    return ConfigurationError(
+        f"{where} is a {kind.__module__}.{kind.__qualname__}, which cannot be sent to other workers: keep tensors, "
+        f"numbers, strings, lists and dicts"
+    )

@@ -1,0 +1,238 @@
+"""The end of a step: gets what the members' shards come to, and applies it here.
+
+The results come from this view's rounds and barrier, from a member that has applied the step already, or, on a
+follower, from the member that feeds it. They have the same effect, whichever way they come.
+"""
+
+import logging
+import sys
+import time
+from dataclasses import replace
+
+from orch_core import failpoints, telemetry
+from orch_core.contracts.cursor import EVALUATION, GATHERING, SURVEY, UPDATE, Cut
+from orch_core.contracts.errors import ViewBroken
+from orch_core.contracts.ids import ViewNumber
+from orch_core.contracts.job import JobSpec
+from orch_core.dataplane.step.barrier import means_of
+from orch_core.dataplane.step.step_results import Decision, Results
+from orch_core.protocol.worker.stepper import Fetch, Reduce, Stepper
+from orch_core.worker.checkpoint.writer import Checkpoints
+from orch_core.worker.diagnostics.divergence import StatesDiffer, what_differs, who_strays
+from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.step import state_transfers
+from orch_core.worker.step.gradients import Gradients
+from orch_core.worker.step.held_state import HeldState
+from orch_core.worker.step.links import Links
+from orch_core.worker.step.logged_totals import Totals
+from orch_core.worker.step.step_work import Work
+from orch_core.worker.view.thread_bridge import Handover
+
+VALUES = (0, 0)  # where an update's results have the new values
+
+logger = logging.getLogger(__name__)
+
+
+class StepEnd:
+    """One per job and worker. `work`: this worker's in the open step."""
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        handover: Handover,
+        stepper: Stepper,
+        prepared: Prepared,
+        gradients: Gradients,
+        state: HeldState,
+        links: Links,
+        checkpoints: Checkpoints,
+    ) -> None:
+        self._spec = spec
+        self._handover, self._stepper = handover, stepper
+        self._prepared, self._gradients = prepared, gradients
+        self._state = state
+        self._links = links
+        self._checkpoints = checkpoints
+        self._told_of_buffers = False
+
+    # ---------------------------------------------------------------- three ways to the results
+
+    def reduce(self, task: Reduce, work: Work, *, stop: bool) -> None:
+        """By all rounds of the step, and its barrier. `stop`: the script wants no further step. Raises ViewBroken."""
+        plan, group, state = self._stepper.plan, self._links.group, self._state
+        assert plan is not None
+        digests, cursor, irregular = None, state.cursor, state.history.irregular
+        is_step = cursor.trip >= 0
+        if is_step and state.made % self._spec.check_every == 0 and len(plan.view.members) > 1:
+            captured = state.capture()
+            digests = [*captured.digests(), *state.owners.digests()]
+            work.compared = [*captured.entries(), *state.owners.entries()], plan.view.workers
+        before, keep = 0 if group is None else group.bytes_sent, state.wants_results
+        results = state.engine.finish(
+            task.deal,
+            task.index,
+            group,
+            stop=cursor.trip != SURVEY and self._stepper.ends(wanted=stop),  # a script expects a step in each epoch
+            digests=digests,
+            cursor=cursor,
+            cut=self._stepper.ordered,
+            cost=self._stepper.cost,
+            taste=work.taste,
+            learnt=state.exactness.learnt,
+            inexact=state.exactness.found,
+            said="\n".join(work.found) if is_step or cursor.trip == SURVEY else work.said,
+            saves=self._checkpoints.willing(
+                self._stepper.save,
+                state.made + is_step,
+                evaluates=cursor.trip == EVALUATION,
+                ends_epoch=is_step and work.ends_epoch and not irregular,
+                awaits_epoch=irregular,
+            ),
+            ended_in=plan.view.number,
+            summed=self._bring_up_to_date if cursor.trip == UPDATE else self._say_summed,
+            keep=keep,
+        )
+        if group is not None:
+            work.bytes_sent += group.bytes_sent - before
+            work.waits += group.take_waits()
+        if keep and cursor.trip == UPDATE:
+            results = self._with_values(results)
+        self._apply(results, work, keep=keep)
+
+    def _bring_up_to_date(self) -> None:
+        self._state.owners.exchange(self._links.group, self._stepper.next_step, self._state.cursor.mark)
+        self._say_summed()
+
+    def _say_summed(self) -> None:
+        with self._handover as stepper:
+            if not stepper.summed():
+                raise ViewBroken("the view has ended before the barrier")
+
+    def fetch(self, task: Fetch, work: Work) -> None:
+        """From a member that has applied the step already. Raises ViewBroken."""
+        links, engine = self._links.to_others, self._state.engine
+        blob = state_transfers.fetch(links, task.step, task.donor)
+        keep = self._state.wants_results
+        if task.whole:
+            results = engine.finish_from(Results.decode(blob))
+        else:
+            results = engine.finish_by(Decision.decode(blob))
+            if (keep or task.on_to) and self._state.cursor.trip == UPDATE:
+                results = self._with_values(results)
+            if task.on_to:
+                state_transfers.pass_on(links, task.step, results, task.on_to)
+        self._apply(results, work, keep=keep)
+
+    def follow(self, results: Results, work: Work) -> None:
+        """From the member that feeds this worker."""
+        if work.rehearsed:
+            self._compare_rehearsal(results, work)
+        keep = self._state.wants_results
+        self._apply(self._state.engine.finish_from(results), work, keep=keep, beside=True)
+
+    def _compare_rehearsal(self, results: Results, work: Work) -> None:
+        """A follower whose data differ from those of the members must not compute anything. Perhaps its script has made
+        them from what it had before the state arrived. It joins when it has begun an epoch itself."""
+        if work.taste and results.taste not in (0, work.taste):
+            logger.info("event=held-back step=%d why='reads other data than the members'", self._stepper.next_step)
+            with self._handover as stepper:
+                stepper.held_back = True
+        else:
+            self._state.exactness.compare(results)
+
+    def _with_values(self, results: Decision) -> Results:
+        """A worker that did not take part in an update needs the new values."""
+        return Results.of(results, (), {VALUES: self._state.owners.values()})
+
+    # ---------------------------------------------------------------- what they change
+
+    def _apply(self, results: Decision, work: Work, *, keep: bool, beside: bool = False) -> None:
+        """Hand the step to the outer body, unless the view has ended: then the next one finishes it. `keep`: a sink
+        wants the results."""
+        plan, state, engine = self._stepper.plan, self._state, self._state.engine
+        step, made, ended_in = results.step, state.made, ViewNumber(results.ended_in)
+        if results.strays and plan is not None:
+            raise StatesDiffer(who_strays(results, plan.view.workers, made))
+        shards, cut = engine.state_shards_when_applied, self._cut_after(results)
+        with self._handover as stepper:
+            if beside:
+                now = time.monotonic()
+                stepper.apply_beside(step, results.costs, stop=results.stop, now=now, cut=cut, ended_in=ended_in)
+            elif not stepper.apply(
+                step, shards, results.costs, stop=results.stop, cut=cut, ended_in=ended_in, keeps=keep
+            ):
+                return
+        self._links.agree()
+        evaluated, work.gathered = None, [part.said for part in results.parts]
+        if state.cursor.trip == EVALUATION:
+            evaluated = work.evaluated = Totals(results.totals).means
+            self._end_exchange(work)
+            state.remember(evaluated)
+        elif state.cursor.trip in (GATHERING, SURVEY):
+            self._end_exchange(work)
+        elif state.cursor.trip == UPDATE:
+            if isinstance(results, Results) and isinstance(values := results.rounds.get(VALUES), tuple):
+                state.owners.take(values)
+            self._end_exchange(work)
+        else:
+            self._hand_over(results, keep=keep)
+        engine.apply(results, keep=keep)
+        self._checkpoints.decide(results.saves, ended_in, state.made, evaluated)
+        if self._stepper.shards != engine.shards:
+            state.cut_anew()
+        with self._handover as stepper:
+            stepper.stateful = engine.has_shard_state
+        state.exactness.apply(results, aloud=bool(self._links.is_first))
+        self._report_deal(results)
+        state.push_results()
+        failpoints.reach("applied", step)
+        if results.difference is not None and plan is not None:
+            raise StatesDiffer(what_differs(results, *work.compared, made, self._spec.check_every))
+
+    def _end_exchange(self, work: Work) -> None:
+        """The script goes on where it was."""
+        assert work.before is not None
+        shards, evaluations = self._state.cursor.shards, work.before.evaluations + 1
+        self._state.history.cursor = replace(work.before, shards=shards, evaluations=evaluations)
+        self._handover.tell(cursor=self._state.cursor)
+
+    def _hand_over(self, results: Decision, *, keep: bool) -> None:
+        """Gradients, buffers and means are there for the outer body."""
+        state, engine, before, totals = self._state, self._state.engine, self._state.cursor, results.totals
+        means = means_of(totals)
+        state.history.cursor = before.after_trip()
+        self._handover.applied(means, state.cursor)
+        state.history.means, state.history.outer = means, {}
+        self._checkpoints.measures.step(state.made - 1, means)
+        state.epoch.totals.add(totals, before.size / results.shards)
+        self._gradients.leave_pass()
+        state.carried.apply(engine.carried(results))
+        engine.write(results, self._prepared.parameters, self._gradients.left, keep=keep)
+        if names := engine.write_buffers(results, self._prepared.buffer_tensors()):
+            self._tell_whose_buffers_count(names)
+
+    def _tell_whose_buffers_count(self, names: tuple[str, ...]) -> None:
+        if self._links.is_first and not self._told_of_buffers:
+            several = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
+            print(
+                f"orch: your script changes buffer {names[0]}{several} in the inner loop: after each step all workers "
+                f"get the value that the first shard of the batch gave it, as under DistributedDataParallel; see "
+                f"Buffers in docs/training-api.md",
+                file=sys.stderr,
+                flush=True,
+            )
+        self._told_of_buffers = True
+
+    def _cut_after(self, results: Decision) -> Cut:
+        """Into how many shards the next batch is cut: as the job's options say, else by the newest order that all
+        members have received."""
+        planned = dict(self._spec.cuts).get(self._state.made + (self._state.cursor.trip >= 0))
+        return results.cut if planned is None else Cut(self._stepper.cut + 1, planned)
+
+    def _report_deal(self, results: Decision) -> None:
+        if self._stepper.dealt_anew:
+            if self._links.is_first:
+                telemetry.DEAL_CHANGES.add(1)  # one of all members counts it
+            mine = len(self._stepper.dealt(self._stepper.next_step))
+            costs = list(results.costs)
+            logger.info("event=deal-changed step=%d mine=%d costs_us=%s", self._stepper.next_step, mine, costs)

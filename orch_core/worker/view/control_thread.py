@@ -1,0 +1,580 @@
+"""The control thread of a worker: owns :class:`Member`, talks to the leader and exchanges hellos with peers.
+
+One asyncio loop. Everything that happens becomes an event for the machine, and the machine's effects are carried out at
+once. The script never waits here.
+An unreachable coordinator disturbs nobody: statuses wait, documents come later, training goes on in the present view.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence, Set
+from dataclasses import replace
+from typing import Any
+
+from orch_core import telemetry
+from orch_core.contracts import codec
+from orch_core.contracts.address import split
+from orch_core.contracts.cluster_state import Document, Failure, LifeState, Recovery, View, ViewMember
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import ViewNumber, WorkerId, worker_order
+from orch_core.contracts.status import Progress, WorkerStatus
+from orch_core.dataplane.wire.group import Group
+from orch_core.local.crash_note import write_view
+from orch_core.local.priority import raise_priority
+from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
+from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker.catch_up import Follower
+from orch_core.protocol.worker.last_holder import LastHours, has_successor
+from orch_core.protocol.worker.member import (
+    EVICTED,
+    CloseGroup,
+    DocumentSeen,
+    Event,
+    Exit,
+    Fed,
+    GoAlone,
+    Greet,
+    GroupClosed,
+    Hello,
+    HelloDelivered,
+    HelloReceived,
+    Leave,
+    LinkBroken,
+    Member,
+    OpenGroup,
+    Plan,
+    Rest,
+    SendStatus,
+    StateHeld,
+    Tick,
+)
+from orch_core.protocol.worker.status_report import phase_of, status_of
+from orch_core.protocol.worker.stepper import Instructions
+from orch_core.rpc.stream import LeaderStream
+from orch_core.worker import forks
+from orch_core.worker.settings import Setting
+from orch_core.worker.view.peers import Listener, Peers
+from orch_core.worker.view.recovery_clock import RecoveryClock
+from orch_core.worker.view.state_receiver import Following
+from orch_core.worker.view.thread_bridge import Handover, Lost, Reading
+
+LOOK_S = 0.05  # the script's progress is looked at this often
+PROGRESS_S = 0.2  # ... and reported this often: each status costs this worker and the leader some CPU
+FORSAKEN_S = 60.0  # a follower that no member can feed waits this long, because its state may be the last one
+OWN_HANDLER_S = 1.0  # for a SIGTERM handler of the script's own
+
+logger = logging.getLogger(__name__)
+
+Leaves = Callable[[int, str], None]
+
+
+class Keeper:
+    """``start()`` from the main thread. `leave(code, reason)` ends the process at once, wherever the script is."""
+
+    def __init__(self, setting: Setting, handover: Handover, leave: Leaves) -> None:
+        self._setting = setting
+        self._handover = handover
+        self._leave_process = leave
+        self._member = Member(setting.worker, setting.spec.shards, min_workers=setting.spec.min_workers)
+        self._thread = threading.Thread(target=self._run, name="orch-keeper", daemon=True)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._hint = asyncio.Event()
+        self._started = threading.Event()
+        self._closing = False
+        self._parent = os.getppid()
+        self._signals: socket.socket | None = None
+        self._failure: Failure | None = None
+        self._peers: Peers | None = None
+        self._stream: LeaderStream | None = None
+        self._sequence = 0
+        self._announced = False
+        self._status_due = True
+        self._sent_at = float("-inf")
+        self._sent_news: object = None
+        self._sent_progress: object = None
+        self._leave_due: float | None = None
+        self._last_hours = LastHours(setting.spec.grace_s)
+        self._checkpoints: tuple[str, ...] = ()  # that the leader knows
+        self._group: tuple[Plan, Group | None] | None = None
+        self._following: Following | None = None
+        self._view: View | None = None  # the newest one that a document has shown
+        self._formed: ViewNumber | None = None  # and the newest formed one
+        self._lost_at: float | None = None
+        self._noted = ViewNumber(0)  # the newest view that is written down
+        self._level = False
+        self._clock = RecoveryClock()
+        self._recovery: Recovery | None = None
+        handover.wake, handover.leave = self.wake, leave
+
+    # ---------------------------------------------------------------- for the main thread
+
+    def start(self, signals: socket.socket | None = None) -> None:
+        """`signals`: the reading end of what ``signal.set_wakeup_fd`` writes to."""
+        self._signals = signals
+        self._thread.start()
+        self._started.wait()
+
+    def wake(self) -> None:
+        """Any thread: look at the handover now."""
+        loop = self._loop
+        if loop is not None:
+            try:
+                loop.call_soon_threadsafe(self._hint.set)
+            except RuntimeError:
+                pass  # the loop has ended
+
+    def fail(self, failure: Failure) -> None:
+        """The script has raised an exception: report it to the leader. The agent finds the same report in a file."""
+        self._failure = failure
+        self._status_due = True
+        self.wake()
+
+    def close(self, timeout_s: float = 2.0) -> None:
+        """End the thread. Idempotent."""
+        self._closing = True
+        self.wake()
+        self._thread.join(timeout_s)
+
+    # ---------------------------------------------------------------- the loop
+
+    def _run(self) -> None:
+        try:
+            logger.info(
+                "event=keeper-started worker=%s priority=%s", self._setting.worker, raise_priority(inherit=True)
+            )
+            asyncio.run(self._main())
+        except BaseException as error:  # noqa: BLE001 - the thread's root: it is logged, and the process ends
+            self._failed(error)
+        finally:
+            self._started.set()
+
+    def _failed(self, error: BaseException) -> None:
+        """An error in orch. End the process: without its keeper a worker would only hold up the others."""
+        logger.error("event=keeper-failed worker=%s", self._setting.worker, exc_info=error)
+        self._leave_process(1, "this worker's keeper thread has failed, which is a bug in orch: see the worker's log")
+
+    def _unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """An exception that the loop caught. One in a callback is orch's; those in libraries' tasks are only logged."""
+        error = context.get("exception")
+        if "handle" in context and error is not None:
+            self._failed(error)
+        else:
+            loop.default_exception_handler(context)
+
+    async def _main(self) -> None:
+        setting, loop = self._setting, asyncio.get_running_loop()
+        loop.set_exception_handler(self._unhandled)
+        self._loop, self._hint = loop, asyncio.Event()
+        listener = Listener(self._greeted, self._heard, self._broken, self._reached, self._failed)
+        peers = Peers(setting.host, setting.token, listener, self._handover.feeds, setting.tls_token)
+        self._peers = peers
+        peers.start()
+        forks.watch_ports(split(address)[1] for address in setting.coordinators)
+        if self._signals is not None:
+            loop.add_reader(self._signals.fileno(), self._signalled)
+        self._started.set()
+        given = (setting.coordinators, setting.token, setting.worker, setting.tls_token, setting.whereabouts)
+        async with LeaderStream(*given) as stream:
+            self._stream = stream
+            reader = loop.create_task(self._listen(stream), name="listen-to-leader")
+            try:
+                while not self._closing:
+                    self._look()
+                    try:
+                        async with asyncio.timeout(self._wait_s()):
+                            await self._hint.wait()
+                    except TimeoutError:
+                        pass
+                    self._hint.clear()
+                    if reader.done():
+                        reader.result()
+                        raise AssertionError("the stream to the leader has ended by itself")
+            finally:
+                reader.cancel()
+                await asyncio.wait([reader])
+                await peers.close()
+
+    def _trace(self, recovery: Recovery) -> None:
+        """Export the recovery that has just ended: its parts become spans of a trace that all members write to."""
+        telemetry.RECOVERY_DURATION.record(recovery.total_ms / 1000)
+        job = self._setting
+        trace = telemetry.trace_of(telemetry.RECOVERY, job.spec.name, job.started_at, recovery.view)
+        leads = self._view is not None and self._view.workers[:1] == (job.worker,)
+        end = time.time_ns() - int((time.monotonic() - self._clock.done_at) * 1e9)
+        facts: dict[str, telemetry.Attribute] = {
+            "view": int(recovery.view),
+            "step": int(recovery.step),
+            "cause": recovery.cause.value,
+        }
+        mine = telemetry.past_span(
+            telemetry.RECOVERY,
+            end - int(recovery.total_ms * 1e6),
+            end,
+            trace=trace,
+            span_id=trace.root if leads else 0,
+            parent=0 if leads else trace.root,
+            attributes=facts,
+        )
+        for name, lasted_ms in (
+            (telemetry.REDO, recovery.redo_ms),
+            (telemetry.REFORM, recovery.reform_ms),
+            (telemetry.AGREE, recovery.agree_ms),
+            (telemetry.DETECT, recovery.detect_ms),
+        ):
+            begin = end - int(lasted_ms * 1e6)
+            telemetry.past_span(name, begin, end, trace=trace, parent=mine, attributes=facts)
+            end = begin
+
+    def _wait_s(self) -> float:
+        due = [LOOK_S]
+        if self._member.deadline is not None:
+            due.append(self._member.deadline - time.monotonic())
+        return max(0.0, min(due))
+
+    def _look(self) -> None:
+        """Look at everything that may have changed without a call to this thread."""
+        now = time.monotonic()
+        reading = self._handover.read()
+        told = reading.told
+        if told.announcement is not None and not self._announced:
+            self._announced = self._status_due = True
+            self._member.fingerprint = told.announcement.fingerprint
+            self._member.model = told.announcement.model
+            self._member.store = told.announcement.store
+        self._look_at_what_it_follows(reading)
+        if (lost := self._handover.take_lost()) is not None:
+            self._lost(lost)
+        if reading.holds is not None and (self._member.opened is None or reading.holds > self._member.opened):
+            self._clock.formed(reading.holds, now)
+            self._handle(StateHeld(reading.holds))
+        if self._member.deadline is not None and now >= self._member.deadline:
+            self._handle(Tick())
+        if self._leave_due is not None and now >= self._leave_due:
+            self._leave_due = None
+            self._leave()
+        self._look_at_the_end(now, told.goes_with)
+        if os.getppid() != self._parent:
+            self._exit(1, "the agent of this worker is gone")
+        if (measured := self._clock.measured(told.applied_at)) is not None:
+            self._recovery, self._status_due = measured, True
+            self._trace(measured)
+        self._tell(now)
+
+    def _look_at_the_end(self, now: float, goes_with: str) -> None:
+        """After SIGTERM: if nobody else will have the state, the script saves it first."""
+        last_hours = self._last_hours
+        last_hours.look(now, led=self._stream is not None and self._stream.leader is not None)
+        if goes_with:
+            if last_hours.may_end(goes_with, self._checkpoints, now):
+                self._exit(EVICTED, f"{self._setting.worker} was told to end, and its state is in {goes_with}")
+        elif last_hours.has_to_save(self._member, now):
+            with self._handover as stepper:
+                stepper.must_go = True
+                is_held_up = stepper.is_held_up
+            if is_held_up:
+                self._handle(GoAlone())
+
+    def _look_at_what_it_follows(self, reading: Reading) -> None:
+        """A joining worker follows from its announcement on, until it is a member and its position is in a hello."""
+        view, member, applied = self._view, self._member, reading.position.applied
+        if self._following is None:
+            me = self._setting.worker
+            if self._announced and member.view is None and view is not None and me not in view.workers:
+                self._following = Following(
+                    me,
+                    self._setting.token,
+                    self._members_to_follow,
+                    self._handover,
+                    self.wake,
+                    self._setting.tls_token,
+                )
+                self._following.start()
+            return
+        follower = self._following.follower
+        if not self._level and not follower.needs_feeding(level=reading.level):
+            self._level = self._status_due = True
+            logger.info("event=ready-to-join worker=%s applied=%s", self._setting.worker, applied)
+        if reading.follows and applied is not None:
+            self._handle(Fed(applied))
+        waits = member.view is None and reading.told.done is None  # at the end it needs nobody to feed it
+        if not follower.lost or not waits:
+            self._lost_at = None
+        elif self._lost_at is None:
+            self._lost_at, self._status_due = time.monotonic(), True  # no view should take it in now
+        elif self._is_forsaken(follower, self._lost_at):
+            self._exit(EVICTED, "the member that this worker followed is gone")
+
+    def _is_forsaken(self, follower: Follower, lost_at: float) -> bool:
+        """Whether it should end. It cannot follow from a newer state: its script has already run steps."""
+        assert self._peers is not None
+        forsaken = follower.is_forsaken(self._view, self._formed, self._peers.probe.reached)
+        return forsaken or time.monotonic() - lost_at > FORSAKEN_S
+
+    def _members_to_follow(self) -> Sequence[ViewMember]:
+        view = self._view
+        return () if view is None else view.members
+
+    # ---------------------------------------------------------------- what happens
+
+    def _handle(self, event: Event) -> None:
+        """Carry out the machine's effects before anything else happens."""
+        todo: list[Event] = [event]
+        while todo:
+            effects = self._member.handle(todo.pop(0), time.monotonic())
+            self._note_view()
+            for effect in effects:
+                match effect:
+                    case CloseGroup():
+                        todo.append(GroupClosed(self._close_group()))
+                    case Greet(hello, others):
+                        assert self._peers is not None
+                        self._peers.greet(hello, others)
+                    case OpenGroup(plan):
+                        self._open_group(plan)
+                    case SendStatus():
+                        self._status_due = True
+                    case Rest():
+                        self._handover.end()
+                    case Exit(code, reason):
+                        self._exit(code, reason)
+        if self._status_due:
+            self._hint.set()
+
+    def _note_view(self) -> None:
+        """Before anybody hears that this worker has gone over to it. A single coordinator that has lost its log may ask
+        for it when this worker is dead."""
+        number, folder = self._member.saw, self._setting.folder
+        if number == self._noted or folder is None or len(self._setting.coordinators) > 1:
+            return
+        self._noted = number
+        try:
+            write_view(folder / "notes" / f"{self._setting.worker}.view", number)
+        except OSError as error:
+            logger.warning("event=view-not-noted view=%d why=%r", number, str(error))
+
+    def _close_group(self) -> Position:
+        """Stop watching first: links that break from now on break because this worker closes them."""
+        assert self._peers is not None
+        self._peers.drop(self._member.drops_below)
+        self._group = None
+        telemetry.STEPS_TOLD.enter_view(0, 0)
+        if self._following is not None:
+            self._following.stop()
+        return self._handover.close()
+
+    def _open_group(self, plan: Plan) -> None:
+        assert self._peers is not None
+        others = [worker for worker in plan.view.workers if worker != plan.me]
+        group = None
+        if others:
+            links = self._peers.links(plan.view.number, others)
+            index_of = {worker: index for index, worker in enumerate(plan.view.workers)}
+            group = Group(plan.index, {index_of[worker]: link for worker, link in zip(others, links, strict=True)})
+        self._group = (plan, group)
+        telemetry.STEPS_TOLD.enter_view(plan.view.number, len(plan.view.members))
+        logger.info("event=view-open view=%d step=%d members=%d", plan.view.number, plan.step, len(plan.view.members))
+        self._handover.offer(plan, group)
+
+    def _reached(self) -> None:
+        self._status_due = True
+        self._hint.set()
+
+    def _aim_probe(self, document: Document) -> None:
+        """A worker that waits to join finds out whether it can reach every worker of the next view."""
+        assert self._peers is not None
+        view = document.view
+        if view is None or self._member.view is not None:
+            self._peers.probe.aim({})
+            return
+        others = {p.worker: p.address for p in document.places if p.state is not LifeState.GONE and p.address}
+        others |= {member.worker: member.address for member in view.members}
+        others.pop(self._setting.worker, None)
+        self._peers.probe.aim(others)
+
+    def _greeted(self, view: ViewNumber, peer: WorkerId) -> None:
+        self._handle(HelloDelivered(view, peer))
+
+    def _heard(self, hello: Hello) -> None:
+        self._see(hello.view, HelloReceived(hello))
+
+    def _broken(self, view: ViewNumber, peer: WorkerId, silent: bool) -> None:
+        assert self._peers is not None
+        self._end_links(view, peer, silent, self._peers.silent(view))
+
+    def _end_links(self, view: ViewNumber, peer: WorkerId, silent: bool, quiet: Set[WorkerId]) -> None:
+        """One link ends, and all others are closed with it: so silent peers must be reported now, or never."""
+        for other in sorted(quiet - {peer}, key=worker_order):
+            self._end_link(view, other, silent=True)
+        self._end_link(view, peer, silent=silent)
+
+    def _end_link(self, view: ViewNumber, peer: WorkerId, *, silent: bool) -> None:
+        if self._member.view is not None and self._member.view.number == view:
+            self._clock.broke(time.monotonic(), self._last_heard(peer), self._handover.read().told.applied_at)
+            logger.info("event=link-broken view=%d peer=%s silent=%s", view, peer, silent)
+        self._handle(LinkBroken(view, peer, silent))
+
+    def _lost(self, lost: Lost) -> None:
+        """The script found a broken link first, and has looked for silent peers before closing all links."""
+        present = self._member.view
+        if present is None or present.number != lost.view:
+            return
+        others = [worker for worker in present.workers if worker != self._setting.worker]
+        named = present.workers[lost.peer] if lost.peer is not None and lost.peer < len(present.workers) else None
+        if named is not None or others:
+            quiet = {present.workers[index] for index in lost.quiet if index < len(present.workers)}
+            self._end_links(lost.view, named or others[0], lost.silent, quiet)
+
+    def _last_heard(self, peer: WorkerId) -> float | None:
+        if self._group is None or self._group[1] is None:
+            return None
+        plan, group = self._group
+        assert group is not None
+        return group.last_heard.get(plan.view.workers.index(peer)) if peer in plan.view.workers else None
+
+    def _see(self, view: View, event: Event) -> None:
+        before = self._member.view
+        self._clock.seen(view, time.monotonic(), self._handover.read().told.applied_at, known=before)
+        self._handle(event)
+
+    async def _listen(self, stream: LeaderStream) -> None:
+        async for update in stream.updates():
+            if stream.leader is not None:
+                forks.watch_ports([split(stream.leader)[1]])  # another one than it was told, or one that has moved
+            try:
+                if update.progress and not self._announced:
+                    self._handover.stands_at = codec.decode(Progress, update.progress).step
+                if update.document is None:
+                    continue
+                document = codec.decode(Document, update.document)
+            except MalformedMessage as error:
+                logger.warning("event=leader-unreadable cause=%r", str(error))
+                continue
+            self._read(document)
+
+    def _read(self, document: Document) -> None:
+        me, view = self._setting.worker, document.view
+        self._checkpoints, self._formed = document.checkpoints, document.formed or self._formed
+        self._last_hours.has_successor = has_successor(document, me)
+        self._handover.hear(
+            Instructions.of(document),
+            job_runs=view is not None or bool(document.checkpoints),
+            living=document.living_members,
+            awaits=len(document.living_members) < len(document.seats),
+        )
+        with self._handover as stepper:
+            is_outdated = stepper.is_outdated(document.checkpoints)
+        event = DocumentSeen(document, is_outdated, done=self._handover.read().told.done is not None)
+        if view is None:
+            self._handle(event)
+        else:
+            self._view = view
+            if self._following is not None:
+                self._following.seen(view.workers)
+            self._see(view, event)
+        self._aim_probe(document)
+        self._hint.set()
+
+    # ---------------------------------------------------------------- leaving
+
+    def _signalled(self) -> None:
+        assert self._signals is not None
+        try:
+            numbers = self._signals.recv(64)
+        except BlockingIOError:
+            return
+        if signal.SIGTERM in numbers:
+            self._last_hours.told_at = self._last_hours.told_at or time.monotonic()
+            own = signal.getsignal(signal.SIGTERM) is not ignore_signal
+            self._leave_due = time.monotonic() + (OWN_HANDLER_S if own else 0.0)
+            self._hint.set()
+
+    def _leave(self) -> None:
+        if not self._member.leaving:
+            logger.info("event=leaving worker=%s", self._setting.worker)
+            self._handle(Leave())
+
+    def _exit(self, code: int, reason: str) -> None:
+        logger.info("event=exit worker=%s code=%d reason=%r", self._setting.worker, code, reason)
+        self._leave_process(code, reason)
+
+    # ---------------------------------------------------------------- the status
+
+    def _tell(self, now: float) -> None:
+        reading = self._handover.read()
+        position, told = reading.position, reading.told
+        last = told.evaluated if told.done is not None else None  # the process may end soon
+        stays = self._member.leaving and reading.has_shard_state  # it may go as soon as it has none
+        news = (told.doing, told.done, told.stops, told.saved, told.is_saving, told.unsaved, told.warnings, last, stays)
+        where = (position.applied, position.computing, reading.begun, reading.exchanges)
+        progress = (where, told.means, told.evaluated)
+        patience_s = PROGRESS_S if progress != self._sent_progress else HEARTBEAT_S
+        if self._stream is None or not (
+            self._status_due or news != self._sent_news or now - self._sent_at >= patience_s
+        ):
+            return
+        self._status_due, self._sent_at, self._sent_news, self._sent_progress = False, now, news, progress
+        self._sequence += 1
+        self._stream.send(self._status(reading))
+
+    def _status(self, reading: Reading) -> WorkerStatus:
+        member, told = self._member, reading.told
+        assert self._peers is not None
+        follower = None if self._following is None else self._following.follower
+        ready, done = told.announcement is not None, told.done is not None
+        speed = steps_per_s(told.applied_at)
+        status = status_of(
+            member,
+            reading,
+            phase_of(member, reading, follower, ready=ready, done=done),
+            reached=self._peers.probe.reached,
+            sequence=self._sequence,
+            pid=os.getpid(),
+            host=socket.gethostname(),
+            address=self._peers.address,
+        )
+        return replace(
+            status,
+            doing=told.doing,
+            shards=reading.shards,
+            epoch=told.epoch,
+            cursor=told.cursor,
+            left=told.left,
+            stops=told.stops,
+            newcomer=told.newcomer,
+            astray=told.astray,
+            paused=told.paused,
+            owned_bytes=told.owned_bytes,
+            saved=told.saved,
+            unsaved=told.unsaved,
+            warnings=told.warnings,
+            starts_anew=told.starts_anew,
+            unread=told.unread,
+            read_older=told.read_older,
+            done=told.done,
+            failure=self._failure,
+            is_saving=told.is_saving,
+            training=told.training,
+            means=told.means,
+            evaluated=told.evaluated,
+            evaluated_at=told.evaluated_at,
+            samples_per_s=speed * told.training.batch_size if told.training is not None else 0.0,
+            steps_per_s=speed,
+            first_step_at=told.first_step_at,
+            recovery=self._recovery,
+            pass_ms=reading.pass_us / 1000,
+        )
+
+
+def ignore_signal(*_: object) -> None:
+    """A handler that lets the wake-up descriptor do its work; the keeper reads the signal's number from there."""
+
+
+def steps_per_s(applied_at: tuple[float, ...]) -> float:
+    if len(applied_at) < 2 or applied_at[-1] <= applied_at[0]:
+        return 0.0
+    return (len(applied_at) - 1) / (applied_at[-1] - applied_at[0])

@@ -1,0 +1,246 @@
+"""A member's end of following: sends State(s) and the results of every step from then on to joining workers.
+
+The rules are in :mod:`orch_core.protocol.worker.catch_up`. The script's thread copies the state once, and passes on references
+to results, which never change; each follower has a thread that sends. So a follower costs its feeder one copy of the
+state, and memory for what it has not received yet. The other members do nothing.
+"""
+
+import logging
+import select
+import socket
+import threading
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from orch_core import failpoints
+from orch_core.contracts.ids import Step, WorkerId
+from orch_core.dataplane.step.step_results import Results
+from orch_core.dataplane.tensors.buffer_pool import empty, empty_once, room_for
+from orch_core.dataplane.tensors.side_stream import HostCopy
+from orch_core.dataplane.wire.group import LOOK_AFTER_MS, Blob, pack_blob
+from orch_core.dataplane.wire.tcp import Header, Kind, Sender, unreachable
+from orch_core.local.priority import carry_data
+from orch_core.protocol.worker.catch_up import Backlog, Drops, Item, Need, need
+
+if TYPE_CHECKING:
+    from orch_core.worker.state.snapshot import Snapshot
+
+AT_ONCE = 4 << 20  # for a state of up to so many bytes the script allocates memory itself: it takes less than 1 ms
+
+logger = logging.getLogger(__name__)
+
+
+class Feeds:
+    """All followers of this member: a :class:`orch_core.worker.state.snapshot.Sink`."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._feeds: dict[WorkerId, _Feed] = {}
+        self._drops = Drops()
+
+    # ---------------------------------------------------------------- the keeper's thread
+
+    def accept(self, follower: WorkerId, sock: socket.socket, had: Step | None) -> None:
+        """A follower that has everything up to step `had` has dialled. Takes the socket over."""
+        with self._lock:
+            before = self._feeds.get(follower)
+            self._feeds[follower] = _Feed(follower, sock, had, outpaced=self._drops.outpaced(follower))
+        if before is not None:
+            before.close()
+
+    def close(self) -> None:
+        with self._lock:
+            feeds, self._feeds = self._feeds, {}
+        for feed in feeds.values():
+            feed.close()
+
+    # ---------------------------------------------------------------- the script's thread
+
+    @property
+    def wants_results(self) -> bool:
+        return bool(self._living())
+
+    def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
+        """`step` begins."""
+        for feed in self._living():
+            if feed.waits:
+                feed.begin(step, snapshot, results)
+
+    def push(self, results: Results) -> None:
+        """A step was applied."""
+        feeds = self._living()
+        item = _item(results) if feeds else None
+        for feed in feeds:
+            if item is not None and not feed.push(item):
+                with self._lock:
+                    self._drops.add(feed.follower)
+
+    def joined(self, members: Collection[WorkerId]) -> None:
+        """These workers are in the view: forget how often they were dropped."""
+        with self._lock:
+            self._drops.forget(members)
+
+    def _living(self) -> "list[_Feed]":
+        if not self._feeds:
+            return []
+        with self._lock:
+            for follower in [follower for follower, feed in self._feeds.items() if feed.closed]:
+                del self._feeds[follower]
+            return list(self._feeds.values())
+
+
+class _Feed:
+    """One follower, and the thread that sends to it. `outpaced`: it only gets the message that it cannot keep up."""
+
+    def __init__(self, follower: WorkerId, sock: socket.socket, had: Step | None, *, outpaced: bool) -> None:
+        self.follower = follower
+        self.closed = False
+        self._outpaced = outpaced
+        self._sender = Sender(0, sock)
+        self._changed = threading.Condition()
+        self._backlog = Backlog(had)
+        self._room: Tensor | None = None  # for a copy of the state
+        self._wanted = 0  # bytes of it, while the thread makes them ready
+        threading.Thread(target=self._run, name=f"orch-feeds-{follower}", daemon=True).start()
+
+    @property
+    def waits(self) -> bool:
+        """It needs something when the next batch begins."""
+        return self._backlog.waits and not self._outpaced and not self._wanted
+
+    def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
+        """Give it what it needs to go on from this step, or wait for a later step."""
+        first: Item | None = None
+        match need(self._backlog.had, step, kept=results is not None):
+            case Need.STATE:
+                if snapshot is None:
+                    return
+                first = self._copy(snapshot().pack(), step)
+                if first is None:
+                    return
+            case Need.RESULTS:
+                assert results is not None
+                first = _item(results)
+            case Need.TOO_MUCH:
+                logger.info("event=follower-refused follower=%s had=%s step=%d", self.follower, self._backlog.had, step)
+                self.close()
+                return
+        with self._changed:
+            self._backlog.begin(first)
+            self._changed.notify()
+
+    def _copy(self, packed: Blob, step: Step) -> Item | None:
+        """None: the memory for it is not ready yet. Copying into pages that were never used takes about ten times as
+        long, and the script would wait for that; so the sending thread writes to them first."""
+        began, size = time.perf_counter(), room_for(packed.tensors)
+        if self._room is None or len(self._room) < size:
+            if size > AT_ONCE:
+                with self._changed:
+                    self._wanted = size
+                    self._changed.notify()
+                return None
+            self._room = empty_once(size, torch.uint8)
+        room, self._room = self._room, None
+        blob = _Copied.of(packed, room)
+        took = 1000 * (time.perf_counter() - began)
+        logger.info("event=captured follower=%s step=%d bytes=%d ms=%.1f", self.follower, step, size, took)
+        return Item(step, blob, size, is_state=True)
+
+    def push(self, item: Item) -> bool:
+        """False: the follower is too slow, and was dropped."""
+        with self._changed:
+            keeps_up = self.closed or self._backlog.add(item)
+            self._changed.notify()
+        if not keeps_up:
+            logger.warning("event=follower-too-slow follower=%s behind=%d", self.follower, len(self._backlog))
+            self.close()
+        return keeps_up
+
+    def close(self) -> None:
+        """Any thread; idempotent. The thread that sends closes the socket."""
+        with self._changed:
+            self.closed = True
+            try:
+                self._sender.sock.shutdown(socket.SHUT_RDWR)
+            except OSError:
+                pass  # gone already
+            self._changed.notify()
+
+    # ---------------------------------------------------------------- the thread
+
+    def _run(self) -> None:
+        carry_data()
+        try:
+            if self._outpaced:
+                self._sender.put(Header(Kind.OUTPACED, 0), [])
+                self._pump()
+            while (item := self._next()) is not None:
+                self._send(item)
+        except (OSError, EOFError) as error:
+            logger.info("event=feed-ended follower=%s why=%r", self.follower, str(error))
+        finally:
+            self.close()
+            self._sender.sock.close()
+
+    def _next(self) -> Item | None:
+        """None at the end."""
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self.closed or self._wanted or len(self._backlog))
+                if self.closed:
+                    return None
+                if (item := self._backlog.take()) is not None:
+                    return item
+                wanted = self._wanted
+            self._room = empty_once(wanted, torch.uint8).zero_()  # slow, so without the lock
+            self._wanted = 0
+
+    def _send(self, item: Item) -> None:
+        kind = Kind.FOLLOWED_STATE if item.is_state else Kind.FOLLOWED_RESULTS
+        if isinstance(item.payload, _Copied):
+            item.payload.copy.complete()
+        text, views = pack_blob(item.payload)
+        half = len(views) // 2
+        self._sender.put(
+            Header(kind, item.step, length=len(text), behind=len(self._backlog)), [memoryview(text), *views[:half]]
+        )
+        if item.is_state:
+            self._pump()
+            failpoints.reach("state-half-sent", item.step)
+        self._sender.add(views[half:])
+        self._pump()
+
+    def _pump(self) -> None:
+        sender, poll = self._sender, select.poll()
+        poll.register(sender.sock.fileno(), select.POLLOUT)
+        while sender.pending:
+            sender.pump()
+            if not sender.blocked:
+                continue
+            while not poll.poll(LOOK_AFTER_MS):
+                if why := unreachable(sender.sock):
+                    raise OSError(why)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Copied(Blob):
+    """The sending thread fetches what is still on the device."""
+
+    copy: HostCopy
+
+    @classmethod
+    def of(cls, blob: Blob, room: Tensor) -> Blob:
+        copy = HostCopy(blob.tensors, room)
+        return cls(blob.header, copy.tensors, copy=copy)
+
+
+def _item(results: Results) -> Item:
+    blob = results.encode()
+    if not all(tensor.is_cpu for tensor in blob.tensors):
+        blob = _Copied.of(blob, empty(room_for(blob.tensors), torch.uint8))
+    return Item(results.step, blob, sum(tensor.nbytes for tensor in blob.tensors))

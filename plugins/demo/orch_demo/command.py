@@ -1,0 +1,119 @@
+"""`orch demo`: lists the scenarios, or runs one and leaves a report."""
+
+import signal
+import tempfile
+from collections.abc import Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from orch_core.contracts.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from orch_demo.stage import Scenario, Stage
+
+NAMES = ("baseline", "scaling", "faults", "partition", "efficiency", "storm", "night")
+REPORTS = "orch-demo"  # in the current folder
+PANEL = ("dashboard", "panel")
+
+
+@click.command("demo", short_help="See for yourself: scenarios that run here and check their claims.")
+@click.argument("name", required=False, metavar="[NAME]")
+@click.option("--dashboard", is_flag=True, help="Serve orch's live page meanwhile.")
+@click.option(
+    "--report",
+    "folder",
+    metavar="DIR",
+    type=click.Path(path_type=Path, file_okay=False),
+    help=f"Where report.html and report.json are written.  [{REPORTS}/NAME-1, -2, ...]",
+)
+@click.option("--short", is_flag=True, help="Measure for a shorter time.")
+def command(name: str | None, dashboard: bool, folder: Path | None, short: bool) -> int:
+    """Run a demo on this machine. Most take about a minute. Without NAME: list them.
+
+    Nothing is simulated. A demo starts real jobs, disturbs them, and ends with a table of what it claims and what it
+    has measured. The exit code is 0 if all claims hold, else 1.
+    """
+    try:
+        return _run(name, folder, dashboard=dashboard, short=short)
+    except KeyboardInterrupt:
+        click.echo("\nInterrupted. All processes of the demo have ended.")
+        raise click.Abort from None
+
+
+def _run(name: str | None, folder: Path | None, *, dashboard: bool, short: bool) -> int:
+    scenarios = load()
+    if name is None:
+        click.echo(listing(scenarios))
+        return 0
+    if name not in scenarios:
+        raise ConfigurationError(f"there is no demo {name!r}: choose one of {', '.join(scenarios)}")
+    from orch_demo.stage import Stage
+
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)  # its processes end in any case
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background ignores it
+    where = claim_folder(name, folder)
+    return play(scenarios[name], Stage(where, dashboard=dashboard and _has_dashboard(), short=short))
+
+
+def load() -> "Mapping[str, Scenario]":
+    return {name: import_module(f"orch_demo.scenarios.{name}").SCENARIO for name in NAMES}
+
+
+def listing(scenarios: "Mapping[str, Scenario]") -> str:
+    lines = [f"  {name:12}{one.about}  [{one.lasts_s} s]" for name, one in scenarios.items()]
+    return "\n".join(["Demos that run for real on this machine:", "", *lines, "", "Start one with `orch demo NAME`."])
+
+
+def play(scenario: "Scenario", stage: "Stage") -> int:
+    """The exit code."""
+    from orch_core.testing.live import Hung, Refused
+    from orch_demo import report
+    from orch_demo.claims import Claim
+
+    click.echo(f"{scenario.about}.\n\n{report.wrapped(scenario.plan)}\nThis takes about {scenario.lasts_s} s.\n")
+    try:
+        scenario.play(stage)
+    except (Hung, Refused) as error:
+        sentence, _, more = str(error).partition("\n")
+        stage.say(f"This demo has not come to its end: {sentence}")
+        stage.claim(Claim.broken("The demo runs to its end"))
+        click.echo(more, err=True)
+    page = report.write(scenario, stage)
+    click.echo(f"\n{report.table(stage.claims)}\n{report.verdict(stage.claims).capitalize()}.")
+    click.echo(f"Report: {page}")
+    return 0 if all(claim.holds for claim in stage.claims) else 1
+
+
+def claim_folder(name: str, asked: Path | None) -> Path:
+    """An empty folder for the report. Raises ConfigurationError."""
+    if asked is not None:
+        try:
+            asked.mkdir(parents=True, exist_ok=True)
+            if any(asked.iterdir()):
+                raise ConfigurationError(f"--report {asked}: the folder is not empty; give a new one")
+        except OSError as error:
+            raise ConfigurationError(f"--report {asked}: {error.strerror}") from error
+        return asked.absolute()
+    number = 1
+    while True:
+        folder = Path(REPORTS).absolute() / f"{name}-{number}"
+        try:
+            folder.mkdir(parents=True)
+            return folder
+        except FileExistsError:
+            number += 1
+        except OSError:  # nothing can be written here
+            return Path(tempfile.mkdtemp(prefix=f"{REPORTS}-{name}-"))
+
+
+def _has_dashboard() -> bool:
+    from orch_core import plugins
+
+    if any((found.kind, found.name) == PANEL for found in plugins.installed().available()):
+        return True
+    click.echo(f"This demo runs without a page, because {plugins.missing(*PANEL)}.\n")
+    return False

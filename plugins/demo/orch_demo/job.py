@@ -1,0 +1,160 @@
+"""A job of a demo: an `orch run` of `script/train.py`, and the same training in one process."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from orch_core.testing.live import Hung, LiveJob, kill_marked, members
+from orch_core.testing.parent import end_with_parent
+from orch_demo import diary
+
+SCRIPT = Path(__file__).parent / "script" / "train.py"
+SEED = 7
+ENDLESS = 10_000_000  # steps: the demo ends the job
+SEEN_S = 0.25
+START_S = 300.0  # until new workers train: they import torch, which takes a minute where much else runs
+ALONE_S = 600.0
+ADDRESS = re.compile(r"^orch: dashboard: (\S+)", re.MULTILINE)
+
+Status = dict[str, Any]
+
+
+class Job(LiveJob):
+    """It trains until it is told to end."""
+
+    def __init__(
+        self,
+        folder: Path,
+        name: str,
+        *args: str,
+        workers: int,
+        shards: int | None = None,
+        options: Sequence[str] = (),
+        dashboard: bool = False,
+    ) -> None:
+        self.diary = folder / name / "diary"
+        self.has_dashboard = dashboard
+        self.options = [*(() if shards is None else ("--shards", str(shards))), *options]  # as a user gives them
+        self.seen: list[tuple[float, Status]] = []  # every answer, and when it came
+        more = ["--dashboard"] if dashboard else []
+        given = ("--steps", str(ENDLESS), "--diary", str(self.diary), *args)
+        super().__init__(
+            folder / name,
+            SCRIPT,
+            *given,
+            workers=workers,
+            shards=shards,
+            seed=SEED,
+            options=[*options, *more],
+            name=name,
+        )
+        self.env = {k: v for k, v in self.env.items() if not of_the_user(k)} | {"ORCH_HOME": str(self.home)}
+
+    def __enter__(self) -> "Job":
+        self.diary.mkdir(parents=True)
+        return super().__enter__()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """Returns when no process of the job is left, also after Ctrl-C."""
+        super().__exit__(kind, error, traceback)
+        kill_marked(self.marker)
+
+    def status(self, timeout_s: float = 1.0) -> Status | None:
+        status = super().status(timeout_s)
+        if status is not None:
+            self.seen.append((time.monotonic(), status))
+        return status
+
+    def address(self) -> str:
+        """Of its dashboard."""
+        return self.until("the dashboard's address", lambda: ADDRESS.search(self.output()))[1]
+
+    def steps(self) -> list[diary.Entry]:
+        """Those of the job so far."""
+        return diary.progress(self.diary)
+
+    def diaries(self) -> dict[str, list[diary.Entry]]:
+        """By worker."""
+        return diary.read(self.diary)
+
+    def wait_full(self, workers: int) -> Status:
+        """Until so many members train, in a formed view, and nobody else is on the way."""
+        return self.wait(f"{workers} workers train", lambda s: is_full(s, workers), START_S)
+
+    def wait_seconds(self, seconds: float) -> tuple[float, float]:
+        """Let it train; the time before and after."""
+        began = time.monotonic()
+        while (left := began + seconds - time.monotonic()) > 0:
+            self.wait("the time is over", lambda _: True)  # it lives, and its status is seen
+            time.sleep(min(left, SEEN_S))
+        return began, time.monotonic()
+
+    def end(self) -> dict[str, Any]:
+        """`orch stop`, and the job's summary. Raises Hung if it fails."""
+        self.orch("stop")
+        ended = self.finish()
+        if ended.code != 0 or ended.summary is None:
+            raise Hung(f"the job ended with exit code {ended.code}\n{ended.output[-4000:]}")
+        return ended.summary
+
+    def events(self, kind: str) -> list[dict[str, Any]]:
+        return events_of(self.home / self.name, kind)
+
+
+def events_of(folder: Path, kind: str) -> list[dict[str, Any]]:
+    """Those that a job's folder knows of. Their `at` is Unix time."""
+    path = folder / "events.jsonl"
+    whole = path.read_text().rpartition("\n")[0] if path.exists() else ""  # the last line may be half written
+    return [event for event in map(json.loads, whole.splitlines()) if event["kind"] == kind]
+
+
+def is_full(status: Status, workers: int) -> bool:
+    living = [w for w in status["workers"] if w["state"] != "gone"]
+    return len(members(status)) == len(living) == workers and status["formed"] == status["view"]["number"]
+
+
+def alone(folder: Path, summary: Mapping[str, Any], *args: str) -> tuple[dict[str, Any], list[diary.Entry]]:
+    """The training of a job that has ended, again in one process: its summary and its steps.
+
+    Raises Hung if it fails.
+    """
+    (folder / "diary").mkdir(parents=True)
+    env = {k: v for k, v in os.environ.items() if not of_the_user(k)}
+    env |= {"ORCH_SEED": str(summary["seed"]), "ORCH_SHARDS": summary["cuts"], "OMP_NUM_THREADS": "1"}
+    env |= {"ORCH_SUMMARY": str(folder / "summary.json")}
+    command = [sys.executable, str(SCRIPT), "--steps", str(summary["steps"]), "--diary", str(folder / "diary"), *args]
+    with (folder / "output").open("wb") as output:
+        process = subprocess.Popen(
+            command,
+            cwd=folder,
+            env=env,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+            preexec_fn=end_with_parent,
+        )
+        try:
+            code = process.wait(ALONE_S)
+        finally:
+            process.kill()
+            process.wait()
+    if code != 0:
+        raise Hung(
+            f"the training in one process ended with exit code {code}\n{(folder / 'output').read_text()[-4000:]}"
+        )
+    return json.loads((folder / "summary.json").read_text()), diary.progress(folder / "diary")
+
+
+def of_the_user(variable: str) -> bool:
+    """It would change what is shown, and a demo has a home of its own."""
+    return variable.startswith("ORCH_") and not variable.startswith("ORCH_TEST_")

@@ -1,0 +1,174 @@
+"""More and more workers, up to one per core: how fast they are, where the time goes, and what more would bring.
+
+A busy machine shows no speed-up: two workers get no more of its processors than one. How much they got is known from
+the processor's time in the passes, which do nothing but compute. Where that is too little, steps are judged by the
+processor's time that a worker needs for each, which is about what they would take on free cores.
+"""
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from statistics import fmean
+
+from orch_core import plugins
+from orch_demo import fit
+from orch_demo.charts import Bar, Bars, Lines, Series
+from orch_demo.claims import Claim
+from orch_demo.diary import Entry, speed
+from orch_demo.stage import Scenario, Stage
+
+SYNCS = {"allreduce": "all-reduce", "paramserver": "parameter server"}
+HEAVY = ("--batch", "960", "--width", "768")  # steps that are worth sharing out
+VISITS, VISIT_S, SETTLE_S = 8, 2.0, 0.5
+MOST = 16  # workers
+FREE = 0.85  # of a core for each worker: with less the clock says nothing about speed-up
+LEAST = 1.1  # the speed-up of the largest size
+FARTHER = 4  # times as many workers as were measured
+BY_CLOCK, BY_CPU = "clock", "processor time"
+PARTS = ("computing", "exchanging gradients, and waiting", "updating the weights", "reading data, and the rest")
+
+
+@dataclass(frozen=True, slots=True)
+class Visit:
+    """Some seconds with one number of workers."""
+
+    workers: int
+    step_s: float
+    entries: Sequence[Entry]  # of all workers
+
+    @property
+    def cpu_s(self) -> float:
+        """The processor's time that one worker needs for a step."""
+        return fmean(entry.cpu_s for entry in self.entries)
+
+    @property
+    def share(self) -> float:
+        """How much of a core a worker got while it computed."""
+        return sum(e.compute_cpu_s for e in self.entries) / sum(e.compute_s for e in self.entries)
+
+
+def play(stage: Stage) -> None:
+    every = sizes(len(os.sched_getaffinity(0)))
+    visits = {sync: _measure(stage, sync, every) for sync in _installed(stage)}
+    share = min(visit.share for some in visits.values() for visit in some)
+    by_clock = share >= FREE
+    if not by_clock:
+        stage.say(
+            f"Other programs run here, too: workers got only {share:.0%} of a core at times, so the clock shows no "
+            "speed-up. Steps are judged by the processor's time that each worker needs for them."
+        )
+    stage.figures |= {"least_share_of_a_core": share, "judged_by": BY_CLOCK if by_clock else BY_CPU}
+    farthest = every[-1] * FARTHER
+    curves = [Series("ideal", [(1, 1), (farthest, farthest)], dashed=True, colour=5)]
+    for colour, (sync, some) in enumerate(visits.items()):
+        samples = [(visit.workers, visit.step_s if by_clock else visit.cpu_s) for visit in some]
+        curves += _judge(stage, sync, samples, colour)
+    about = (
+        f"Steps per second compared with one worker{'' if by_clock else ', by processor time'}. Dots were measured, "
+        "dashed lines are a fit: it is a guess beyond twice the largest size that was measured, and it knows nothing "
+        "of slower networks."
+    )
+    stage.chart(Lines("Speed-up", about, curves, across="workers"))
+    bars = [
+        Bar(f"{SYNCS[sync]}, {size} worker{'s' if size > 1 else ''}", _parts([v for v in some if v.workers == size]))
+        for sync, some in visits.items()
+        for size in every
+    ]
+    stage.chart(Bars("Where the time of a step goes", "By the clock, the mean over all workers.", PARTS, bars, "ms"))
+
+
+def sizes(cores: int) -> Sequence[int]:
+    """Every number up to four, then powers of two. On one core two workers, too: a fit needs two sizes."""
+    most = min(max(cores, 2), MOST)
+    return [n for n in range(1, most + 1) if n <= 4 or n == most or n & (n - 1) == 0]
+
+
+def _installed(stage: Stage) -> list[str]:
+    there = {found.name for found in plugins.installed().available() if found.kind == "sync"}
+    for sync in SYNCS.keys() - there:
+        stage.say(f"The {SYNCS[sync]} is left out, because {plugins.missing('sync', sync)}.")
+    return [sync for sync in SYNCS if sync in there]
+
+
+def _measure(stage: Stage, sync: str, every: Sequence[int]) -> list[Visit]:
+    """Each size several times, on the way up and on the way down, so that a busy minute hits all."""
+    ways = max(2, round((VISITS / 2 if stage.short else VISITS) / len(every)))
+    order = list(chain.from_iterable(every if way % 2 == 0 else reversed(every) for way in range(ways)))
+    visits, size = list[Visit](), order[0]
+    with stage.job(sync, *HEAVY, workers=size, options=["--sync", sync]) as job:
+        stage.greet(job, size)
+        stage.say(f"{_name(sync)}: measured with {', '.join(map(str, order))} workers, one after the other.")
+        for workers in order:
+            if workers != size:
+                job.orch("scale", str(workers))
+                job.wait_full(workers)
+                size = workers
+            job.wait_seconds(SETTLE_S)
+            since, until = job.wait_seconds(VISIT_S)
+            while not (per_s := speed(job.steps(), since, until)):  # on a very slow machine
+                until = job.wait_seconds(VISIT_S)[1]
+            entries = [entry for own in job.diaries().values() for entry in own if since < entry.at <= until]
+            visits.append(Visit(workers, 1 / per_s, entries))
+        summary = job.end()
+    stage.claim(
+        Claim.equal(f"{_name(sync)}: no step was lost or computed a second time", summary["lost_steps"], 0, "steps")
+    )
+    return visits
+
+
+def _parts(visits: Sequence[Visit]) -> list[float]:
+    """Milliseconds."""
+    entries, step_s = [e for visit in visits for e in visit.entries], fmean(visit.step_s for visit in visits)
+    known = [fmean(getattr(e, part) for e in entries) for part in ("compute_s", "exchange_s", "update_s")]
+    return [1000 * part for part in (*known, max(0.0, step_s - sum(known)))]
+
+
+def _judge(stage: Stage, sync: str, samples: Sequence[fit.Sample], colour: int) -> list[Series]:
+    """Says what was found and what is expected of more workers; the curves of it."""
+    found, means = fit.fit(samples), fit.means(samples)
+    largest = max(means)
+    gained = means[1] / means[largest]
+    stage.say(f"{_name(sync)}: {largest} workers are {gained:.2f} times as fast as one.")
+    expected = {n: _expected(found, samples, n) for n in (2 * largest, FARTHER * largest)}
+    words = [f"{row['fit']:.1f} times with {n} ({row['low']:.1f} to {row['high']:.1f})" for n, row in expected.items()]
+    stage.say(f"With a core for each, the fit expects {' and '.join(words)}. {_trust(len(means))}")
+    by = "" if stage.figures["judged_by"] == BY_CLOCK else f", by {BY_CPU}"
+    text = f"{_name(sync)}: {largest} workers are faster than one{by}"
+    stage.claim(Claim.at_least(text, gained, LEAST, "times"))
+    stage.figures[sync] = {
+        "samples": samples,
+        "step_s": means,
+        "fixed_s": found.fixed_s,
+        "shared_s": found.shared_s,
+        "fit_error": fit.error(samples, found),
+        "expected_speed_up": expected,
+    }
+    measured = [(float(n), means[1] / mean) for n, mean in means.items()]
+    line = [(float(n), found.speed_up(n)) for n in range(1, largest * FARTHER + 1)]
+    return [Series(SYNCS[sync], measured, dots=True, colour=colour), Series("", line, dashed=True, colour=colour)]
+
+
+def _expected(found: fit.Fit, samples: Sequence[fit.Sample], workers: int) -> Mapping[str, float]:
+    low, high = fit.speed_up_range(samples, workers)
+    return {"fit": found.speed_up(workers), "low": low, "high": high}
+
+
+def _trust(measured: int) -> str:
+    if measured == 2:
+        return "A fit through two sizes is always exact, so nothing has tested its form: take it as a guess."
+    return f"It was made from {measured} sizes; trust it up to twice the largest."
+
+
+def _name(sync: str) -> str:
+    return SYNCS[sync].capitalize()
+
+
+SCENARIO = Scenario(
+    "efficiency",
+    "One worker, two, three ...: how fast, where the time goes, and what more would bring",
+    "A job trains with one worker up to one per core, back and forth; first with all-reduce, then with a parameter "
+    "server. A fit says what more machines would bring, and how far to trust that.",
+    80,
+    play,
+)

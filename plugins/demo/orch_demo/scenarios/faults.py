@@ -1,0 +1,139 @@
+"""A worker is killed, then the leading coordinator, then a worker hangs. Training goes on with the same step."""
+
+import os
+import signal
+import time
+from typing import Any
+
+from orch_core.testing.live import members
+from orch_demo.charts import Bar, Bars, Lanes, Lines, Series
+from orch_demo.claims import Claim
+from orch_demo.diary import longest_pause, speeds
+from orch_demo.job import Job
+from orch_demo.lanes import lives
+from orch_demo.stage import Scenario, Stage
+
+WORKERS = 3
+CALM_S = 6.0
+AFTER_S = 1.0  # how long the leader's death is watched
+TIMEOUT_S = 2  # of --step-timeout
+SLACK_S = 1.0  # what a busy machine may add to a pause
+WINDOW_S = 0.5
+PARTS = {
+    "detect_ms": "until it is noticed",
+    "agree_ms": "until the coordinators agree on who is left",
+    "reform_ms": "until the others are connected anew",
+    "redo_ms": "until the open step is done",
+}
+
+
+def play(stage: Stage) -> None:
+    with stage.job("faults", workers=WORKERS, options=["--step-timeout", str(TIMEOUT_S)]) as job:
+        stage.greet(job, WORKERS)
+        stage.say(f"{WORKERS} workers and 3 coordinators run. First a look at them undisturbed.")
+        began, ended = job.wait_seconds(stage.seconds(CALM_S))
+        calm = longest_pause(job.steps(), began, ended)
+        stage.say(f"The longest pause between two steps was {1000 * calm:.0f} ms.")
+        stage.figures["calm_pause_s"] = calm
+        _kill_a_worker(stage, job, calm)
+        _kill_the_leader(stage, job, calm)
+        _hang(stage, job)
+        job.wait_full(WORKERS)
+        stage.say("Three workers train again.")
+        job.wait_seconds(1.0)
+        summary, steps = job.end(), job.steps()
+    stage.claim(Claim.equal("No step was lost or computed a second time", summary["lost_steps"], 0, "steps"))
+    stage.figures["recoveries"] = summary["recoveries"]
+    stage.chart(
+        Lines(
+            "Steps per second",
+            "Three faults, and no restart of the job.",
+            [Series("steps/s", [(stage.since(at), value) for at, value in speeds(steps, WINDOW_S)])],
+            marks=stage.marks,
+        )
+    )
+    stage.chart(Lanes("Who trained when", "Each box is a process.", lives(job.diaries(), stage.since), stage.marks))
+    bars = [_bar(recovery) for recovery in summary["recoveries"]]
+    about = f"Where the time of each recovery went. That of the hang is without the {TIMEOUT_S} s of its timeout."
+    stage.chart(Bars("Recoveries", about, list(PARTS.values()), bars, "ms"))
+    stage.compare(summary)
+
+
+def _kill_a_worker(stage: Stage, job: Job, calm: float) -> None:
+    before = members(job.wait_full(WORKERS))
+    victim = before[1]
+    at = stage.mark("worker killed")
+    os.kill(victim["pid"], signal.SIGKILL)
+    stage.say(f"kill -9 {victim['pid']}: that was the worker {victim['id']}.")
+    after = members(job.wait_out(victim["id"]))
+    stage.say(f"The others went on after {1000 * _pause(job, at):.0f} ms, with the same step.")
+    kept = {w["pid"] for w in before if w is not victim} <= {w["pid"] for w in after}
+    job.wait_full(WORKERS)
+    back, pause = time.monotonic() - at, _pause(job, at)
+    stage.say(
+        f"A new worker has taken its place after {back:.1f} s. The longest pause until then: {1000 * pause:.0f} ms."
+    )
+    stage.figures |= {"worker_killed_pause_s": pause, "worker_replaced_s": back}
+    stage.claim(
+        Claim.at_most("Killing a worker lengthens a pause between steps by", max(0.0, pause - calm), SLACK_S, "s")
+    )
+    stage.claim(
+        Claim.equal("The other workers were not restarted", "same processes" if kept else "new", "same processes")
+    )
+
+
+def _kill_the_leader(stage: Stage, job: Job, calm: float) -> None:
+    leader = job.leader_pid()
+    at = stage.mark("leader killed")
+    os.kill(leader, signal.SIGKILL)
+    stage.say(f"kill -9 {leader}: that was the coordinator that leads.")
+    job.wait_leader(other_than=leader)
+    took = time.monotonic() - at
+    stage.say(f"Another one leads after {1000 * took:.0f} ms.")
+    job.wait_seconds(AFTER_S)
+    pause = _pause(job, at)
+    stage.say(f"Training has not waited for that: at most {1000 * pause:.0f} ms between two steps.")
+    stage.figures |= {"leader_killed_pause_s": pause, "new_leader_s": took}
+    stage.claim(
+        Claim.at_most("Killing the leader lengthens a pause between steps by", max(0.0, pause - calm), SLACK_S, "s")
+    )
+    job.coordinator_pids()
+
+
+def _hang(stage: Stage, job: Job) -> None:
+    victim = members(job.wait_full(WORKERS))[-1]
+    at = stage.mark("worker hangs")
+    os.kill(victim["pid"], signal.SIGUSR2)
+    stage.say(
+        f"{victim['id']} hangs: it waits for a disk that never answers. The job runs with --step-timeout {TIMEOUT_S}."
+    )
+    event = job.until("the hang is noticed", lambda: job.events("stuck"))[0]
+    stage.say(f"orch says: {event['text']}.")
+    job.wait_out(victim["id"])
+    pause = _pause(job, at)
+    stage.say(f"The others went on after {pause:.1f} s, {TIMEOUT_S} s of which were the timeout.")
+    stage.figures["hang_pause_s"] = pause
+    stage.claim(Claim.at_most("A worker that hangs holds training up for", pause, TIMEOUT_S + 2 * SLACK_S, "s"))
+
+
+def _pause(job: Job, at: float) -> float:
+    """The longest one since a fault that the job has survived."""
+    job.wait_step(job.steps()[-1].step + 2)  # so that it has ended
+    return longest_pause(job.steps(), at)
+
+
+def _bar(recovery: dict[str, Any]) -> Bar:
+    hung = recovery["detect_ms"] >= 1000 * TIMEOUT_S
+    parts = [recovery[part] for part in PARTS]
+    parts[0] -= 1000 * TIMEOUT_S if hung else 0
+    return Bar(f"{'hang' if hung else 'kill -9'}, step {recovery['step']}", parts)
+
+
+SCENARIO = Scenario(
+    "faults",
+    "kill -9 of a worker and of the leader, and a hang: no step is lost",
+    "Three workers train. One is killed, then the coordinator that leads, then a worker hangs. At the end one process "
+    "repeats the training undisturbed, to compare the weights.",
+    60,
+    play,
+)

@@ -1,0 +1,175 @@
+"""A night in which everything goes wrong that can, while nobody looks. In the morning one command explains it."""
+
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Self
+
+import click
+
+from orch_core import plugins
+from orch_core.testing.live import LiveJob, members
+from orch_demo import disk
+from orch_demo.charts import Lines, Series
+from orch_demo.claims import Claim
+from orch_demo.disk import SmallDisk
+from orch_demo.job import SCRIPT, SEED, Job, of_the_user
+from orch_demo.samples import Samples
+from orch_demo.stage import Scenario, Stage
+
+NAME, WORKERS = "night", 3
+CALM_S = 75.0  # between two misfortunes
+SAVED_S, TIMEOUT_S = 15, 20  # of --checkpoint-every and --step-timeout
+HURRY_S = 2  # both, in a short night
+DISK = 128 * 2**20  # bytes: orch leaves 64 MiB of each disk free
+UNWRITTEN = "could not write"
+SCRIPTS = ("night.py", "train.py")
+ORCH = (sys.executable, "-m", "orch_core.cli.main")
+
+
+def play(stage: Stage) -> None:
+    folder = stage.folder / NAME
+    samples = Samples(folder / "samples")
+    for name in SCRIPTS:
+        shutil.copy(SCRIPT.with_name(name), folder)
+    missing = disk.why_not()
+    with nullcontext() if missing else SmallDisk(folder / "disk", DISK) as small:
+        if missing:
+            stage.say(f"Tonight the disk does not get full, because {missing}.")
+        night = Night(stage, samples, small)
+        night.until_the_first_power_cut()
+        night.until_the_second_power_cut()
+        night.until_the_script_fails()
+    night.morning()
+
+
+class Start(Job):
+    """One of the starts of the job, always with the same command, as whatever repeats it types it."""
+
+    def __init__(self, folder: Path, words: list[str], *, dashboard: bool) -> None:
+        super().__init__(folder.parent, folder.name, workers=WORKERS, dashboard=dashboard)
+        self.home = folder / ".orch"  # where people find it without ORCH_HOME
+        self.env = {key: value for key, value in self.env.items() if key != "ORCH_HOME"} | {"ORCH_SEED": str(SEED)}
+        self.command = [*ORCH, *words]
+
+    def __enter__(self) -> Self:
+        return LiveJob.__enter__(self)  # its script keeps no diary
+
+
+class Night:
+    def __init__(self, stage: Stage, samples: Samples, small: SmallDisk | None) -> None:
+        self.stage, self.samples, self.disk = stage, samples, small
+        self.folder = samples.folder.parent
+        saved_s, timeout_s = (HURRY_S, HURRY_S) if stage.short else (SAVED_S, TIMEOUT_S)
+        place = ["--checkpoint", "disk"] if small else []
+        self.has_page = any(found.kind == "dashboard" for found in plugins.installed().available())
+        self.words = [
+            *("run", "--auto-resume", "--job", NAME, "--workers", str(WORKERS), "--step-timeout", str(timeout_s)),
+            *("--checkpoint-every", f"{saved_s}s", *place, *(["--dashboard"] if self.has_page else []), "night.py"),
+        ]
+        self.curve: list[tuple[float, float]] = []  # when the job was at which step
+        self.told = Counter[str]()  # words with which `orch status` should explain them
+
+    def until_the_first_power_cut(self) -> None:
+        with self._start() as job:
+            self._calm(job)
+            victim = members(job.wait_full(WORKERS))[-1]
+            self._misfortune("hang", f"{victim['id']} hangs: it waits for a disk that never answers.", "has hung")
+            os.kill(victim["pid"], signal.SIGUSR2)
+            job.wait_out(victim["id"])
+            job.wait_full(WORKERS)
+            self.stage.say("orch has replaced it, and all three train again.")
+            job.until("a checkpoint", partial(job.events, "checkpoint"))  # else the next start begins anew
+            self._calm(job)
+            if self.disk is not None:
+                self._misfortune("disk full", "Another program fills the disk with the checkpoints.", UNWRITTEN)
+                self.disk.fill()
+                failures = partial(job.events, "checkpoint-failed")  # the hang may have made one late
+                job.until("a checkpoint fails", lambda: any(UNWRITTEN in one["text"] for one in failures()))
+                self._calm(job)
+            self._misfortune("power cut", "The power fails: every process of the job is killed.", "power cut")
+
+    def until_the_second_power_cut(self) -> None:
+        with self._start() as job:
+            if self.disk is not None:
+                self.disk.tidy()
+                self.stage.say("Somebody has tidied up the disk.")
+            job.until("a checkpoint", partial(job.events, "checkpoint"))
+            self._calm(job)
+            self._misfortune("NaN", "The program that prepares the samples divides by zero.", "not been finite")
+            self.samples.spoil()
+            job.until("the weights are not finite", partial(job.events, "checkpoint-warning"))
+            self.stage.say("The loss is NaN, and so are the weights. orch keeps the last good checkpoint.")
+            self._calm(job)
+            self.samples.write()
+            self._misfortune("power cut", "The samples are repaired, and the power fails again.", "power cut")
+
+    def until_the_script_fails(self) -> None:
+        with self._start() as job:
+            job.until("a checkpoint", partial(job.events, "checkpoint"))
+            self._calm(job)
+            self._misfortune("bug", "New samples come, with a label that the script does not know.", "IndexError")
+            self.samples.mislabel()
+            ended = job.finish()
+            self.stage.say(f"The script fails, and orch run ends with exit code {ended.code}.")
+        self.samples.write()
+
+    def morning(self) -> None:
+        """Ask as somebody does who has slept."""
+        env = {key: value for key, value in os.environ.items() if not of_the_user(key)}
+        ask = partial(subprocess.run, cwd=self.folder, env=env, stdout=subprocess.PIPE, text=True, check=False)
+        shown = ask([*ORCH, "status"]).stdout
+        here = Path.cwd()
+        where = self.folder.relative_to(here) if self.folder.is_relative_to(here) else self.folder
+        self.stage.say(f"In the morning somebody types: cd {where} && orch status")
+        click.echo(f"\n{shown}")
+        if self.has_page:
+            self.stage.say("orch dashboard shows the same there, with charts. What is to be typed works, too.")
+        text, end = " ".join(shown.split()), json.loads(ask([*ORCH, "status", "--json"]).stdout)["end"]
+        explained = sum(min(text.count(words), count) for words, count in self.told.items())
+        saved = end["checkpoint"]["step"] if end["checkpoint"] else 0
+        self.stage.claim(Claim.equal("Misfortunes that orch status explains", explained, self.told.total()))
+        self.stage.claim(Claim.equal("Steps that the script's failure has cost", end["step"] - saved, 0))
+        self.stage.figures |= {"end": end, "status": shown}
+        about = "After a power cut the job goes on from its newest good checkpoint, so the line falls back to that."
+        self.stage.chart(Lines("Steps made", about, [Series("", self.curve)], marks=self.stage.marks))
+
+    @contextmanager
+    def _start(self) -> Iterator[Start]:
+        self.stage.say(shlex.join(["orch", *self.words]))
+        with Start(self.folder, self.words, dashboard=self.has_page) as job:
+            if self.stage.dashboard and self.has_page:
+                self.stage.say(f"Dashboard: {job.address()} (while this job runs)")
+            job.wait_full(WORKERS)
+            yield job
+        self.curve += [(self.stage.since(at), status["step"]) for at, status in job.seen if status["step"]]
+
+    def _misfortune(self, mark: str, text: str, told: str) -> None:
+        self.stage.mark(mark)
+        self.stage.say(text)
+        self.told[told] += 1
+
+    def _calm(self, job: Start) -> None:
+        if not self.stage.short:
+            job.wait_seconds(CALM_S)
+
+
+SCENARIO = Scenario(
+    NAME,
+    "Power cuts, a hang, a full disk, a NaN and a bug, and one command that explains them",
+    "Three workers train through a night in which nobody looks. A worker hangs, the disk is full, the power fails, "
+    "the samples are spoilt, the power fails again, and in the end the script meets a label that it does not know. "
+    "After each power cut the same command is given again, as systemd does it. In the morning orch status has to say "
+    "what happened, how far the job came, what is saved, and what to type.",
+    720,
+    play,
+)

@@ -1,0 +1,107 @@
+"""A network is cut in two. One side goes on, the other says that it cannot, and later they unite."""
+
+import time
+from typing import Any
+
+from orch_demo.charts import Lanes, Lines, Series
+from orch_demo.claims import Claim
+from orch_demo.diary import speeds
+from orch_demo.lanes import lives
+from orch_demo.site import HOSTS, Site, network
+from orch_demo.stage import Scenario, Stage
+
+CALM_S, APART_S, AFTER_S = 5.0, 8.0, 4.0
+SETTLED_S = 1.0  # a step that was open when the network was cut may still end
+NOTICED_S, BACK_S = 10.0, 20.0  # with room for a busy machine
+WINDOW_S = 0.5
+
+
+def play(stage: Stage) -> None:
+    hosts, about = network(visible=stage.dashboard)
+    stage.say(about)
+    with hosts:
+        site = Site(stage.folder / "jobs" / "split", hosts)
+        stage.say("`orch coordinator` and `orch agent` start on each of the hosts a, b and c.")
+        site.start(dashboard=stage.dashboard)
+        if site.dashboard:
+            stage.say(f"Dashboard: {site.dashboard} (while this job runs)")
+        status = site.until("all workers train", lambda: _whole(site, HOSTS[0]))
+        alone = str(status["leader"]).removeprefix("c-")
+        others = [name for name in HOSTS if name != alone]
+        stage.say("Three workers train, one on each host.")
+        time.sleep(stage.seconds(CALM_S))
+        stage.say(f"The leading coordinator is on host {alone}. That host is cut off now.")
+        cut, cut_wall = stage.mark("network cut"), time.time()
+        hosts.isolate({alone})
+        event = site.until("the minority notices", lambda: site.events(alone, "partition"))[0]
+        noticed = event["at"] - cut_wall
+        stage.say(f"Host {alone} says after {noticed:.1f} s: {event['text']}.")
+        site.until("`orch status` says so", lambda: _has_no_quorum(site, alone))
+        stage.say(f"`orch status` there: no quorum. Nothing can be decided on host {alone}.")
+        view = site.until("the majority goes on", lambda: _two(site, others[0]))
+        stage.say(f"`orch status` on host {others[0]}: leader {view['leader']}, and two workers train on.")
+        going_on = site.steps()[-1].step
+        site.until("training goes on", lambda: site.steps()[-1].step > going_on + 2)
+        time.sleep(max(0.0, cut + stage.seconds(APART_S) - time.monotonic()))
+        healed = stage.mark("healed")
+        hosts.heal()
+        stage.say("The network is whole again.")
+        site.until("everybody is back", lambda: _whole(site, others[0]))
+        back = time.monotonic() - healed
+        stage.say(f"All three workers train together again after {back:.1f} s. Nobody had to do anything for it.")
+        time.sleep(stage.seconds(AFTER_S))
+        summary = site.end()
+    steps, diaries = site.steps(), site.diaries()
+    places = {w["id"]: w["host"] for w in status["workers"]}
+    during = {"minority": 0, "majority": 0}
+    for name, entries in diaries.items():
+        side = "minority" if places.get(name) == alone else "majority"
+        during[side] = max(during[side], sum(cut + SETTLED_S < entry.at < healed for entry in entries))
+    stage.claim(Claim.at_most("The minority says that it has no quorum after", noticed, NOTICED_S, "s"))
+    stage.claim(Claim.equal("Steps that the minority made by itself", during["minority"], 0))
+    stage.claim(Claim.at_least("Steps that the majority made meanwhile", during["majority"], 1))
+    stage.claim(Claim.at_most("When the network is whole, everybody is back after", back, BACK_S, "s"))
+    stage.claim(Claim.equal("No step was lost or computed a second time", summary["lost_steps"], 0, "steps"))
+    stage.figures |= {
+        "noticed_s": noticed,
+        "back_s": back,
+        "steps_while_cut": during,
+        "recoveries": summary["recoveries"],
+    }
+    curve = [(stage.since(at), value) for at, value in speeds(steps, WINDOW_S)]
+    about = "While the network is cut, these are the majority's."
+    stage.chart(Lines("Steps per second", about, [Series("", curve)], marks=stage.marks))
+    about = "Each box is a worker, from its first step to its last."
+    stage.chart(Lanes("Who trained when", about, lives(diaries, stage.since), stage.marks))
+    stage.compare(summary)
+
+
+def _whole(site: Site, name: str) -> dict[str, Any] | None:
+    status = site.status(name)
+    return (
+        status if status and _members(status) == len(HOSTS) and status["formed"] == status["view"]["number"] else None
+    )
+
+
+def _two(site: Site, name: str) -> dict[str, Any] | None:
+    status = site.status(name)
+    return status if status and status["quorum"] and _members(status) == len(HOSTS) - 1 else None
+
+
+def _members(status: dict[str, Any]) -> int:
+    return 0 if status["stale"] or status["view"] is None else len(status["view"]["members"])
+
+
+def _has_no_quorum(site: Site, name: str) -> bool:
+    status = site.status(name)
+    return status is not None and status["quorum"] is False
+
+
+SCENARIO = Scenario(
+    "partition",
+    "A network is cut in two: one side trains on, the other says that it cannot",
+    "A job trains on three hosts, all of them on this machine. The one with the leader is cut off. Later the network "
+    "is whole again, and everybody comes back. At the end one process repeats the training, to compare the weights.",
+    70,
+    play,
+)

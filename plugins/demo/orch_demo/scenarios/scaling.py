@@ -1,0 +1,72 @@
+"""Workers come and go while a job trains. Their shards move, and nobody waits."""
+
+import time
+from itertools import pairwise
+
+from orch_demo.charts import Lanes, Lines, Series
+from orch_demo.claims import Claim
+from orch_demo.diary import longest_pause, speeds
+from orch_demo.job import Job
+from orch_demo.lanes import shares
+from orch_demo.stage import Scenario, Stage
+
+SIZES = (2, 4, 1, 3)
+SHARDS = 12
+BETWEEN_S = 5.0
+SLACK_S = 1.0  # what a busy machine may add to a pause
+WINDOW_S = 0.5
+
+
+def play(stage: Stage) -> None:
+    with stage.job("scaling", workers=SIZES[0], shards=SHARDS) as job:
+        stage.greet(job, SIZES[0])
+        stage.say(f"{SIZES[0]} workers train. Every batch is cut into {SHARDS} shards, and they share these out.")
+        began, ended = job.wait_seconds(stage.seconds(BETWEEN_S))
+        calm = longest_pause(job.steps(), began, ended)
+        stage.say(f"The longest pause between two steps was {1000 * calm:.0f} ms.")
+        pauses = list[float]()
+        for before, size in pairwise(SIZES):
+            stage.say(f"orch scale {size}")
+            job.orch("scale", str(size))
+            job.wait_full(size)
+            done = time.monotonic()
+            at = stage.mark(f"orch scale {size}", _ordered(job, len(pauses)))
+            job.wait_seconds(stage.seconds(BETWEEN_S))
+            pauses.append(longest_pause(job.steps(), at, done + SLACK_S))
+            stage.say(
+                f"{_what(size - before)} after {done - at:.1f} s. The longest pause between two steps meanwhile was "
+                f"{1000 * pauses[-1]:.0f} ms."
+            )
+        summary, steps = job.end(), job.steps()
+    extra = max(0.0, max(pauses) - calm)
+    stage.claim(Claim.at_most("Workers that come and go lengthen a pause between steps by", extra, SLACK_S, "s"))
+    stage.claim(Claim.equal("No step was lost or computed a second time", summary["lost_steps"], 0, "steps"))
+    stage.claim(Claim.equal("Recoveries: a worker that leaves is no failure", len(summary["recoveries"]), 0))
+    stage.figures |= {"calm_pause_s": calm, "pauses_s": dict(zip(map(str, SIZES[1:]), pauses, strict=True))}
+    about = f"How many of each batch's {SHARDS} shards a worker computes. Together they always compute all of them."
+    stage.chart(Lanes("Who computes how much", about, shares(job.seen, SHARDS, stage.since), stage.marks))
+    curve = [(stage.since(at), value) for at, value in speeds(steps, WINDOW_S)]
+    about = "It is one job, and it never restarts."
+    stage.chart(Lines("Steps per second", about, [Series("", curve)], marks=stage.marks))
+    stage.compare(summary)
+
+
+def _ordered(job: Job, number: int) -> float:
+    """When the job got this order to scale. The command itself takes longer, to start and to end."""
+    event = job.until("the order is known", lambda: job.events("scale")[number:])[0]
+    return time.monotonic() - (time.time() - float(event["at"]))
+
+
+def _what(more: int) -> str:
+    workers = f"{abs(more)} worker{'s have' if abs(more) > 1 else ' has'}"
+    return f"{workers} {'joined' if more > 0 else 'left'}"
+
+
+SCENARIO = Scenario(
+    "scaling",
+    "Workers come and go while a job trains, and nobody waits",
+    "A job begins with two workers, is scaled to four, to one and to three, and trains on all the time. At the end one "
+    "process repeats the training, to compare the weights.",
+    60,
+    play,
+)

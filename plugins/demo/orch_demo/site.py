@@ -1,0 +1,167 @@
+"""A job on three hosts, started by hand as docs/several-hosts.md says: a coordinator, an agent and a worker on each."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Collection
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol, Self, TypeVar
+
+from orch_core.network import PROXY, links
+from orch_core.testing import netns
+from orch_core.testing.live import Hung
+from orch_demo import diary
+from orch_demo.job import ENDLESS, SCRIPT, SEED, START_S, Status, events_of, of_the_user
+from orch_demo.relays import Relays
+
+HOSTS = ("a", "b", "c")
+JOB, DESK = "split", "desk"
+PORTS = "4711,4712"
+ENDPOINT = "OTEL_EXPORTER_OTLP_ENDPOINT"
+ORCH = (sys.executable, "-m", "orch_core.cli.main")
+POLL_S = 0.05
+ADDRESS = re.compile(r"^dashboard of job \S+: (\S+)", re.MULTILINE)
+
+T = TypeVar("T")
+
+
+class Network(Protocol):
+    """What :class:`netns.Hosts` and :class:`Relays` have in common."""
+
+    def __enter__(self) -> Self: ...
+
+    def __exit__(self, *error: Any) -> None: ...
+
+    def __getitem__(self, name: str) -> Any: ...
+
+    def isolate(self, names: Collection[str]) -> None: ...
+
+    def heal(self) -> None: ...
+
+
+def network(*, visible: bool) -> tuple[Network, str]:
+    """Hosts for a job, and what they are made of. `visible`: a browser on this machine reaches them."""
+    reason = "a browser cannot look into network namespaces" if visible else netns.why_not()
+    if reason is None:
+        return netns.Hosts(HOSTS), "Each host is a network namespace, and a cut is as silent as that of a cable."
+    about = "so each host is a loopback address, and what hosts send to each other passes a relay that can hold it back"
+    return Relays(HOSTS), f"{reason[0].upper()}{reason[1:]}, {about}."
+
+
+class Site:
+    def __init__(self, folder: Path, hosts: Network) -> None:
+        self.folder, self.hosts = folder, hosts
+        self.diary = folder / "diary"
+        self.dashboard = ""  # its address
+        self._telemetry: dict[str, str] = {}  # where it is sent
+        self._running: dict[str, Any] = {}
+
+    def start(self, *, dashboard: bool) -> None:
+        self.diary.mkdir(parents=True)
+        (self.folder / "token").write_text(os.urandom(16).hex())
+        known = ["--token-file", "token", "--insecure"]
+        addresses = {name: f"{self.hosts[name].address}" for name in HOSTS}
+        replicas = [word for name in HOSTS for word in ("--replica", f"c-{name}={addresses[name]}:{PORTS}")]
+        script = [str(SCRIPT), "--steps", str(ENDLESS), "--diary", str(self.diary)]
+        options = ["--job", JOB, "--workers", str(len(HOSTS)), "--seed", str(SEED)]
+        if dashboard:
+            options += ["--telemetry", "otlp"]
+            with links.listen("127.0.0.1") as free:  # coordinators must know now where the page will be
+                self._send_telemetry_to(f"http://localhost:{free.getsockname()[1]}/")
+        for name in HOSTS:
+            self._run(name, "coordinator", "--id", f"c-{name}", *replicas, *known, *options, *script)
+        join = ["--join", ",".join(f"{address}:4711" for address in addresses.values()), *known]
+        if dashboard:
+            self._serve_dashboard(*join)
+        for name in HOSTS:
+            more = ["--workers", "1", "--host", addresses[name], "--name", name, "--summary", f"{name}.json"]
+            self._run(name, "agent", *join, *more)
+        for name in HOSTS:
+            self.until(f"the agent of {name} has joined", partial(self._joined, name))
+            self._run(name, "status", "--watch", "--json")
+
+    def status(self, name: str) -> Status | None:
+        """What `orch status` on this host has said last; it does every second."""
+        lines = (self.folder / f"{name}-status.out").read_text().splitlines(keepends=True)
+        whole = [line for line in lines if line.startswith("{") and line.endswith("\n")]
+        return json.loads(whole[-1]) if whole else None
+
+    def events(self, name: str, kind: str) -> list[dict[str, Any]]:
+        """Those that this host knows of."""
+        return events_of(self._home(name) / f"{JOB}@{name}", kind)
+
+    def until(self, what: str, look: Callable[[], T | None], timeout_s: float = START_S) -> T:
+        """Poll until it returns something true. Raises Hung."""
+        deadline = time.monotonic() + timeout_s
+        while time.monotonic() < deadline:
+            if found := look():
+                return found
+            ended = [name for name, process in self._running.items() if process.poll() not in (None, 0)]
+            if ended:
+                raise Hung(f"{ended[0]} ended before {what}\n{self._said(ended[0])}")
+            time.sleep(POLL_S)
+        raise Hung(f"{what}: not within {timeout_s:.0f} s\n{''.join(map(self._said, self._running))}")
+
+    def steps(self) -> list[diary.Entry]:
+        return diary.progress(self.diary)
+
+    def diaries(self) -> dict[str, list[diary.Entry]]:
+        """By worker."""
+        return diary.read(self.diary)
+
+    def _serve_dashboard(self, *join: str) -> None:
+        """It stands beside the hosts and sees all of them, whatever is cut.
+
+        A dashboard belongs to an agent, and those of the hosts send it what they see from their start on. So it gets an
+        agent of its own, for a place that the job does not have.
+        """
+        self._run(DESK, "agent", *join, "--places", f"w{len(HOSTS)}", "--host", "127.0.0.1", "--name", DESK)
+        self.until("the dashboard's agent has joined", partial(self._joined, DESK))
+        port = self._telemetry[ENDPOINT].rpartition(":")[2]
+        self._run(DESK, "dashboard", "--job", f"{JOB}@{DESK}", "--port", port)
+        said = self.folder / f"{DESK}-dashboard.out"
+        self.dashboard = self.until("the dashboard's address", lambda: ADDRESS.search(said.read_text()))[1]
+        self._send_telemetry_to(self.dashboard)  # another port if that was taken meanwhile
+
+    def _send_telemetry_to(self, page: str) -> None:
+        """From what is started after this."""
+        self._telemetry = {ENDPOINT: page.rstrip("/"), "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}
+
+    def end(self) -> dict[str, Any]:
+        """`orch stop`, and the job's summary."""
+        self._run(HOSTS[0], "stop")
+        dashboard = self._running.pop(f"{DESK}-dashboard", None)
+        self.until("the job has ended", lambda: all(process.poll() == 0 for process in self._running.values()))
+        if dashboard is not None:
+            dashboard.terminate()
+            dashboard.wait()  # it writes down what it has seen
+        found: dict[str, Any] = json.loads((self.folder / f"{HOSTS[0]}.json").read_text())
+        return found
+
+    def _run(self, name: str, verb: str, *argv: str) -> None:
+        env = {k: v for k, v in os.environ.items() if not of_the_user(k)}
+        env |= {"ORCH_HOME": str(self._home(name)), "OMP_NUM_THREADS": "1"} | self._telemetry
+        host, beside = (HOSTS[0], ["env", "-u", PROXY]) if name == DESK else (name, [])
+        with (self.folder / f"{name}-{verb}.out").open("wb") as out:
+            self._running[f"{name}-{verb}"] = self.hosts[host].popen(
+                [*beside, *ORCH, verb, *argv],
+                env=env,
+                cwd=self.folder,
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+            )
+
+    def _joined(self, name: str) -> bool:
+        return (self._home(name) / f"{JOB}@{name}" / "job.json").exists()
+
+    def _home(self, name: str) -> Path:
+        return self.folder / name
+
+    def _said(self, name: str) -> str:
+        return f"--- {name}\n{(self.folder / f'{name}.out').read_text(errors='replace')[-1500:]}\n"

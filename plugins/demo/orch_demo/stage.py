@@ -1,0 +1,95 @@
+"""Where a scenario plays: it speaks here, makes its claims, and hands in figures and charts for the report."""
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from orch_demo.charts import Chart, Mark
+from orch_demo.claims import Claim
+from orch_demo.diary import Entry
+from orch_demo.job import SCRIPT, Job, alone
+from orch_demo.story import Story
+
+SHORT = 0.25  # of the usual time
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    name: str
+    about: str  # one line of the list
+    plan: str  # what will happen, said at the beginning
+    lasts_s: int  # on two cores
+    play: "Callable[[Stage], None]"
+
+
+@dataclass(slots=True)
+class Stage:
+    folder: Path  # of the report
+    dashboard: bool = False
+    short: bool = False
+    story: Story = field(default_factory=Story)
+    claims: list[Claim] = field(default_factory=list)
+    charts: list[Chart] = field(default_factory=list)
+    marks: list[Mark] = field(default_factory=list)  # what happened when, for charts over time
+    figures: dict[str, Any] = field(default_factory=dict)  # of report.json
+
+    def say(self, text: str) -> None:
+        self.story.say(text)
+
+    def claim(self, claim: Claim) -> None:
+        self.claims.append(claim)
+
+    def mark(self, text: str, at: float | None = None) -> float:
+        """Remember that this happens now, or happened `at` a time of the monotonic clock; that time."""
+        at = time.monotonic() if at is None else at
+        self.marks.append(Mark(self.since(at), text))
+        return at
+
+    def since(self, at: float) -> float:
+        """A time of the monotonic clock as seconds of the story."""
+        return at - self.story.began
+
+    def seconds(self, usual: float) -> float:
+        return usual * SHORT if self.short else usual
+
+    def job(self, name: str, *args: str, workers: int, shards: int | None = None, options: Sequence[str] = ()) -> Job:
+        return Job(
+            self.folder / "jobs",
+            name,
+            *args,
+            workers=workers,
+            shards=shards,
+            options=options,
+            dashboard=self.dashboard,
+        )
+
+    def greet(self, job: Job, workers: int) -> None:
+        """Say what is started, and wait until it trains."""
+        self.say(" ".join(["orch run", "--workers", str(workers), *job.options, SCRIPT.name]))
+        if job.has_dashboard:
+            self.say(f"Dashboard: {job.address()} (while this job runs)")
+        job.wait_full(workers)
+        job.wait_step(10)
+
+    def chart(self, chart: Chart) -> None:
+        self.charts.append(chart)
+
+    def compare(self, summary: dict[str, Any], *args: str) -> list[Entry]:
+        """Train as many steps again in one process, and claim that the weights are the same. What it wrote down."""
+        steps = summary["steps"]
+        self.say(f"The job has ended after {steps:,} steps. Now one process repeats them, alone and undisturbed.")
+        repeated, entries = alone(self.folder / "jobs" / "alone", summary, *args)
+        self.figures |= {
+            "weights_sha256": summary["weights_sha256"],
+            "alone_weights_sha256": repeated["weights_sha256"],
+        }
+        same = Claim.equal(
+            "The weights are those of one undisturbed process, bit for bit",
+            summary["weights_sha256"],
+            repeated["weights_sha256"],
+        )
+        self.say("The weights are the same, bit for bit." if same.holds else "The weights differ.")
+        self.claim(same)
+        return entries

@@ -1,0 +1,41 @@
+"""Options of orch that stand after the script belong to the script, and a hint tells whoever meant orch."""
+
+import pytest
+
+from orch_core.cli.options import flags_after_script
+from orch_core.cli.options.run_options import parse_run
+from orch_core.contracts.cluster_state import Failure
+
+
+@pytest.fixture
+def typed(tmp_path, monkeypatch):
+    """`typed(text of train.py, words after orch run)`"""
+    monkeypatch.chdir(tmp_path)
+
+    def parse(text, *words):
+        (tmp_path / "train.py").write_text(text)
+        return parse_run(words)
+
+    return parse
+
+
+def test_an_option_that_the_script_does_not_know_comes_with_the_command_that_was_meant(typed):
+    options = typed("num_workers = 2", "--seed", "7", "train.py", "data", "--workers", "2", "--dashboard", "--lr=1")
+    assert options.asked.args == ("data", "--workers", "2", "--dashboard", "--lr=1")
+    assert flags_after_script.unknown(options) == [
+        "--workers 2 --dashboard went to train.py, because it comes after it; if orch is meant, type: "
+        "orch run --seed 7 --workers 2 --dashboard train.py data --lr=1"
+    ]
+
+
+@pytest.mark.parametrize("text", ["parser.add_argument('--step-timeout')", "def main(step_timeout): ..."])
+def test_a_flag_of_the_scripts_own_is_not_talked_about(typed, text):
+    assert flags_after_script.unknown(typed(text, "train.py", "--step-timeout", "2")) == []
+
+
+def test_a_script_whose_parser_has_refused_its_arguments_gets_the_hint_whatever_its_text_says(typed):
+    options = typed("# workers", "train.py", "--workers", "2")
+    ended = Failure("w0.1", "exit", "the script ended itself: sys.exit(2)")
+    assert "type: orch run --workers 2 train.py" in flags_after_script.refused(options, ended)[0]
+    assert flags_after_script.refused(options, Failure("w0.1", "script", "ValueError: 2")) == []
+    assert flags_after_script.refused(options, None) == []

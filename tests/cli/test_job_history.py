@@ -1,0 +1,101 @@
+"""What is told of a night, from the files that its runs have left."""
+
+import json
+
+import pytest
+
+from orch_core.agent import folder as folders
+from orch_core.cli.output import job_history
+from orch_core.contracts.job import NEWEST, JobSpec
+from orch_core.contracts.status import Note
+from orch_core.local.crash_note import NoteWriter
+
+
+@pytest.fixture
+def run(tmp_path):
+    """`run(events, step, summary, **spec)`: one more run of the job, which is over. Events are (time, kind, text)."""
+
+    def start(*events, step=0, summary=None, **spec):
+        folder = folders.claim(tmp_path, "mine")
+        folder.describe(JobSpec(name="mine", script="train.py", **spec), 1)
+        rows = [{"at": at, "kind": kind, "text": text, "worker": text.split()[0]} for at, kind, text in events]
+        (folder.path / "events.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+        with NoteWriter(folder.path / "notes" / "w0.1") as notes:
+            notes.write(Note(step, 0))
+        if summary is not None:
+            (folder.path / "summary.json").write_text(json.dumps(summary))
+        folder.close()
+        return folder.path
+
+    return start
+
+
+def words(path):
+    return [one.words() for one in job_history.read(path)]
+
+
+def saved(step):
+    return (f"1a28fd39f93-step-{step:09}-1",)
+
+
+def test_a_night_is_told_over_all_runs_that_continue_each_other(run):
+    run((1, "view", "view 1"), (2, "died", "w1.1 died"), step=112)
+    run(step=300, resume=saved(88))
+    path = run((3, "checkpoint-failed", "w0.1 could not write"), resume=saved(300))
+    assert words(path) == [
+        "training began",
+        "w1.1 died",
+        "everything was killed at step 112, as by a power cut",
+        "went on from step 88, 24 steps back",
+        "everything was killed at step 300, as by a power cut",
+        "went on from step 300",
+        "w0.1 could not write",
+    ]
+    assert [one.text for one in job_history.before(path)] == words(path)[:-2]
+
+
+def test_a_training_that_began_anew_has_nothing_to_do_with_what_was_there_before(run):
+    run(step=112)
+    assert words(run()) == ["training began"]
+
+
+def test_a_job_that_was_killed_before_anything_was_saved_says_what_that_has_cost(run):
+    run(step=40, auto_resume=True)
+    assert words(run(auto_resume=True)) == [
+        "training began",
+        "everything was killed at step 40, as by a power cut",
+        "training began anew, as nothing was saved",
+    ]
+
+
+def test_a_run_that_has_failed_says_why(run):
+    run(summary={"status": "failed", "steps": 9, "failure": {"worker": "w1.1", "message": "ValueError: no label"}})
+    assert "failed at step 9: w1.1: ValueError: no label" in words(run(resume=saved(9)))
+
+
+def test_what_happens_again_and_again_is_told_once(run):
+    failures = [(60.0 * minute, "checkpoint-failed", f"no room at minute {minute}") for minute in range(200)]
+    path = run(*failures, (99_999, "died", "w1.1 died"))
+    [began, full, died] = job_history.read(path)
+    assert (full.text, full.more, full.until) == ("no room at minute 0", 199, 60.0 * 199)
+    assert full.words().startswith("no room at minute 0 (199 more like this until ")
+    assert (began.kind, died.kind) == (job_history.BEGAN, "died")
+
+
+def test_a_late_checkpoint_does_not_hide_a_full_disk(run):
+    texts = ["a checkpoint takes longer than the 2 s", "w0.1 could not write its part of a checkpoint"]
+    assert words(run(*((1, "checkpoint-failed", text) for text in texts)))[1:] == texts
+
+
+def test_a_worker_that_was_killed_because_it_hung_is_told_once(run):
+    path = run((1, "stuck", "w2.1 hangs"), (2, "died", "w2.1 was killed"), (3, "died", "w1.1 was killed"))
+    assert words(path)[1:] == ["w2.1 hangs", "w1.1 was killed"]
+
+
+def test_on_several_hosts_the_first_view_says_where_a_run_went_on(run):
+    run(summary={"status": "stopped", "steps": 559})
+    path = run(resume=(NEWEST,))
+    assert words(path)[-1] == "was started again"
+    views = ({"at": 1, "kind": "view", "text": "", "step": step} for step in (559, 700))
+    (path / "events.jsonl").write_text("".join(f"{json.dumps(view)}\n" for view in views))
+    assert words(path)[-1] == "went on from step 559"

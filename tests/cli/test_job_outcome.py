@@ -1,0 +1,176 @@
+"""What the verbs say of a job that is over, and which job they take if nobody names one."""
+
+import json
+
+import pytest
+
+from orch_core.agent import folder as folders
+from orch_core.cli.options.run_options import parse_run
+from orch_core.cli.output import resume_command
+from orch_core.contracts.errors import Unreachable
+from orch_core.contracts.job import JobFile, JobSpec
+from orch_core.contracts.status import Note
+from orch_core.local.crash_note import NoteWriter
+
+TYPED = ("run", "--resume", "--job", "mine", "--workers", "3", "train.py", "--lr", "0 .1")
+
+
+@pytest.fixture
+def mine(tmp_path, monkeypatch):
+    """`mine(name, summary)`: a job that has come to step 41 and is over. Without a summary it was killed."""
+    monkeypatch.setenv("ORCH_HOME", str(tmp_path))
+
+    def end(name="mine", summary=None, **spec):
+        folder = folders.claim(tmp_path, name)
+        folder.describe(JobSpec(name=name, script="train.py", **spec), 1, TYPED)
+        (folder.path / "logs" / "w0.1.out").write_text("hello\n")
+        with NoteWriter(folder.path / "notes" / "w0.1") as notes:
+            notes.write(Note(41, 0))
+            notes.write(None)
+        if summary is not None:
+            (folder.path / "summary.json").write_text(json.dumps(summary))
+        folder.close()
+        return folder.path
+
+    return end
+
+
+def test_a_killed_job_says_how_far_it_came_and_what_to_type(mine, orch):
+    mine()
+    code, out, _ = orch("status")
+    assert code == 2, "programs wait for the end of a job like that"
+    assert out.startswith("job mine: killed, step 41\n")
+    assert "nothing is saved\nto begin anew: orch run --job mine --workers 3 train.py --lr '0 .1'\n" in out
+    told = json.loads(orch("status", "--json")[1])
+    assert (told["status"], told["step"], told["end"]["how"]) == ("failed", 41, "killed")
+
+
+def test_what_happened_before_a_job_was_killed_is_told_without_what_is_routine(mine, orch):
+    path = mine()
+    (path / "events.jsonl").write_text(
+        "".join(
+            f"{json.dumps({'at': 60.0 * minute, 'kind': kind, 'text': text, 'worker': 'w1.1'})}\n"
+            for minute, (kind, text) in enumerate([("checkpoint", "checkpoint 0"), ("died", "w1.1 died")])
+        )
+        + '{"kind": "vie'
+    )
+    _, out, _ = orch("status")
+    assert "checkpoint 0" not in out
+    assert out.index("training began\n") < out.index("w1.1 died\n") < out.index("it ended")
+    assert json.loads(orch("status", "--json")[1])["events"][0]["text"] == "checkpoint 0"
+
+
+def test_what_is_saved_in_a_bucket_is_known_without_asking_it(mine, orch):
+    path = mine(checkpoint="s3://bucket/runs")
+    text = "checkpoint 1a28fd39f93-step-000000040-3 is complete"
+    (path / "events.jsonl").write_text(f"{json.dumps({'kind': 'checkpoint', 'text': text})}\n")
+    assert "saved: step 40\nto continue: orch run --resume --job mine " in orch("status")[1]
+
+
+def test_a_failed_job_says_why_it_failed(mine, orch):
+    failure = {"worker": "w1.1", "message": "ValueError: no such label"}
+    mine(summary={"status": "failed", "steps": 40, "failure": failure})
+    _, out, _ = orch("status")
+    assert out.startswith("job mine: failed, step 40\n")
+    assert ": w1.1: ValueError: no such label\n" in out
+
+
+def test_a_job_that_has_finished_asks_for_nothing(mine, orch):
+    mine(summary={"status": "finished", "steps": 40})
+    _, out, _ = orch("status")
+    assert out.startswith("job mine: finished, step 40\n")
+    assert "orch run" not in out
+    assert json.loads(orch("status", "--json")[1])["end"]["command"] == ""
+
+
+def test_the_logs_of_the_newest_job_come_with_its_end(mine, orch):
+    mine()
+    code, out, err = orch("logs")
+    assert (code, out) == (0, "w0.1 | hello\n")
+    assert "orch: job mine: killed, step 41\n" in err
+    assert "orch: to begin anew: orch run --job mine" in err
+
+
+def test_a_running_job_is_shown_rather_than_a_newer_one_that_is_over(folder, mine, orch):
+    mine()
+    assert json.loads(orch("status", "--json")[1])["job"] == "job"
+
+
+def test_of_several_running_jobs_the_others_are_named_and_orders_ask_which_is_meant(folder, tmp_path, orch):
+    second = folders.claim(tmp_path, "second")
+    second.describe(JobSpec(name="second"), 1)
+    try:
+        _, out, _ = orch("status")
+        assert "job second: starting" in out
+        assert "also running: job (--job NAME shows one)" in out
+        for order in (["stop"], ["scale", "2"], ["drain", "w1"], ["evict", "w1", "--dead"]):
+            code, _, err = orch(*order)
+            assert code == 2
+            assert err == "orch: 2 jobs are running: say which one you mean, with --job second or job\n"
+    finally:
+        second.close()
+
+
+def test_a_host_that_has_left_says_so_and_how_to_take_part_again(mine, orch):
+    mine("demo@a", {"status": "interrupted", "steps": 12, "left": True})
+    _, out, _ = orch("status", "--job", "demo")
+    assert out.startswith("job demo@a: left, step 12\n")
+    assert "which goes on where others can run its workers" in out
+    assert "to take part again: orch run" in out
+
+
+def test_a_job_whose_agents_an_engine_has_started_goes_on(tmp_path, monkeypatch, orch):
+    monkeypatch.setenv("ORCH_HOME", str(tmp_path))
+    folder = folders.claim(tmp_path, "mine")
+    folder.describe(JobSpec(name="mine", script="train.py"), 1, TYPED, on="ssh:h1")
+    folder.close()
+    command = "orch run --resume --job mine --workers 3 train.py --lr '0 .1'\n"
+    _, out, _ = orch("status")
+    assert "its workers may train on (ssh:h1)\n" in out
+    assert out.endswith(f"\nto go on: {command}")
+    for steps, words in ((12, f"to continue: {command}"), (0, "nothing is saved\nto begin anew: orch run --job mine")):
+        (folder.path / "summary.json").write_text(json.dumps({"status": "interrupted", "steps": steps}))
+        assert words in orch("status")[1]
+
+
+@pytest.mark.parametrize(
+    ("typed", "words"),
+    [
+        ("--workers 3 train.py --resume", "--resume --job mine --workers 3 train.py --resume"),
+        ("--job=old --seed 7 train.py", "--resume --job mine --seed 7 train.py"),
+        ("--job old -m json.tool x", "--resume --job mine -m json.tool x"),
+    ],
+)
+def test_the_command_that_continues_a_job_is_the_one_that_was_typed(typed, words, tmp_path, monkeypatch):
+    (tmp_path / "train.py").write_text("")
+    monkeypatch.chdir(tmp_path)
+    assert resume_command.resumed("run", parse_run(typed.split()), "mine") == ("run", *words.split())
+
+
+def test_elsewhere_the_command_begins_with_the_folder_in_which_it_was_typed(tmp_path):
+    job = JobFile("mine", 1, (), "t", JobSpec("mine"), 0.0, again=TYPED, directory=str(tmp_path / "a b"))
+    assert resume_command.typed(job).startswith(f"cd '{tmp_path}/a b' && orch run --resume --job mine ")
+
+
+@pytest.mark.parametrize("named", [(), ("--job", "mine")])
+def test_an_agent_in_a_shared_folder_does_not_hide_that_its_launcher_has_ended(tmp_path, monkeypatch, orch, named):
+    def nobody(*_, **__):
+        raise Unreachable("no leader")
+
+    monkeypatch.setenv("ORCH_HOME", str(tmp_path))
+    monkeypatch.setattr("orch_core.rpc.client.inspect", nobody)
+    monkeypatch.setattr("orch_core.rpc.client.command", nobody)
+    spec = JobSpec(name="mine", script="train.py")
+    launcher, agent = folders.claim(tmp_path, "mine"), folders.claim_part(tmp_path, "mine", "h1")
+    try:
+        launcher.describe(spec, 1, TYPED, on="ssh:h1")
+        agent.describe(spec, 1)
+        launcher.close()
+        out = orch("status", *named)[1]
+        assert out.startswith("job mine: killed\n"), "nobody knows at which step its workers are"
+        assert "to go on: orch run --resume --job mine" in out
+        assert "may train on; start it again first: orch run --resume --job mine" in orch("stop", *named)[2]
+        (launcher.path / "summary.json").write_text(json.dumps({"status": "stopped", "steps": 12}))
+        assert orch("status", *named)[1].startswith("job mine: stopped, step 12")
+    finally:
+        agent.close()

@@ -1,0 +1,104 @@
+"""A bucket's rounds, without an engine."""
+
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.ids import Shard, Step
+from orch_core.dataplane import Comm
+from orch_core.dataplane.device.transport import Transport, Wishes
+from orch_core.dataplane.reduce.rounds import Carriers
+from orch_core.dataplane.step.open_step import OpenStep
+from orch_core.dataplane.strategy.bucket_rounds import BucketRounds
+from orch_core.dataplane.strategy.comm import ShardComm
+from orch_core.testing.sync import connect, side_by_side
+
+Reduce = Callable[[Comm], Coroutine[Any, Any, Tensor]]
+
+LINKS = Transport(None, torch.device("cpu"), Wishes())
+
+
+def bucket(index: int, shards: int) -> BucketRounds:
+    def comm(shard: Shard, index: int) -> ShardComm:
+        return ShardComm(step=Step(0), shard=shard, shards=shards, seed=0, bucket=index, read=lambda *key: key[-1])  # type: ignore[arg-type,return-value]
+
+    return BucketRounds(index, "tested", comm, shards=shards)
+
+
+def counting(rounds: int, then: Callable[[], object] = lambda: None) -> Reduce:
+    """Each round adds up what the one before came to, plus the shard."""
+
+    async def reduce(comm: Comm) -> Tensor:
+        total = torch.zeros(1)
+        for _ in range(rounds):
+            total = await comm.sum(total + comm.shard)
+        then()
+        return total
+
+    return reduce
+
+
+def test_alone_thousands_of_rounds_run_at_once() -> None:
+    one = bucket(0, 1)
+    one.contribute(Shard(0), counting(2000))
+    OpenStep(Step(0), buckets=[one]).run(Carriers(0, [[Shard(0)]], 0, None, 1), LINKS)
+    assert len(one.results) == 2000
+
+
+def test_a_bucket_may_begin_when_another_is_through() -> None:
+    """As in a backward pass, which completes one after the other: one run of the group drives both."""
+    groups, deal = connect(3), [[Shard(0)], [Shard(1)], [Shard(2)]]
+
+    def member(me: int) -> list[BucketRounds]:
+        carriers = Carriers(0, deal, me, groups[me], 3)
+        first, second = bucket(0, 3), bucket(1, 3)
+        ended: list[BucketRounds] = []
+
+        def begin_second() -> None:
+            second.contribute(Shard(me), counting(2))
+            second.begin(carriers, ended.append)
+
+        def go_on() -> None:
+            while ended:
+                one = ended.pop()
+                one.take_result()
+                one.start_round()
+
+        first.contribute(Shard(me), counting(3, begin_second))
+        first.begin(carriers, ended.append)
+        groups[me].run(go_on=go_on, to_come=lambda key: (first, second)[key.bucket].may_expect(key.round))
+        return [first, second]
+
+    for outcome in side_by_side([lambda me=me: member(me) for me in range(3)]):  # type: ignore[misc]
+        assert not isinstance(outcome, Exception), outcome
+        assert [[total.item() for total in one.results.values()] for one in outcome] == [[3, 12, 39], [3, 12]]
+    for group in groups:
+        group.close()
+
+
+def test_what_may_still_be_expected() -> None:
+    groups = connect(2)
+    one = bucket(0, 2)
+    one.contribute(Shard(0), counting(1))
+    assert one.may_expect(0), "it has not begun"
+    one.begin(Carriers(0, [[Shard(0)], [Shard(1)]], 0, groups[0], 2), lambda bucket: None)
+    assert [one.may_expect(index) for index in range(3)] == [False, True, True]
+    for group in groups:
+        group.close()
+    one.contribute(Shard(1), counting(1))
+    one.begin(Carriers(0, [[Shard(0), Shard(1)]], 0, None, 2), lambda bucket: None)
+    one.take_result()
+    one.start_round()
+    assert not one.may_expect(2), "it is through"
+
+
+def test_a_round_that_only_some_shards_ask_for_is_an_error() -> None:
+    one = bucket(0, 2)
+    for shard in range(2):
+        one.contribute(Shard(shard), counting(1 + shard))
+    with pytest.raises(StrategyError, match="shard 0, step 0: it returned after 1 round, but shard 1 goes on"):
+        OpenStep(Step(0), buckets=[one]).run(Carriers(0, [[Shard(0), Shard(1)]], 0, None, 2), LINKS)

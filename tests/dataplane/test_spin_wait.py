@@ -1,0 +1,61 @@
+import itertools
+
+import pytest
+import torch
+
+from orch_core.dataplane.wire import spin_wait
+from orch_core.dataplane.wire.spin_wait import MOST_SKIPPED, SPIN_NS, Spinning
+
+LOOKS = 10  # in one spin, by this clock
+
+
+class Peer:
+    """Answers at a given look of each wait."""
+
+    def __init__(self):
+        self.spinning = Spinning(itertools.count(0, SPIN_NS // (LOOKS + 1) + 1).__next__)
+
+    def wait(self, answers_at):
+        """What was found, and after how many looks."""
+        looks = []
+
+        def look():
+            looks.append(None)
+            return ["answer"] if len(looks) >= answers_at else []
+
+        return list(self.spinning.until(look)), len(looks)
+
+
+def test_an_answer_that_comes_at_once_is_not_slept_for():
+    peer = Peer()
+    assert [peer.wait(3) for _ in range(100)] == [(["answer"], 3)] * 100
+
+
+def test_a_long_wait_is_left_to_sleep():
+    assert Peer().wait(1000) == ([], LOOKS)
+
+
+def test_one_long_wait_changes_nothing():
+    peer = Peer()
+    peer.wait(1000)
+    assert peer.wait(1) == (["answer"], 1)
+
+
+def test_where_waits_are_always_long_hardly_any_begins_with_spinning():
+    peer = Peer()
+    spun = [bool(peer.wait(1000)[1]) for _ in range(20 * MOST_SKIPPED)]
+    assert 9 <= sum(spun[10 * MOST_SKIPPED :]) <= 10
+
+
+def test_it_spins_again_when_waits_have_become_short():
+    peer = Peer()
+    for _ in range(1000):
+        peer.wait(1000)
+    assert all([peer.wait(1)[0] for _ in range(3 * MOST_SKIPPED)][MOST_SKIPPED:])
+
+
+@pytest.mark.parametrize(("members", "threads", "spins"), [(4, 1, True), (5, 1, False), (2, 2, True), (3, 2, False)])
+def test_members_that_share_cores_do_not_spin(monkeypatch, members, threads, spins):
+    monkeypatch.setattr(spin_wait, "_cores", lambda: 4.0)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
+    assert spin_wait.has_cores_for(members) is spins

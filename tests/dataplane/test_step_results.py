@@ -1,0 +1,51 @@
+from typing import Any
+
+import pytest
+import torch
+
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import Shard, Step
+from orch_core.dataplane.step.barrier import BarrierPart
+from orch_core.dataplane.step.step_results import Decision, Results
+from orch_core.dataplane.wire.group import Blob
+
+
+def results() -> Results:
+    mean, other = torch.tensor([1.0, 2.0]), torch.tensor([3])
+    parts = (
+        BarrierPart(0, (Shard(0),), {Shard(0): {"loss": 1.0}}, presence=0b01, reset=(Shard(0),)),
+        BarrierPart(1, (Shard(1),), {Shard(1): {"loss": 2.0}}, presence=0b10, stop=True),
+    )
+    return Results(Step(4), 2, parts, 9, (mean, mean * 2), {(0, 0): mean, (1, 0): other, (1, 1): (other, mean)})
+
+
+def test_they_survive_the_wire_with_the_stop_flag() -> None:
+    read = Results.decode(results().encode())
+    assert read.parts == results().parts
+    assert (read.step, read.shards, read.stop, read.presence, read.reset) == (4, 2, True, 0b11, (0,))
+    assert read.ended_in == 9
+    assert read.means == {"loss": 1.5}
+    assert [read.sum_of(*key).tolist() for key in ((0, 0), (1, 0))] == [[1, 2], [3]]  # type: ignore[union-attr]
+    assert [tensor.tolist() for tensor in read.rounds[1, 1]] == [[3], [1, 2]]
+
+
+def test_who_has_the_sums_is_sent_none() -> None:
+    blob = Decision.encode(results())
+    assert not blob.tensors
+    read = Decision.decode(blob)
+    assert (read.parts, read.means, read.ended_in) == (results().parts, {"loss": 1.5}, 9)
+
+
+def test_only_what_the_rounds_came_to_travels() -> None:
+    """Whoever reads it computes the gradients from that."""
+    assert [tensor.tolist() for tensor in results().encode().tensors] == [[1, 2], [3], [3], [1, 2]]
+
+
+@pytest.mark.parametrize(
+    "broken", [None, {}, {"version": 1}, {"version": 2}, {"rounds": [[0, 0, 7]]}, {"rounds": [[0]]}, {"parts": [{}]}]
+)
+def test_nonsense_is_malformed(broken: Any) -> None:
+    blob = results().encode()
+    header = {**blob.header, **broken} if broken and "version" not in broken else broken
+    with pytest.raises(MalformedMessage):
+        Results.decode(Blob(header, blob.tensors))

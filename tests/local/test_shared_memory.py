@@ -1,0 +1,38 @@
+"""Memory that two processes share, also where the kernel gives no files in memory."""
+
+import errno
+import os
+
+import pytest
+
+from orch_core.local import shared_memory
+from orch_core.local.shared_memory import Shared, attach
+
+SIZE = 3 << 12
+
+
+def refuse(*_):
+    raise PermissionError(errno.EPERM, "Operation not permitted")
+
+
+@pytest.fixture(params=["memfd", "/dev/shm"])
+def shared(request, monkeypatch):
+    if request.param == "/dev/shm":
+        monkeypatch.setattr(shared_memory.syscalls, "memfd_create", refuse)
+    with Shared("test", SIZE) as memory:
+        yield memory
+
+
+def test_what_one_end_writes_the_other_reads(shared):
+    other = attach(shared.path, SIZE)
+    assert other[:] == bytes(SIZE)
+    other[SIZE - 1] = 7
+    assert shared.memory[SIZE - 1] == 7
+
+
+def test_memory_that_there_is_not_is_an_error_at_once(monkeypatch):
+    """Not a bus error when it is written to."""
+    monkeypatch.setattr(shared_memory.syscalls, "memfd_create", refuse)
+    whole = os.statvfs("/dev/shm")
+    with pytest.raises(OSError, match="No space left"):
+        Shared("test", whole.f_frsize * (whole.f_blocks + 1))

@@ -1,0 +1,102 @@
+"""Who feeds a joining worker, with what, and when that is hopeless."""
+
+import pytest
+
+from orch_core.contracts.cluster_state import Cause, View, ViewMember
+from orch_core.contracts.ids import Step, ViewNumber, WorkerId
+from orch_core.protocol.worker import catch_up
+from orch_core.protocol.worker.catch_up import Backlog, Drops, Follower, Item, Need, feeder_for, need
+
+ME = WorkerId("w4.1")
+MEMBERS = [WorkerId(name) for name in ("w0.1", "w1.1", "w2.1")]
+
+
+@pytest.mark.parametrize(
+    ("had", "needs"),
+    [(None, Need.STATE), (9, Need.NOTHING), (8, Need.NOTHING), (7, Need.RESULTS), (6, Need.TOO_MUCH)],
+)
+def test_a_member_has_the_results_of_its_last_step_only(had, needs):
+    assert need(had, Step(9)) is needs
+
+
+def test_several_followers_ask_several_members():
+    asked = {feeder_for(WorkerId(f"w{place}.1"), MEMBERS, ()) for place in (3, 4, 5)}
+    assert asked == set(MEMBERS)
+
+
+class TestAFollower:
+    def test_asks_the_next_one_when_a_link_ends(self):
+        follower, asked = Follower(ME), []
+        for _ in MEMBERS:
+            asked.append(follower.ask(MEMBERS, stateful=False))
+            follower.failed()
+        assert sorted(asked) == MEMBERS
+
+    def test_begins_anew_as_long_as_it_has_no_state(self):
+        follower = Follower(ME)
+        follower.ask(MEMBERS[:1], stateful=False)
+        follower.failed()
+        assert follower.ask(MEMBERS[:1], stateful=False) is None
+        assert not follower.lost
+        assert follower.ask(MEMBERS[:1], stateful=False) == "w0.1"
+
+    def test_with_a_state_is_lost_when_nobody_is_left(self):
+        follower = Follower(ME, had=Step(5))
+        follower.ask(MEMBERS[:1], stateful=False)
+        follower.failed()
+        assert follower.ask(MEMBERS[:1], stateful=False) is None
+        assert follower.lost
+        assert follower.needs_feeding(level=True)
+
+    def test_asks_nobody_else_where_strategy_state_is_lost_with_its_feeder(self):
+        follower = Follower(ME)
+        assert follower.ask(MEMBERS, stateful=True) is not None
+        follower.had = Step(5)
+        follower.failed()
+        assert follower.ask(MEMBERS, stateful=True) is None
+        assert follower.lost
+
+    def test_that_is_outpaced_joins_as_it_is(self):
+        assert not Follower(ME, outpaced=True).needs_feeding(level=False)
+
+    def test_gives_way_once_a_view_is_formed_without_its_feeder_or_the_feeder_answers(self):
+        follower = Follower(ME, had=Step(5), feeder=WorkerId("w1.1"))
+
+        def forsaken(formed, number, *members, reached=()):
+            people = tuple(ViewMember(WorkerId(w), "") for w in members)
+            view = View(ViewNumber(number), people, Cause.DEATH, "", Step(5), 0.0)
+            return follower.is_forsaken(view, ViewNumber(formed), reached)
+
+        assert forsaken(2, 2, "w0.1")
+        assert not forsaken(1, 2, "w0.1"), "the feeder may have had the last state, and this one would be the next best"
+        assert not forsaken(1, 1, "w0.1", "w1.1")
+        assert forsaken(1, 1, "w0.1", "w1.1", reached=("w1.1",)), "the link broke, and the view goes on"
+
+
+class TestABacklog:
+    def test_is_empty_until_a_batch_begins_and_in_order_then(self):
+        backlog = Backlog()
+        assert backlog.add(Item(Step(4), "too early"))
+        assert backlog.take() is None
+        backlog.begin(Item(Step(5), "state", is_state=True))
+        backlog.add(Item(Step(5), "results"))
+        assert [backlog.take().payload, backlog.take().payload, backlog.take()] == ["state", "results", None]
+
+    def test_that_grows_too_long_ends_it(self, monkeypatch):
+        monkeypatch.setattr(catch_up, "KEPT_BYTES", 10)
+        backlog = Backlog(waits=False)
+        kept = [backlog.add(Item(Step(step), "", 6)) for step in range(catch_up.KEPT_LEAST + 1)]
+        assert kept == [True] * catch_up.KEPT_LEAST + [False]
+        backlog.take()
+        assert len(backlog) == catch_up.KEPT_LEAST
+
+
+def test_a_place_that_was_dropped_twice_is_told_to_join_until_it_has():
+    drops = Drops()
+    drops.add(WorkerId("w4.1"))
+    assert not drops.outpaced(WorkerId("w4.2"))
+    drops.add(WorkerId("w4.2"))
+    assert drops.outpaced(WorkerId("w4.3"))
+    assert not drops.outpaced(WorkerId("w3.1"))
+    drops.forget([WorkerId("w0.1"), WorkerId("w4.3")])
+    assert not drops.outpaced(WorkerId("w4.4"))

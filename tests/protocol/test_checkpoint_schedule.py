@@ -1,0 +1,107 @@
+"""When a checkpoint is ordered, and when it counts."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import Cause, Document, View, ViewMember
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import Step, ViewNumber, WorkerId
+from orch_core.contracts.job import JobSpec
+from orch_core.contracts.status import Phase, WorkerStatus
+from orch_core.protocol.leader import checkpoint_schedule
+from orch_core.protocol.leader.failure_detector import Heard, Observed
+
+A, B = WorkerId("w0.1"), WorkerId("w1.1")
+START = 1000.0
+
+
+def view(number, workers, cause=Cause.START, at_s=0.0):
+    return View(ViewNumber(number), tuple(ViewMember(worker, "") for worker in workers), cause, "", Step(0), at_s)
+
+
+def job(**changed):
+    spec = JobSpec("job", checkpoint="checkpoints", checkpoint_every_s=60.0)
+    document = Document(spec, START, first_step_at=START + 5, views=(view(1, (A,)),), formed=ViewNumber(1))
+    return replace(document, **changed)
+
+
+def told(*saved):
+    status = WorkerStatus(A, 1, 1, "", "", Phase.TRAINING, saved=saved)
+    return Observed({A: Heard(status, 0.0, 0.0)})
+
+
+def test_the_first_order_comes_when_training_has_lasted_for_a_while():
+    document, due = checkpoint_schedule.order(job(), START + 64)
+    assert (document.save, due) == (0, START + 65)
+    document, due = checkpoint_schedule.order(job(), START + 65)
+    assert (document.save, document.save_at, due) == (1, START + 65, START + 125)
+    assert checkpoint_schedule.order(document, START + 66)[0] == document
+
+
+def test_a_job_without_a_store_or_without_a_view_gets_none():
+    by_steps = replace(job().job, checkpoint_every_steps=5)  # members know by themselves
+    no_store = JobSpec("job")
+    for document in (job(job=by_steps), job(job=no_store), job(views=()), job(formed=None), job(first_step_at=None)):
+        assert checkpoint_schedule.order(document, START + 1e6) == (document, None)
+
+
+def test_a_checkpoint_counts_when_a_member_has_completed_it():
+    ordered = job(save=1, save_at=START + 65, save_in=ViewNumber(1))
+    document = checkpoint_schedule.take_in(ordered, told("step-7", 1), START + 66)
+    assert (document.checkpoints, document.saved) == (("step-7",), 1)
+    assert document.events[-1].kind == "checkpoint"
+    assert checkpoint_schedule.take_in(document, told("step-7", 1), START + 67) == document
+
+
+def test_one_order_is_open_at_a_time_and_that_it_takes_long_is_told_once():
+    ordered = job(save=1, save_at=START + 65, save_in=ViewNumber(1))
+    assert checkpoint_schedule.order(ordered, START + 124) == (ordered, START + 125)
+    late, _ = checkpoint_schedule.order(ordered, START + 125)
+    assert (late.save, [event.kind for event in late.events]) == (1, ["checkpoint-failed"])
+    assert "takes longer than the 60 s" in late.events[0].text
+    assert checkpoint_schedule.order(late, START + 125.2)[0] == late
+    assert checkpoint_schedule.order(late, START + 140)[0] == late
+
+
+@pytest.mark.parametrize("cause", [Cause.DEATH, Cause.LEAVE])
+def test_if_somebody_goes_the_next_one_is_ordered_at_once_but_only_if_one_was_under_way(cause):
+    before = view(1, (A, B))
+    gone = {"views": (before, view(2, (A,), cause, 70.0)), "formed": ViewNumber(2)}
+    document, _ = checkpoint_schedule.order(job(**gone, save=1, save_at=START + 65, save_in=ViewNumber(1)), START + 70)
+    assert document.save == 2
+    assert checkpoint_schedule.order(document, START + 71)[0].save == 2
+    whole = job(**gone, save=1, saved=1, save_at=START + 65, save_in=ViewNumber(1))
+    assert checkpoint_schedule.order(whole, START + 71)[0].save == 1
+
+
+def test_who_joins_changes_nothing():
+    joined = (view(1, (A,)), view(2, (A, B), Cause.JOIN, 70.0))
+    assert (
+        checkpoint_schedule.order(
+            job(views=joined, formed=ViewNumber(2), save=1, save_at=START + 65, save_in=ViewNumber(1)), START + 71
+        )[0].save
+        == 1
+    )
+
+
+def test_after_a_failure_the_next_one_comes_when_it_would_have_come_anyway():
+    ordered = job(save=1, save_at=START + 65, save_in=ViewNumber(1))
+    status = WorkerStatus(A, 1, 1, "", "", Phase.TRAINING, unsaved=(1, "the disk is full"))
+    heard = Observed({A: Heard(status, 0.0, 0.0)})
+    failed = checkpoint_schedule.take_in(ordered, heard, START + 66)
+    assert failed.events[-1].text == "w0.1 could not write its part of a checkpoint: the disk is full"
+    assert checkpoint_schedule.take_in(failed, heard, START + 67) == failed
+    assert checkpoint_schedule.order(failed, START + 124)[0].save == 1
+    again, _ = checkpoint_schedule.order(failed, START + 125)
+    assert again.save == 2
+    second = replace(status, unsaved=(2, "the disk is full"))
+    assert (
+        checkpoint_schedule.take_in(again, Observed({A: Heard(second, 0.0, 0.0)}), START + 126).events == failed.events
+    )
+
+
+def test_a_person_may_order_one():
+    assert checkpoint_schedule.order_now(job(), START + 9).save == 1
+    with pytest.raises(ConfigurationError, match="--checkpoint off"):
+        checkpoint_schedule.order_now(job(job=JobSpec("job")), START)

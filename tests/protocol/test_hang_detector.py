@@ -1,0 +1,273 @@
+"""Who is stuck in the user's code, and who is only slow."""
+
+import dataclasses
+
+import pytest
+
+from orch_core.contracts.cluster_state import Cause
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.ids import Shard, Step, ViewNumber
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.status import Note, Phase, ProcessState, Stacks
+from orch_core.protocol.leader.hang_detector import PATIENCE_S, PATIENCE_STEPS, STACKS_S
+from tests.protocol.test_cluster import A, B, C, running
+
+FRAME = Stacks(Step(4), Shard(1), Note(Step(4), Shard(1)), "train.py:33 in loss", "Thread 1 ...")
+
+
+def at(job, worker, applied, entered=None, computing=None, **more):
+    """It is there, and says so in the present view."""
+    place = {"applied": Step(applied), "entered": entered, "computing": computing, "view": ViewNumber(job.view.number)}
+    job.says(worker, opened=place["view"], **place, **more)
+
+
+def held_up(*, where=Shard(1), workers=(A, B, C), **spec):
+    """All of them are in step 4, and all but B are through with their passes."""
+    job = running(*workers, **spec)
+    for worker in workers:
+        at(job, worker, 3, Step(4), where) if worker == B else at(job, worker, 3, Step(4))
+    return job.decides()
+
+
+def beats(job, *workers, seconds):
+    """Time goes by in which everybody says the same again."""
+    for _ in range(round(seconds / 0.5)):
+        job.now += 0.5
+        for worker in workers:
+            job.says(worker, **same(job.statuses[worker].status))
+        job.agent()
+        job.decides()
+    return job
+
+
+def same(status):
+    kept = ("phase", "applied", "entered", "computing", "view", "opened", "steps_per_s", "left", "cursor")
+    return {name: getattr(status, name) for name in kept}
+
+
+def told(job):
+    return [e for e in job.document.events if e.kind == "stuck"]
+
+
+def test_who_is_waited_for_too_long_is_stuck():
+    job = held_up()
+    assert not beats(job, A, B, C, seconds=PATIENCE_S - 0.5).document.stuck
+    (entry,) = beats(job, A, B, C, seconds=0.5).document.stuck
+    assert (entry.worker, entry.step, entry.shard, entry.replaced) == (B, 4, 1, False)
+
+
+def test_the_event_waits_for_the_stacks_and_carries_them():
+    job = beats(held_up(), A, B, C, seconds=PATIENCE_S)
+    assert not told(job)
+    job.reports(B, ProcessState.RUNNING, stacks=FRAME).decides()
+    (event,) = told(job)
+    assert event.text == "w1.1 has hung in shard 1 of step 4 for 10 s, at train.py:33 in loss: the others wait for it"
+    assert (event.worker, event.step, event.stacks) == (B, 4, FRAME.text)
+    assert job.document.stuck[0].frame == FRAME.frame
+    assert len(told(beats(job, A, B, C, seconds=30))) == 1
+
+
+def test_the_event_comes_without_stacks_if_nobody_has_any():
+    job = beats(held_up(), A, B, C, seconds=PATIENCE_S)
+    job.decides(after=STACKS_S / 2)
+    assert not told(job)
+    assert job.again <= job.now + STACKS_S / 2
+    (event,) = told(job.decides(after=STACKS_S / 2))
+    assert event.text == "w1.1 has hung in shard 1 of step 4 for 10 s: the others wait for it"
+
+
+def test_people_hear_of_the_scripts_own_steps():
+    """Three evaluations came before the fourth one: the protocol counts them, too."""
+    job = running(A, B, C)
+    for worker, shard in ((A, None), (B, Shard(1)), (C, None)):
+        at(job, worker, 6, Step(7), shard, cursor=Cursor(2, evaluations=3))
+    [event] = told(beats(job.decides(), A, B, C, seconds=PATIENCE_S + STACKS_S))
+    assert (event.step, event.text.split(" for ")[0]) == (4, "w1.1 has hung in shard 1 of step 4")
+
+
+def test_only_the_newest_event_keeps_its_stacks_in_the_document():
+    job = beats(held_up(), A, B, C, seconds=PATIENCE_S)
+    job.reports(B, ProcessState.RUNNING, stacks=FRAME).decides()
+    at(job, B, 3, Step(4), Shard(2))
+    assert not job.decides().document.stuck
+    beats(job, A, B, C, seconds=PATIENCE_S)
+    second = dataclasses.replace(FRAME, shard=Shard(2), text="Thread 2 ...")
+    job.reports(B, ProcessState.RUNNING, stacks=second).decides()
+    assert [e.stacks for e in told(job)] == ["", "Thread 2 ..."]
+
+
+def test_stacks_of_another_place_tell_nothing():
+    job = beats(held_up(), A, B, C, seconds=PATIENCE_S)
+    job.reports(B, ProcessState.RUNNING, stacks=dataclasses.replace(FRAME, shard=Shard(9))).decides()
+    assert not told(job)
+
+
+def test_who_holds_the_interpreter_is_named_by_its_note():
+    """Its last status is from the step before."""
+    job = held_up(where=None)
+    job.says(B, **same(job.statuses[B].status) | {"entered": None}).decides()
+    beats(job, A, C, seconds=PATIENCE_S)
+    stacks = dataclasses.replace(FRAME, shard=None)
+    (event,) = told(job.reports(B, ProcessState.RUNNING, stacks=stacks).decides())
+    assert "in shard 1 of step 4 for" in event.text
+
+
+def test_who_holds_the_interpreter_does_not_wait_whatever_it_has_said_last():
+    job = running(A, B)
+    at(job, A, 3, Step(4))
+    at(job, B, 3, Step(4))
+    assert not beats(job.decides(), A, B, seconds=60).document.stuck
+    assert beats(job, A, seconds=PATIENCE_S).document.stuck[0].worker == B
+    job.says(B, **same(job.statuses[B].status))
+    assert not job.decides().document.stuck
+
+
+def test_who_is_frozen_is_not_stuck():
+    job = running(A, B)
+    at(job, A, 3, Step(4))
+    at(job, B, 3, Step(4))
+    job.reports(B, ProcessState.STOPPED)
+    assert not beats(job.decides(), A, seconds=1.5).document.stuck
+    assert beats(job, A, seconds=1).view.cause is Cause.SILENCE
+
+
+def test_between_steps_one_may_be_stuck_too():
+    job = running(A, B)
+    at(job, A, 3, Step(4))
+    at(job, B, 3)
+    beats(job.decides(), A, B, seconds=PATIENCE_S)
+    assert (job.document.stuck[0].worker, job.document.stuck[0].shard) == (B, None)
+    assert "w1.1 has hung before step 4 for 10 s" in told(job.decides(after=STACKS_S))[0].text
+
+
+def test_where_all_are_in_code_of_the_user_nobody_is_stuck():
+    job = running(A, B, C)
+    at(job, A, 3)
+    at(job, B, 3, Step(4), Shard(0))
+    at(job, C, 3, Step(4), Shard(1))
+    assert not beats(job.decides(), A, B, C, seconds=300).document.stuck
+
+
+def test_an_evaluation_may_take_one_twice_as_long_as_the_others():
+    job = running(A, B)
+    at(job, A, 3)
+    at(job, B, 3)
+    beats(job.decides(), A, B, seconds=60)
+    at(job, A, 3, Step(4), Shard(0))
+    at(job, A, 3, Step(4))
+    assert not beats(job.decides(), A, B, seconds=59).document.stuck
+    assert beats(job, A, B, seconds=1).document.stuck
+
+
+def test_slow_steps_make_patient():
+    job = running(A, B)
+    at(job, A, 3, Step(4), steps_per_s=0.5)
+    at(job, B, 3, Step(4), Shard(1))
+    patience = 2 * PATIENCE_STEPS
+    assert not beats(job.decides(), A, B, seconds=patience - 0.5).document.stuck
+    assert beats(job, A, B, seconds=0.5).document.stuck
+
+
+def test_the_clock_starts_when_somebody_waits():
+    job = running(A, B)
+    at(job, A, 3, Step(4), Shard(0))
+    at(job, B, 3, Step(4), Shard(1))
+    beats(job.decides(), A, B, seconds=8)
+    at(job, A, 3, Step(4))
+    assert not beats(job.decides(), A, B, seconds=PATIENCE_S - 0.5).document.stuck
+    assert beats(job, A, B, seconds=0.5).document.stuck
+
+
+@pytest.mark.parametrize("end", ["moves", "waits", "dies", "leaves"])
+def test_who_is_stuck_no_more_is_forgotten(end):
+    job = beats(held_up(), A, B, C, seconds=PATIENCE_S)
+    assert job.document.stuck
+    match end:
+        case "moves":
+            at(job, B, 3, Step(4), Shard(2))
+        case "waits":
+            at(job, B, 3, Step(4))
+        case "dies":
+            job.dies(B)
+        case "leaves":
+            job.says(B, Phase.TRAINING, applied=Step(3), left=Step(3), view=ViewNumber(1))
+    assert not job.decides().document.stuck
+
+
+def test_nobody_is_judged_in_a_view_that_is_not_formed():
+    job = held_up()
+    job.dies(C).decides()
+    assert job.document.formed != job.view.number
+    assert not beats(job, A, B, seconds=60).document.stuck
+
+
+def test_a_new_leader_remembers_who_is_stuck():
+    job = beats(held_up(), A, B, C, seconds=PATIENCE_S)
+    job.statuses, job.agents = {}, {}
+    assert job.decides().document.stuck
+
+
+def test_the_option_says_how_long_and_that_the_worker_is_replaced():
+    job = held_up(step_timeout_s=2.0)
+    (entry,) = beats(job, A, B, C, seconds=2).document.stuck
+    assert entry.replaced
+    job.reports(B, ProcessState.RUNNING, stacks=FRAME).decides()
+    assert told(job)[0].text.endswith("train.py:33 in loss: it is killed and replaced")
+    job.dies(B, note=Note(Step(4), Shard(1))).decides()
+    assert (job.view.cause, job.members) == (Cause.DEATH, (A, C))
+    assert [(d.worker, d.shard, d.stuck) for d in job.document.deaths] == [(B, 1, True)]
+
+
+def test_the_stacks_are_told_even_if_the_death_is_heard_with_them():
+    job = beats(held_up(step_timeout_s=2.0), A, B, C, seconds=2)
+    job.dies(B, note=Note(Step(4), Shard(1)), stacks=FRAME).decides()
+    kinds = [e.kind for e in job.document.events]
+    assert kinds.index("stuck") < kinds.index("died")
+    assert told(job)[0].stacks
+
+
+def stuck_again(job, worker, *others):
+    """`worker` is stuck in shard 1 of step 4 and killed for it."""
+    for other in others:
+        at(job, other, 3, Step(4))
+    at(job, worker, 3, Step(4), Shard(1))
+    beats(job.decides(), worker, *others, seconds=2)
+    assert [e.worker for e in job.document.stuck] == [worker]
+    return job.dies(worker, note=Note(Step(4), Shard(1))).decides()
+
+
+def test_three_that_are_stuck_on_one_shard_end_the_job():
+    job = running(A, B, C, "w3.1", step_timeout_s=2.0)
+    for worker, others in ((C, (A, B, "w3.1")), (B, (A, "w3.1"))):
+        stuck_again(job, worker, *others)
+        for other in others:
+            at(job, other, 3, Step(4))
+        job.decides()
+    assert not job.document.status.final
+    stuck_again(job, A, "w3.1")
+    assert job.document.status is JobStatus.FAILED
+    assert job.document.failure.kind == "poison"
+    assert job.document.failure.message.startswith("3 workers in a row (")
+    assert "hung or died in shard 1 of step 4" in job.document.failure.message
+
+
+def test_the_last_holder_is_not_killed_but_ends_the_job_on_a_shard_that_held_up_another():
+    job = stuck_again(running(A, B, step_timeout_s=2.0), B, A)
+    at(job, A, 3, Step(4), Shard(0))
+    beats(job.decides(), A, seconds=30)
+    assert not job.document.status.final
+    at(job, A, 3, Step(4), Shard(1))
+    beats(job.decides(), A, seconds=1.5)
+    assert not job.document.status.final
+    beats(job, A, seconds=0.5)
+    assert job.document.status is JobStatus.FAILED
+    assert not job.document.stuck
+    assert "the last worker that has the state, hangs in shard 1 of step 4, as w1.1 did" in job.document.failure.message
+
+
+def test_an_only_worker_is_never_called_stuck():
+    job = running(A, step_timeout_s=2.0)
+    at(job, A, 3, Step(4), Shard(1))
+    beats(job.decides(), A, seconds=60)
+    assert not job.document.stuck
+    assert not job.document.status.final

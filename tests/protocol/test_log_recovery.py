@@ -1,0 +1,200 @@
+"""What a single coordinator does that has lost its log. The simulator's scenarios in `forgetting` show why."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import Assignment, Cause, Document, LifeState, Place, View, ViewMember
+from orch_core.contracts.ids import AgentId, Step, Term, ViewNumber, place_and_life
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_core.protocol.leader import log_recovery
+from orch_core.protocol.leader.decision import Heard, Observed, decide, first_document, next_run, took_over
+from orch_core.protocol.leader.log_recovery import COLLECT_S, LATE_S, LISTEN_S, Memory, knows, mark
+
+A, B, C = "w0.1", "w1.1", "w2.1"
+SPEC = JobSpec("job", workers=3)
+HOSTS = tuple(Assignment(f"w{i}", AgentId(f"host{i}"), 1) for i in range(3))
+
+
+def log(name, known=None, revisions=0):
+    """A single coordinator starts with the log `known`, and commits some documents."""
+    document = took_over(known or first_document(SPEC, 1000.0), Term(1), 1000.0, name)
+    return replace(document, revision=document.revision + revisions)
+
+
+def training(document, *workers, number=1):
+    view = View(ViewNumber(number), tuple(ViewMember(w, f"{w}:1") for w in workers), Cause.START, "", Step(0), 0.0)
+    places = tuple(Place(place_and_life(w)[0], w, LifeState.MEMBER) for w in workers)
+    return replace(document, views=(view,), formed=view.number, formed_members=workers, places=places)
+
+
+def observed(now=0.0, dead=(), **views):
+    """`views`: the newest one of each worker that reports. `dead`: each with the newest view that it had seen."""
+    workers = {
+        w: WorkerStatus(w, 1, 1, "here", f"{w}:1", Phase.TRAINING, view=number, opened=number, applied=Step(step))
+        for w, number, step in ((w, *said) for w, said in views.items())
+    }
+    reports = tuple(ProcessReport(w, 1, ProcessState.EXITED, -9, saw=saw) for w, saw in dead)
+    agent = AgentStatus(AgentId("agent"), 1, "here", reports)
+    return Observed({w: Heard(s, now, now) for w, s in workers.items()}, {agent.agent: Heard(agent, now, now)}, 0.0)
+
+
+def recalled(*known, own=None, **more):
+    return log_recovery.recall(own or log("new"), known, observed(**more), 1000.0, "recalled")
+
+
+def settled(document, seen, wall=1000.0):
+    """What the leader has committed when there is nothing more to write."""
+    for _ in range(10):
+        decision = decide(document, seen, wall - 1000.0, wall)
+        if decision.document is None:
+            return document
+        document = decision.document
+    raise AssertionError("decide does not come to rest")
+
+
+class TestWhoKnowsWhat:
+    def test_a_restart_knows_all_that_its_log_has(self):
+        first = log("one", revisions=9)
+        again = log("two", first)
+        assert knows(mark(again), mark(first))
+        assert not knows(mark(first), mark(again))
+
+    def test_a_lost_log_knows_nothing_however_many_documents_follow(self):
+        assert not knows(mark(log("two", revisions=50)), mark(log("one", revisions=9)))
+
+    def test_a_backup_does_not_know_what_was_committed_after_it(self):
+        backup = log("one", revisions=3)
+        restored = log("two", backup, revisions=50)
+        assert knows(mark(restored), mark(backup))
+        assert not knows(mark(restored), mark(log("one", revisions=4)))
+
+    def test_where_there_are_several_coordinators_revisions_decide(self):
+        document = first_document(SPEC, 1000.0)
+        older, newer = (replace(document, revision=revision) for revision in (4, 5))
+        assert knows(mark(newer), mark(older))
+        assert not knows(mark(older), mark(newer))
+
+    def test_the_next_run_with_the_same_log_takes_the_place_of_the_last_one(self):
+        ended = replace(log("one", revisions=9), status=JobStatus.FINISHED)
+        again = next_run(ended, replace(SPEC, resume=("0100-1",)), 2000.0)
+        assert again is not None
+        assert knows(mark(log("two", again)), mark(ended))
+
+
+class TestMemory:
+    def test_it_listens_before_anything_is_decided(self):
+        memory = Memory(alone=True)
+        assert memory.listens(log("new"), observed(), LISTEN_S - 0.1)
+        assert not memory.listens(log("new"), observed(), LISTEN_S)
+
+    def test_nothing_is_decided_while_a_worker_is_in_a_later_view(self):
+        memory, seen = Memory(alone=True), observed(now=5.0, **{A: (4, 7)})
+        assert memory.listens(log("new"), seen, 5.0)
+        assert memory.listens(training(log("new"), A, number=3), seen, 5.0)
+        assert not memory.listens(training(log("new"), A, number=4), seen, 5.0)
+        assert not memory.listens(log("new"), seen, 60.0)  # it is silent
+
+    def test_everybody_has_the_time_to_send_a_document(self):
+        memory, own = Memory(alone=True), log("new")
+        memory.hear(A, training(log("one", revisions=5), A, B), own, 1.0)
+        memory.hear(B, training(log("one", revisions=6), A), own, 1.5)
+        assert memory.recall(own, observed(), 1.0 + COLLECT_S - 0.1, 1000.0, "x") is None
+        document = memory.recall(own, observed(), 1.0 + COLLECT_S, 1000.0, "x")
+        assert document is not None
+        assert document.view.workers == (A,)
+        assert knows(mark(document), mark(log("one", revisions=6)))
+        assert not memory.listens(document, observed(), 9.0)
+
+    def test_a_worker_of_another_job_changes_nothing(self):
+        memory, own = Memory(alone=True), training(log("new"), A)
+        memory.hear(B, training(log("another", revisions=70), B, number=9), own, 1.0)
+        assert not memory.listens(own, observed(now=1.0, **{B: (9, 7)}), 1.0)
+        assert memory.recall(own, observed(), 9.0, 1000.0, "x") is None
+
+    def test_a_worker_of_a_run_that_had_ended_ends_nothing(self):
+        """A new log, and a new run with the same token."""
+        memory, ended = Memory(alone=True), replace(training(log("one"), A), status=JobStatus.FAILED)
+        own = replace(log("new"), started_at=2000.0)
+        memory.hear(A, ended, own, 1.0)
+        assert memory.recall(own, observed(), 9.0, 2000.0, "x") is None
+
+    def test_with_several_coordinators_nothing_is_ever_recalled(self):
+        memory, own = Memory(alone=False), first_document(SPEC, 1000.0)
+        memory.hear(A, training(replace(own, revision=9), A), own, 1.0)
+        assert not memory.listens(own, observed(**{A: (9, 7)}), 0.0)
+        assert memory.recall(own, observed(), 9.0, 1000.0, "x") is None
+
+
+class TestGoingOn:
+    def test_the_same_workers_get_a_view_whose_number_nobody_has_used(self):
+        known = training(log("one", revisions=9), A, B, number=4)
+        known = replace(known, assignments=HOSTS)
+        one, other = (log_recovery.recall(log("new"), [known], observed(), 1000.0, name) for name in "xy")
+        assert one.view.workers == (A, B)
+        assert one.view.number > 1000 < other.view.number
+        assert one.view.number != other.view.number  # two coordinators may have been started
+        assert min(assignment.life for assignment in one.assignments) > 100
+
+    def test_before_the_first_view_only_lives_could_be_used_twice(self):
+        known = replace(log("one", revisions=2), assignments=HOSTS)
+        document = recalled(known)
+        assert knows(mark(document), mark(known))
+        assert min(assignment.life for assignment in document.assignments) > 100
+        assert (document.view, document.forgotten) == (None, None)
+
+    def test_the_usual_rules_count_again_when_all_have_gone_over(self):
+        document = recalled(training(log("one"), A, B, C))
+        number = document.view.number
+        waiting = settled(document, observed(**{A: (number, 7), B: (number, 7), C: (1, 7)}))
+        assert waiting.forgotten is not None
+        together = settled(document, observed(**{A: (number, 7), B: (number, 7), C: (number, 7)}))
+        assert (together.forgotten, together.formed) == (None, number)
+
+    def test_nobody_is_put_out_for_silence_but_named(self):
+        document = recalled(training(log("one"), A, B))
+        seen = observed(now=60.0, **{A: (document.view.number, 7)})
+        waiting = settled(document, seen, 1060.0)
+        assert waiting.view == document.view
+        assert "orch evict w1.1 --dead" in waiting.events[-1].text
+        assert settled(document, seen, 1000.0 + LATE_S - 1).events == document.events
+
+    @pytest.mark.parametrize(("saw", "is_proof"), [(4, True), (5, False), (None, False)])
+    def test_a_death_counts_if_it_is_known_that_the_worker_had_gone_nowhere(self, saw, is_proof):
+        document = recalled(training(log("one"), A, B, number=4))
+        after = settled(document, observed(dead=[(B, saw)], **{A: (document.view.number, 7)}))
+        assert (after.view.workers == (A,)) is is_proof
+        assert (B in after.dead) is is_proof
+
+    def test_without_the_only_one_that_had_the_state_training_begins_anew(self):
+        document = recalled(replace(training(log("one"), A, B), formed=ViewNumber(0), formed_members=(A,)))
+        joined = WorkerStatus(B, 1, 1, "here", f"{B}:1", Phase.TRAINING, view=document.view.number)
+        seen = observed(dead=[(A, 1)])
+        after = settled(document, replace(seen, workers={B: Heard(joined, 0.0, 0.0)}))
+        assert (after.view.workers, after.view.fresh) == ((B,), True)
+
+    def test_where_they_may_train_on_another_host_the_death_of_all_is_for_people(self):
+        known = replace(training(log("one"), A, B), assignments=HOSTS)
+        after = settled(recalled(known), observed(dead=[(A, 1), (B, 1)]))
+        assert not after.status.final
+        assert "start the job again with --resume" in after.events[-1].text
+
+    def test_on_a_single_host_the_death_of_all_is_followed_by_new_workers(self):
+        after = settled(recalled(training(log("one"), A, B)), observed(dead=[(A, 1), (B, 1)]))
+        assert after.forgotten is None
+
+    def test_an_end_that_was_committed_stays(self):
+        known = replace(training(log("one"), A), status=JobStatus.FINISHED)
+        assert recalled(known).status is JobStatus.FINISHED
+
+    def test_the_way_on_which_training_went_on_counts(self):
+        """Two coordinators had the same log: one waits for all, and the other one has them."""
+        known = training(log("one", revisions=5), A, B)
+        waits = replace(recalled(known), revision=90)
+        trains = training(log("one", revisions=9), B, C, number=3)
+        assert log_recovery.recall(waits, [trains], observed(), 1000.0, "x").view.workers == (B, C)
+
+
+def test_a_document_of_an_earlier_release_opens():
+    assert Document(SPEC, 1000.0).lineage == ()

@@ -1,0 +1,116 @@
+"""Which checkpoints stay: whatever was written, in whatever order, there is one to go on from."""
+
+from dataclasses import replace
+from itertools import pairwise
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from orch_core.contracts.checkpoint import Checkpoint
+from orch_core.contracts.metric import Metric
+from orch_core.protocol.checkpoint.retention import Rule, best, keep, to_go_on_from
+
+LOSS = Metric("loss", highest=False)
+DAY = 24 * 60  # checkpoints, one a minute
+
+rules = st.builds(Rule, st.integers(1, 4), st.integers(0, 4), st.sampled_from((None, LOSS)))
+losses = st.fixed_dictionaries({"loss": st.floats(0, 9)})
+written = st.lists(
+    st.builds(
+        Checkpoint,
+        name=st.just(""),
+        step=st.integers(0, 200),
+        size=st.integers(1, 9),
+        is_finite=st.booleans(),
+        is_beginning=st.booleans(),
+        measured=st.one_of(st.just({}), losses),
+        logged=losses,
+    ),
+    max_size=30,
+).map(lambda found: [replace(one, name=str(number)) for number, one in enumerate(found)])
+
+
+def goal(found):
+    """Where a resumed job goes on."""
+    return next(to_go_on_from(reversed(found)), None)
+
+
+def lived_through(found, rule, free=None):
+    """What is there after each of these has been written and the others have been deleted."""
+    there = []
+    for one in found:
+        kept = keep([*there, one], rule, free)
+        there = [each for each in (*there, one) if each.name in kept.names]
+        yield there, kept
+
+
+@given(written, rules, st.one_of(st.none(), st.integers(0, 99)))
+def test_where_a_resumed_job_goes_on_and_the_best_one_are_never_deleted(found, rule, free):
+    for number, (there, kept) in enumerate(lived_through(found, rule, free), start=1):
+        so_far = found[:number]
+        assert goal(there) == goal(so_far)
+        assert best(there, rule.best) == best(so_far, rule.best)
+        if goal(there) is not None:
+            assert goal(there) in kept.needed, "also when there is no room"
+
+
+@given(written, rules)
+def test_what_was_just_written_is_there_and_no_more_than_was_asked_for(found, rule):
+    for number, (there, _) in enumerate(lived_through(found, rule), start=1):
+        assert there[-1] == found[number - 1]
+        assert len(there) <= rule.last + rule.older + 3, "to go on from, the best one, and a spoilt newest one"
+
+
+@given(written, rules)
+def test_to_keep_what_was_kept_changes_nothing(found, rule):
+    there = [one for one in found if one.name in keep(found, rule).names]
+    assert keep(there, rule).names == {one.name for one in there}
+
+
+def test_spoilt_ones_take_no_good_ones_place():
+    found = [Checkpoint(str(step), step, is_finite=step < 20) for step in range(0, 100, 5)]
+    *_, (there, kept) = lived_through(found, Rule(last=3))
+    assert [one.step for one in there] == [5, 10, 15, 95]
+    assert [one.step for one in kept.needed] == [15]
+    assert [one.step for one in kept.spare] == [95, 5, 10], "and they are the first to make room"
+
+
+def test_if_no_weights_were_ever_finite_they_are_meant_to_be_so():
+    found = [Checkpoint(str(step), step, is_finite=False) for step in range(9)]
+    *_, (there, _) = lived_through(found, Rule(last=3))
+    assert [one.step for one in there] == [6, 7, 8]
+
+
+def test_the_newest_one_that_is_more_than_an_export_stays_even_if_only_one_is_kept():
+    found = [Checkpoint("epoch", 10), Checkpoint("stopped", 13, is_beginning=False)]
+    *_, (there, kept) = lived_through(found, Rule(last=1))
+    assert (there, [one.name for one in kept.needed]) == (found, ["epoch"])
+
+
+def test_on_the_first_day_going_back_costs_at_most_ten_times_as_long_as_the_trouble_has_lasted():
+    found = [Checkpoint(str(step), step) for step in range(DAY)]
+    for there, _ in lived_through(found, Rule(last=3, older=4)):
+        now = there[-1].step + 1
+        ages = [now, *(now - one.step for one in there)]
+        assert all(older <= 10 * younger for older, younger in pairwise(ages[:-2])), ages
+
+
+def test_older_ones_leave_as_much_room_as_checkpoints_take():
+    found = [Checkpoint(str(step), step, size=10) for step in range(50)]
+    counts = {free: len(keep(found, Rule(last=3, older=4), free).names) for free in (0, 29, 39, 70, None)}
+    assert counts == {0: 3, 29: 4, 39: 5, 70: 7, None: 7}
+
+
+def test_where_training_has_gone_back_what_came_after_is_no_history():
+    found = [Checkpoint(str(number), step) for number, step in enumerate((10, 20, 500, 510, 30, 40, 50))]
+    kept = keep(found, Rule(last=1, older=9)).names
+    assert kept == {"0", "1", "4", "5", "6"}
+
+
+def test_what_was_measured_counts_before_what_passes_have_logged():
+    found = [Checkpoint("a", 1, logged={"loss": 0.1}), Checkpoint("b", 2, logged={"loss": 0.2})]
+    assert best(found, LOSS) is found[0]
+    found += [Checkpoint("c", 3, measured={"loss": 0.7}), Checkpoint("d", 4, measured={"loss": 0.7})]
+    assert best(found, LOSS) is found[2], "of equal ones the first"
+    assert best(found, Metric("accuracy", highest=True)) is None
+    assert [one.name for one in keep(found, Rule(last=1, best=LOSS)).needed] == ["d", "c"]

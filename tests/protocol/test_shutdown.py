@@ -1,0 +1,96 @@
+"""When and how a job ends on one host. Times are seconds after its start."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import Cause, Document, Failure, Finished, Training, View
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.protocol.agent.children import Intent
+from orch_core.protocol.agent.shutdown import COORDINATORLESS_S, FINAL_S, LEADERLESS_S, Closing
+
+GRACE_S = 9.0
+BROKEN = Failure("w0.1", "script", "it broke", at=100.0, exit_code=1)
+STARTS = Document(JobSpec("job"), 0.0)
+TRAINS = replace(STARTS, views=(View(1, (), Cause.START, "", 0, 0.1),))
+FINISHED = replace(TRAINS, finished=Finished(5, "0", "0", {}, Training(1, 5, 1)))
+
+
+def closing(**more):
+    return Closing(GRACE_S, ["c0", "c1", "c2"], **more)
+
+
+def test_a_job_that_is_asked_to_end_finishes_its_step_while_there_is_time():
+    job = closing()
+    assert job.intent(TRAINS, 0.0) is Intent.RUN
+    assert job.interrupt(1.0, 1.0)
+    job.led_at = 99.0
+    assert [job.intent(TRAINS, 1.0 + after) for after in (0.0, 4.4, 4.6, 9.1)] == [
+        *(Intent.DRAIN, Intent.DRAIN),  # the rest of the time is for the state of an unfinished step
+        *(Intent.END, Intent.END),
+    ]
+    assert job.intent(FINISHED, 9.0) is Intent.DRAIN, "the script's last lines may take all of the time"
+
+
+def test_a_host_of_several_leaves_also_without_a_leader():
+    host = closing(leaves=True)
+    host.interrupt(1.0, 1.0)
+    assert [host.intent(TRAINS, at) for at in (1.0, 9.9, 10.0)] == [Intent.LEAVE, Intent.LEAVE, Intent.END]
+
+
+def test_without_a_leader_nobody_waits_for_one():
+    job = closing()
+    job.interrupt(1.0, 1.0)
+    assert [job.intent(TRAINS, 1.0 + after) for after in (LEADERLESS_S - 0.1, LEADERLESS_S)] == [
+        Intent.DRAIN,
+        Intent.END,
+    ]
+
+
+def test_a_second_signal_kills_and_an_echo_of_the_first_does_not():
+    job = closing()
+    assert [job.interrupt(at, at) for at in (1.0, 1.1)] == [True, False]
+    assert job.intent(TRAINS, 1.2) is Intent.DRAIN
+    assert not job.interrupt(2.0, 2.0)
+    assert job.intent(TRAINS, 2.0) is Intent.KILL
+
+
+def test_a_leader_has_time_to_commit_a_failure():
+    job = closing()
+    job.fail(BROKEN, 1.0, own=False)
+    job.led_at = 99.0
+    assert [job.intent(TRAINS, 1.0 + after) for after in (0.0, FINAL_S)] == [Intent.RUN, Intent.END]
+    assert job.reported is None, "the worker reports it"
+
+
+def test_nobody_can_be_told_that_the_coordinators_have_failed():
+    job = closing()
+    job.fail(replace(BROKEN, worker="c1"), 1.0, own=True)
+    assert (job.reported, job.intent(TRAINS, 1.0)) == (None, Intent.END)
+
+
+@pytest.mark.parametrize(("document", "news", "fails_after"), [(STARTS, False, 0.0), (TRAINS, True, COORDINATORLESS_S)])
+def test_training_goes_on_without_coordinators_and_no_job_begins_without_them(document, news, fails_after):
+    job = closing()
+    assert job.judge_coordinators(None, document, 0.0) == (False, False)
+    assert job.judge_coordinators(BROKEN, document, 1.0) == (news, not fails_after)
+    assert job.judge_coordinators(BROKEN, document, 1.0 + fails_after) == (False, True)
+    assert job.judge_coordinators(BROKEN, FINISHED, 999.0) == (False, False)
+
+
+def test_it_is_over_when_nothing_is_left_to_do():
+    job = closing()
+    assert not job.is_over(TRAINS, 0.0, busy=False), "workers will be started again"
+    assert not job.is_over(FINISHED, 1.0, busy=True)
+    assert [job.is_over(FINISHED, at, busy=False) for at in (2.0, 2.0 + FINAL_S)] == [False, True]
+    assert job.is_over(replace(TRAINS, status=JobStatus.STOPPED), 2.0, busy=False)
+    job.interrupt(3.0, 3.0)
+    assert job.is_over(STARTS, 3.0, busy=False), "it has trained nothing that a leader could commit"
+
+
+def test_what_breaks_because_of_an_interrupt_is_no_failure():
+    job = closing()
+    assert job.status(TRAINS, BROKEN) is JobStatus.FAILED
+    job.interrupt(1.0, 99.0)
+    assert job.status(TRAINS, BROKEN) is JobStatus.INTERRUPTED
+    assert job.status(replace(TRAINS, status=JobStatus.FAILED), replace(BROKEN, at=98.0)) is JobStatus.FAILED

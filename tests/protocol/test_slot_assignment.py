@@ -1,0 +1,258 @@
+"""Which agent fills which place: one rule a test. That no life is ever started twice the simulator shows."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import Assignment, Cause, Document, LifeState, Place, View, ViewMember
+from orch_core.contracts.ids import AgentId, Made, PlaceId, ViewNumber, WorkerId, place_and_life
+from orch_core.contracts.job import JobSpec
+from orch_core.contracts.status import AgentStatus, Offer, Phase, WorkerStatus
+from orch_core.protocol.leader.failure_detector import STALL_S, Heard, Observed
+from orch_core.protocol.leader.slot_assignment import (
+    LOST_S,
+    MAIN_S,
+    assign,
+    can_make_room,
+    conflict,
+    forgotten,
+    is_superseded,
+    unhosted,
+)
+
+WALL = 1000.0
+LATE = LOST_S + 0.1
+
+
+class Site:
+    """A document and the agents of its job."""
+
+    def __init__(self, workers: int = 2) -> None:
+        self.document = Document(job=JobSpec("job", workers=workers), started_at=0.0, wanted=workers)
+        self.agents: dict[AgentId, Heard[AgentStatus]] = {}
+        self.workers: dict[WorkerId, Heard[WorkerStatus]] = {}
+        self.leading_since = 0.0
+
+    def agent(self, name: str, workers: int = 1, *places: str, at: float = 0.0, coming: int = 0) -> "Site":
+        offer = Offer(workers, tuple(PlaceId(place) for place in places))
+        self.agents[AgentId(name)] = Heard(AgentStatus(AgentId(name), 1, name, offer=offer, coming=coming), at, 0.0)
+        return self
+
+    def shows(self, worker: str, state: LifeState) -> "Site":
+        place = Place(place_and_life(WorkerId(worker))[0], WorkerId(worker), state)
+        others = tuple(p for p in self.document.places if p.id != place.id)
+        self.document = replace(self.document, places=(*others, place))
+        return self
+
+    def trains(self, *workers: str) -> "Site":
+        members = tuple(ViewMember(WorkerId(worker), "") for worker in workers)
+        view = View(ViewNumber(2), members, Cause.DEATH, "", at_step=Made(1), at_s=1.0)
+        self.document = replace(self.document, views=(view,))
+        return self
+
+    def speaks(self, worker: str, at: float) -> "Site":
+        status = WorkerStatus(WorkerId(worker), 1, 1, "", "", Phase.STARTING)
+        self.workers[status.worker] = Heard(status, at, 0.0)
+        return self
+
+    @property
+    def observed(self) -> Observed:
+        return Observed(self.workers, self.agents, self.leading_since)
+
+    def assigned(self, now: float = 0.0, *, trained: bool = False) -> dict[str, tuple[str, int]]:
+        self.document, self.again = assign(self.document, self.observed, now, WALL, trained=trained)
+        return {a.place: (a.agent, a.life) for a in self.document.assignments}
+
+
+def test_a_job_with_one_agent_has_no_assignments() -> None:
+    site = Site()
+    site.agents[AgentId("a")] = Heard(AgentStatus(AgentId("a"), 1, "a"), 0.0, 0.0)
+    before = site.document
+    assert site.assigned() == {}
+    assert site.document == before
+    assert site.again is None
+
+
+def hosts(site: Site, now: float = 0.0) -> str:
+    """Of w0, w1 and so on."""
+    return "".join(agent for agent, _ in site.assigned(now).values())
+
+
+def test_places_are_shared_out_host_by_host_and_use_all_hosts_alike() -> None:
+    assert hosts(Site(3).agent("a", 2).agent("b", 1)) == "aab"
+    assert hosts(Site(8).agent("a", 4).agent("b", 4)) == "aaaabbbb"
+    assert hosts(Site(4).agent("a", 4).agent("b", 4)) == "aabb", "each has a reserve"
+    assert hosts(Site(3).agent("a", 1).agent("b", 2)) == "bba"
+
+
+def test_a_place_is_filled_where_the_one_before_it_is() -> None:
+    site = Site(4).agent("a", 2).agent("b", 2)
+    assert hosts(site) == "aabb"
+    site.shows("w1.1", LifeState.GONE).shows("w3.1", LifeState.GONE)
+    site.document = replace(site.document, assignments=(site.document.assignments[0], site.document.assignments[2]))
+    assert hosts(site) == "aabb"
+
+
+def test_a_place_for_which_nobody_has_room_waits_for_an_agent() -> None:
+    site = Site(2).agent("a", 1)
+    assert site.assigned() == {"w0": ("a", 1)}
+    assert site.agent("b", 1).assigned() == {"w0": ("a", 1), "w1": ("b", 1)}
+
+
+def test_who_names_a_place_gets_it_and_nothing_else() -> None:
+    assert Site(2).agent("a", 2, "w1", "w7").assigned() == {"w1": ("a", 1)}
+
+
+def test_nobody_gets_a_place_that_another_living_agent_fills() -> None:
+    site = Site(1).agent("b")
+    site.assigned()
+    assert site.agent("a", 1, "w0").assigned() == {"w0": ("b", 1)}
+    found = conflict(site.document, AgentId("a"), (PlaceId("w0"),))
+    assert found is not None
+    assert found.agent == "b"
+    assert conflict(site.document, AgentId("b"), (PlaceId("w0"),)) is None
+
+
+def test_the_next_life_is_allowed_when_the_last_one_is_gone() -> None:
+    site = Site(1).agent("a")
+    site.assigned()
+    assert site.shows("w0.1", LifeState.MEMBER).assigned() == {"w0": ("a", 1)}
+    assert site.shows("w0.1", LifeState.GONE).assigned() == {"w0": ("a", 2)}
+    assert site.assigned() == {"w0": ("a", 2)}
+
+
+@pytest.mark.parametrize("state", [LifeState.MEMBER, LifeState.LEAVING])
+def test_a_lost_agent_keeps_the_place_of_a_member(state: LifeState) -> None:
+    site = Site(1).agent("a").agent("b")
+    site.assigned()
+    site.shows("w0.1", state).agent("b", at=LATE)
+    assert site.assigned(LATE) == {"w0": ("a", 1)}
+    assert site.shows("w0.1", LifeState.GONE).assigned(LATE) == {"w0": ("b", 2)}
+
+
+def test_a_lost_agent_loses_a_place_whose_worker_was_never_heard_of_and_its_number_is_skipped() -> None:
+    site = Site(1).agent("a").agent("b")
+    site.assigned()
+    assert site.agent("b", at=LATE).assigned(LOST_S) == {"w0": ("a", 1)}
+    assert site.assigned(LATE) == {"w0": ("b", 2)}
+    assert is_superseded(WorkerId("w0.1"), site.document)
+    assert not is_superseded(WorkerId("w0.2"), site.document)
+
+
+def test_who_is_no_member_yet_is_given_up_with_its_agent_when_it_is_silent_too() -> None:
+    site = Site(1).agent("a").agent("b")
+    site.assigned()
+    site.shows("w0.1", LifeState.READY).speaks("w0.1", at=2.0).agent("b", at=9.0)
+    assert site.assigned(2.0 + LOST_S) == {"w0": ("a", 1)}
+    assert site.assigned(2.0 + LATE) == {"w0": ("b", 2)}
+    assert site.document.places[0].state is LifeState.GONE
+
+
+def test_a_new_leader_gives_everybody_the_time_to_speak() -> None:
+    site = Site(1).agent("b", at=20.0)
+    site.document = replace(site.document, assignments=(Assignment(PlaceId("w0"), AgentId("a"), 1),))
+    site.leading_since = 20.0
+    assert site.assigned(20.0 + LOST_S) == {"w0": ("a", 1)}
+    assert site.agent("b", at=24.0).assigned(20.0 + LATE) == {"w0": ("b", 2)}
+
+
+def test_the_highest_place_makes_room_for_the_main_worker_whose_host_is_lost() -> None:
+    site = Site(3).agent("a").agent("b").agent("c")
+    assert site.assigned() == {"w0": ("a", 1), "w1": ("b", 1), "w2": ("c", 1)}
+    site.shows("w0.1", LifeState.GONE).shows("w1.1", LifeState.MEMBER).shows("w2.1", LifeState.MEMBER)
+    site.trains("w1.1", "w2.1")
+    end = LATE + MAIN_S
+    site.agent("b", at=LATE).agent("c", at=LATE).assigned(LATE)
+    assert site.document.draining == (), "another host may come"
+    assert site.again == pytest.approx(LATE + LOST_S, abs=0.1)
+    site.agent("b", at=end).agent("c", at=end)
+    assert site.assigned(end)["w2"] == ("c", 1)
+    assert site.document.draining == ("w2.1",)
+    assert site.assigned(end)["w0"] == ("a", 1), "it waits until that has left"
+    assert site.shows("w2.1", LifeState.GONE).assigned(end)["w0"] == ("c", 2)
+    assert site.assigned(end)["w0"] == ("c", 2)
+    assert site.agent("d", at=end).assigned(end)["w2"] == ("d", 3), "its place is still wanted"
+
+
+def lost_main(workers: int = 3) -> Site:
+    """The others train, long after its host was lost."""
+    site = Site(workers)
+    for name in "abc"[:workers]:
+        site.agent(name)
+    site.assigned()
+    others = [f"w{i}.1" for i in range(1, workers)]
+    for worker in others:
+        site.shows(worker, LifeState.MEMBER)
+    for name in "bc"[: workers - 1]:
+        site.agent(name, at=LATE + MAIN_S)
+    return site.shows("w0.1", LifeState.GONE).trains(*others)
+
+
+def test_nobody_makes_room_while_another_host_is_on_its_way() -> None:
+    site = lost_main().agent("launcher", 0, at=LATE + MAIN_S, coming=1)
+    site.assigned(LATE + MAIN_S)
+    assert site.document.draining == ()
+    assert hosts(site.agent("d", at=LATE + MAIN_S), LATE + MAIN_S) == "dbc"
+
+
+def test_when_training_is_over_nobody_is_held_up_by_making_room() -> None:
+    site = lost_main().agent("launcher", 0, at=LATE + MAIN_S, coming=1)
+    assert can_make_room(site.document, site.observed, LATE + MAIN_S)
+    site.assigned(LATE + MAIN_S, trained=True)
+    assert site.document.draining == ("w2.1",)
+
+
+def test_the_last_member_is_not_asked_to_make_room() -> None:
+    site = lost_main(2)
+    assert not can_make_room(site.document, site.observed, LATE + MAIN_S)
+    site.assigned(LATE + MAIN_S)
+    assert site.document.draining == ()
+
+
+def test_workers_without_a_host_are_counted() -> None:
+    site = Site(3)
+    assert unhosted(site.document, site.observed, 0.0) == 3
+    site.agent("a", 2).assigned()
+    assert unhosted(site.document, site.observed, 0.0) == 1
+    site.agent("b", at=LATE).shows("w0.1", LifeState.GONE).shows("w1.1", LifeState.MEMBER).assigned(LATE)
+    assert unhosted(site.document, site.observed, LATE) == 1, "one may live"
+    site.agents[AgentId("x")] = Heard(AgentStatus(AgentId("x"), 1, "x"), 0.0, 0.0)
+    assert unhosted(site.document, site.observed, LATE) == 0, "that is the only agent"
+
+
+def test_nobody_makes_room_for_another_worker_than_the_main_one() -> None:
+    site = Site(2).agent("a").agent("b")
+    site.assigned()
+    site.shows("w0.1", LifeState.MEMBER).shows("w1.1", LifeState.GONE).agent("a", at=LATE)
+    site.assigned(LATE)
+    assert site.document.draining == ()
+
+
+def test_it_looks_again_when_an_agent_may_be_lost() -> None:
+    site = Site(1).agent("a", at=1.0)
+    site.assigned(1.0)
+    assert site.again == pytest.approx(1.0 + LOST_S, abs=0.01)
+
+
+def test_an_agent_that_goes_gives_its_places_back_as_they_are_left() -> None:
+    site = Site(2).agent("a", 2)
+    site.assigned()
+    site.shows("w0.1", LifeState.GONE).shows("w1.1", LifeState.MEMBER).agent("a", 0).agent("b", 2)
+    assert site.assigned() == {"w0": ("b", 2), "w1": ("a", 1)}
+
+
+def test_an_agent_that_is_lost_for_long_is_forgotten_unless_it_has_a_place() -> None:
+    site = Site(1).agent("a").agent("b")
+    site.assigned()
+    observed = Observed(site.workers, site.agents, 0.0)
+    assert list(forgotten(site.document, observed, LATE)) == []
+    assert list(forgotten(site.document, observed, STALL_S + LATE)) == ["b"]
+
+
+def test_a_place_that_is_wanted_again_finds_its_agent_full() -> None:
+    site = Site(1).agent("a", 1).agent("b", 1)
+    two = (Assignment(PlaceId("w0"), AgentId("a"), 1), Assignment(PlaceId("w1"), AgentId("a"), 3))
+    site.document = replace(site.document, assignments=two)
+    assert site.assigned() == {"w0": ("a", 1), "w1": ("a", 3)}
+    site.document = replace(site.document, wanted=2)
+    assert site.assigned() == {"w0": ("a", 1), "w1": ("b", 4)}

@@ -1,0 +1,149 @@
+"""The agent: starts workers as the real `children.reconcile` says, reaps them, and reports them."""
+
+import signal
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from orch_core.agent.report.status import LastWords, Reporter
+from orch_core.contracts.ids import AgentId, Made, WorkerId
+from orch_core.contracts.status import Offer
+from orch_core.protocol.agent import children
+from orch_core.protocol.agent.shutdown import Closing
+from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
+from tests.simulator.coordinator import Client
+from tests.simulator.worker import Worker
+from tests.simulator.world import Connection, Violation
+
+if TYPE_CHECKING:
+    from tests.simulator.simulation import Simulation
+
+NAME = AgentId("agent")
+
+
+class Agent(Client):
+    """The only one of its job, or one of several that offers to run some workers."""
+
+    def __init__(self, simulation: "Simulation", name: str = NAME, offer: Offer | None = None) -> None:
+        super().__init__(simulation, name, name)
+        self.reporter = Reporter(name, AgentId(name), offer)
+        self.processes: dict[WorkerId, children.Process] = {}
+        self.stop = ""
+        self.heard_at: float | None = None
+        self.closing = self._begin()
+        self._by_pid: dict[int, Worker] = {}
+        self._due: float | None = None
+
+    def _begin(self) -> Closing:
+        return Closing(self.simulation.spec.grace_s, leaves=self.reporter.offer is not None, led_at=self.world.now)
+
+    @property
+    def is_over(self) -> bool:
+        """It was told to end, and has."""
+        busy = any(process.alive for process in self.processes.values())
+        return self.closing.is_asked and self.closing.is_over(self.document, self.world.now, busy=busy)
+
+    def sigterm(self) -> None:
+        """One of several leaves with its workers. The only one ends the job, and is killed after its grace."""
+        self.world.say(f"SIGTERM to {self.name}")
+        self.closing.interrupt(self.world.now, self.world.now)
+        if self.reporter.offer is None:
+            self.stop = "interrupted"
+            self.world.after(self.simulation.spec.grace_s, self._kill_all)
+        else:
+            self.reporter.withdraw()
+        self.report()
+        self._look()
+
+    def come_back(self, offer: Offer | None) -> None:
+        """It was killed with all that it had started, and is started again."""
+        self._kill_all()
+        self.reporter.offer = offer
+        self.closing = self._begin()
+
+    def _kill_all(self) -> None:
+        for process in self.processes.values():
+            self.simulation.kill(self._by_pid[process.pid])
+
+    def start(self) -> None:
+        self.find_leader()
+        self.later(0.0, self._look)
+        self.later(HEARTBEAT_S * self.world.rng.random(), self._heartbeat)
+
+    def receive(self, connection: Connection, payload: Any) -> None:
+        self.heard_at = self.world.now
+        if self.takes(payload):
+            self._kill_the_stuck()
+            self._look()
+
+    def reap(self, worker: Worker) -> None:
+        """A child has ended: pidfd."""
+        process = self.processes[worker.id]
+        self.processes[worker.id] = replace(process, exited_at=self.world.now, exit_code=worker.exit_code)
+        self.reporter.heard(worker.id, LastWords(saw=worker.member.saw))
+        self.world.say(f"{self.name} reaps {worker.name}, exit code {worker.exit_code}")
+        self.report()
+        self._look()
+
+    def report(self) -> None:
+        processes = [replace(p, stopped=self._by_pid[p.pid].is_stopped) for p in self.processes.values()]
+        self.tell(self.reporter.status(processes, self.document, None, self.stop))
+
+    def _heartbeat(self) -> None:
+        self.report()
+        self._look()
+        self.later(HEARTBEAT_S, self._heartbeat)
+
+    def _look(self) -> None:
+        now = self.world.now
+        self.processes = {p.worker: p for p in children.observe(self.processes.values(), self.document, Made(0), now)}
+        if self.uplink is not None:
+            self.closing.led_at = now
+        verdict = children.reconcile(
+            self.document,
+            self.simulation.spec,
+            list(self.processes.values()),
+            now,
+            self.closing.intent(self.document, now),
+            self.heard_at,
+            None if self.reporter.offer is None else self.reporter.agent,
+            self.closing.until,
+        )
+        if verdict.failure is not None:
+            raise Violation(verdict.failure.message)
+        for action in verdict.actions:
+            self._do(action)
+        if verdict.actions:
+            self.report()
+        if verdict.next_look is not None and verdict.next_look != self._due:
+            self._due = verdict.next_look
+            self.world.at(max(verdict.next_look, now), self, self._look_again, verdict.next_look)
+
+    def _kill_the_stuck(self) -> None:
+        """A real agent takes their stacks first, which takes no time here."""
+        assert self.document is not None
+        for entry in self.document.stuck:
+            process = self.processes.get(entry.worker)
+            if entry.replaced and process is not None and process.alive:
+                self.world.say(f"{NAME} kills {entry.worker}, which is stuck")
+                self.simulation.kill(self._by_pid[process.pid])
+
+    def _look_again(self, due: float) -> None:
+        if due == self._due:
+            self._due = None
+            self._look()
+
+    def _do(self, action: children.Action) -> None:
+        match action:
+            case children.Start(worker):
+                self._start(worker)
+            case children.Signal(pid, signal.SIGTERM):
+                process = self._by_pid[pid]
+                self.processes[process.id] = replace(self.processes[process.id], asked_at=self.world.now)
+                process.later(0.0, process.sigterm)
+            case children.Kill(pid):
+                self.simulation.kill(self._by_pid[pid])
+
+    def _start(self, worker: WorkerId) -> None:
+        child = self.simulation.spawn(worker, self)
+        self._by_pid[child.pid] = child
+        self.processes[worker] = children.Process(worker, child.pid, self.world.now)

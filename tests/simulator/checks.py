@@ -1,0 +1,410 @@
+"""The promises and invariants of the protocol, which must hold after every event.
+
+Each is checked where it could be broken: when a document is committed, a plan opened or a step applied, and at the end.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from orch_core.contracts.cluster_state import Cause, Document, Finished, LifeState, View
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, place_and_life
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.status import Phase
+from orch_core.protocol.sharding.shard_assignment import IN_A_ROW, Deal, Position
+from orch_core.protocol.worker.member import Hello, Plan
+from tests.simulator.bits import Results
+from tests.simulator.course import STEP
+from tests.simulator.weights import Digest
+from tests.simulator.world import Violation
+
+if TYPE_CHECKING:
+    from tests.simulator.simulation import Simulation
+    from tests.simulator.worker import Worker
+
+
+def hold(truth: bool, promise: str) -> None:
+    if not truth:
+        raise Violation(promise)
+
+
+class Checks:
+    def __init__(self, simulation: "Simulation") -> None:
+        self.simulation = simulation
+        self._begin()
+        self.left: set[WorkerId] = set()
+        self.returned: set[WorkerId] = set()
+        self.holders: dict[tuple[Step, Shard], set[WorkerId]] = {}
+        self.shares: dict[tuple[ViewNumber, int, Step], tuple[Collection[int], ...]] = {}  # who holds each parameter
+        self.given_up: set[ViewNumber] = set()  # views whose members lack some parameter's optimizer state
+        self.outlived = False  # a view has gone on without any member of the formed one
+        self.forgotten_steps = 0  # by a single coordinator, when nobody could tell it of them
+        self.rested = 0  # workers that ran the rest of the script
+        self.cut_anew = False  # batches, by an order
+        self.finished: Finished | None = None  # the newest end that was committed, even if its log is lost
+
+    def _begin(self) -> None:
+        """What follows from the document of a job, and begins anew with that."""
+        self.views: dict[ViewNumber, View] = {}
+        self.plans: dict[ViewNumber, Plan] = {}
+        self.hellos: dict[tuple[ViewNumber, WorkerId], Hello] = {}
+        self.changed: dict[ViewNumber, tuple[Step, Deal]] = {}  # since when each view has its deal
+        self.deals: dict[tuple[ViewNumber, Step], Deal] = {}
+        self.furthest = BEFORE_FIRST_STEP  # applied by anybody since the last counted restart
+        self.lost_steps = 0
+
+    # the document
+
+    def committed(self, old: Document | None, new: Document) -> None:
+        for event in new.events[len(new.events) - new.events_total + (old.events_total if old is not None else 0) :]:
+            self.simulation.world.say(f"document {new.revision}: {event.kind}: {event.text}")
+        self.cut_anew = self.cut_anew or new.cut is not None
+        if new.finished is not None or (old is not None and old.finished is not None):
+            self.finished = new.finished
+        dead = [w for w in new.dead if w in self.simulation.workers and self.simulation.workers[w].alive]
+        hold(not dead, f"only the dead are called dead, and {dead} live")
+        hold(new.failure is None or self._a_store_is_silent, f"the job fails without a reason: {new.failure}")
+        if old is None:
+            return
+        for partition in set(new.partitions) - set(old.partitions):
+            faulty = any(self.simulation.was_faulty(end) for end in partition.ends)
+            hold(faulty, f"a partition has a cause, and {partition.ends} has none")
+        recalled = new.lineage != old.lineage and new.term == old.term
+        hold(new.revision == old.revision + 1 or recalled, "revisions grow by one")
+        for name in set(new.named_checkpoints) - set(old.named_checkpoints):
+            copies = [store.whole[name] for store in self.simulation.stores.values() if name in store.whole]
+            hold(bool(copies), f"a checkpoint counts when it is whole, and {name} is not")
+            right = all(self._is_undisturbed(step, snapshot.state) for step, snapshot, _ in copies)
+            hold(right, f"checkpoint {name} has the state of an undisturbed run")
+        hold(new.lost_steps >= old.lost_steps, "lost steps are never forgotten")
+        hold(old.finished is None or new.finished is None or old.finished == new.finished, "the end is committed once")
+        hold(not old.status.final, "nothing is written after the end")
+        if new.finished is not None and old.finished is None:
+            self._finished(new)
+        if new.finished is None and old.finished is not None:
+            self._taken_back(old)
+        before, after = old.view, new.view
+        if after is None or after == before:
+            hold(after is not None or before is None, "a view does not vanish")
+            return
+        if recalled and self.views.get(after.number) == after:
+            return  # training was over
+        if old.view is None and after.number in self.views:
+            self._begins_anew(after)
+        hold(after.number not in self.views, f"one view per number, and {after.number} has two")
+        hold(after.number == (before.number + 1 if before is not None else 1) or recalled, "numbers only grow, by one")
+        hold(not old.ended and not new.ended, "nobody is admitted after an exit 0")
+        self.views[after.number] = after
+        if recalled:
+            self.left -= {*after.workers}  # another coordinator may have put them out
+        self._members(old, after)
+        if before is not None and not (recalled and old.forgotten):  # nobody can have gone on there
+            self._keeps(old, before, after)
+
+    def _begins_anew(self, after: View) -> None:
+        """The only coordinator has lost its log, and whoever had seen a view is dead."""
+        knows = [worker.name for worker in self.simulation.living() if worker.member.saw]
+        hold(not knows, f"view {after.number} is another one than that which {knows} know")
+        self.forgotten_steps += self.lost_steps + self.furthest - BEFORE_FIRST_STEP
+        self._begin()
+
+    def _members(self, old: Document, after: View) -> None:
+        before = old.view.workers if old.view is not None else ()
+        places = [place_and_life(w)[0] for w in after.workers]
+        hold(len(set(places)) == len(places), f"one life of each place: {after.workers}")
+        hold(bool(after.workers), "a view has members")
+        for worker in self.left & set(after.workers):
+            self._returns(worker, old, after)
+        for worker in before:
+            if worker not in after.workers:
+                self.left.add(worker)
+                self._blamed(worker, old, after)
+
+    def _returns(self, worker: WorkerId, old: Document, after: View) -> None:
+        """A worker that has left a view never returns, unless it has not exited yet and no other one seems to have a
+        state, or all of it. Whether its state is too old to be used shows when the hellos are in: see `opened`."""
+        hold(after.fresh or bool(self.simulation.swarm.owners), f"{worker} returns, and that is no restart")
+        on_its_way = any(p.worker == worker and p.state is LifeState.LEAVING for p in old.places)
+        hold(on_its_way, f"{worker} returns, and was not on its way")
+        self.left.discard(worker)
+        self.returned.add(worker)
+
+    def _blamed(self, worker: WorkerId, old: Document, after: View) -> None:
+        process = self.simulation.workers[worker]
+        fair = not process.alive or process.member.leaving or self.simulation.was_faulty(process.host)
+        others = [self.simulation.workers[w] for w in after.workers]
+        fair = fair or any(not other.alive for other in others)  # dead, and not reported yet
+        # Where training begins anew, who is heard and has no state goes rather than one that may have the last state.
+        fair = fair or (old.begins_anew and any(self.simulation.was_faulty(other.host) for other in others))
+        hold(fair, f"nobody is blamed without a reason, and {worker} was: {after.reason}")
+
+    def _keeps(self, old: Document, before: View, after: View) -> None:
+        formed = set(old.formed_members)
+        if formed & set(after.workers):
+            back = formed & set(after.workers) - set(before.workers)
+            hold(not after.fresh or bool(back) or old.begins_anew, "a view with a formed member is not fresh")
+            return
+        living = [w for w in formed if w in before.workers and self.simulation.workers[w].alive]
+        hold(not living, f"view {after.number} keeps none of the formed {sorted(formed)}, and {living} live")
+        workers = self.simulation.workers
+        worthless = BEFORE_FIRST_STEP if before.fresh and before.number > 1 else None  # it has just begun anew
+        stands = {w: workers[w].script.steps.position.applied for w in {*before.workers, *after.workers}}
+        holding = [w for w in before.workers if workers[w].alive and stands[w] not in (None, worthless)]
+        kept = [w for w in after.workers if stands[w] not in (None, worthless)]  # also one that has just died
+        hold(bool(kept) or not holding, f"view {after.number} keeps none of {holding}, who hold a state")
+        hold(after.fresh or any(stands[w] is not None for w in after.workers), "a view without a state is fresh")
+        hold(not after.fresh or after.cause is Cause.RESTART, "a fresh view is a counted restart")
+
+    def _finished(self, new: Document) -> None:
+        assert new.finished is not None
+        assert new.view is not None
+        assert new.finished.cursor is not None
+        steps = new.finished.steps
+        workers = [self.simulation.workers[w] for w in new.view.workers]
+        early = [w.name for w in workers if w.alive and w.script.phase is not Phase.DONE]
+        hold(not early, f"the end is committed when all members are done, and {early} are not")
+        right = self._is_undisturbed(new.finished.cursor.step(steps), int(new.finished.digest))
+        hold(right, "the end has the bits of an undisturbed run")
+        swarm = self.simulation.swarm
+        if swarm.stop_at is None and not new.stop:
+            hold(steps == swarm.steps, f"the job has {swarm.steps} steps, and ended after {steps}")
+        if new.end_at is not None and not new.stop:
+            there = self.simulation.course.number(new.end_at)
+            hold(steps == there, f"a job that ended once ends there again: {there}, not {steps}")
+        hold(steps <= swarm.steps, f"the job has {swarm.steps} steps, and ended after {steps}")
+
+    def _taken_back(self, old: Document) -> None:
+        assert old.view is not None
+        through = [w for w in old.view.workers if self.simulation.workers[w].exit_code == 0]
+        hold(not through, f"an end is not taken back once {through} went through all of the script")
+        living = [w for w in old.view.workers if self.simulation.workers[w].alive]
+        hold(not living, f"an end is not taken back while {living} hold it")
+
+    # views
+
+    def hello(self, worker: "Worker", hello: Hello) -> None:
+        key = (hello.view.number, worker.id)
+        hold(self.hellos.setdefault(key, hello) == hello, f"a hello is never amended: {hello}")
+
+    def opened(self, worker: "Worker", plan: Plan) -> None:
+        world, number = self.simulation.world, plan.view.number
+        world.say(
+            f"{worker.name} opens view {number} at step {plan.step}: donor {plan.donor}, behind {plan.behind}, "
+            f"without state {plan.without_state}, deal {plan.first_deal}"
+        ) if world.trace is not None else None
+        first = number not in self.plans
+        theirs = replace(self.plans.setdefault(number, plan), me=plan.me, returns=plan.returns)
+        hold(theirs == plan, f"all members of view {number} have one plan")
+        if not first:
+            return
+        self._dealt(plan.first_deal, plan)
+        self._dealt(plan.next_deal, plan)
+        said = {w: self.hellos[number, w].position for w in plan.view.workers}
+        applied = {p.applied for p in said.values() if p.applied is not None}
+        if plan.view.fresh and plan.step == 0:
+            applied |= {BEFORE_FIRST_STEP}
+        hold(max(applied) - min(applied) <= 1, f"positions in one view differ by at most one step: {said}")
+        hold(max(applied) == plan.step - 1, "a view goes on from the most advanced")
+        members = [self.simulation.workers[w].member for w in plan.view.workers]
+        if plan.view.fresh and not any(member.returns or member.has_followed for member in members):
+            self._remembers(plan)
+        document = self.simulation.register.document
+        anew = plan.view.fresh or (document is not None and document.loses_steps)
+        self.outlived = self.outlived or anew
+        if anew and number == max(self.plans):  # one that slept may open an old view, and goes at once
+            course = self.simulation.course
+            self.lost_steps += max(0, course.number(self.furthest + 1) - course.number(plan.step))
+            self.furthest = Step(plan.step - 1)
+        hold(plan.step >= self.furthest, f"no step is lost: step {self.furthest} was applied, {plan.step} is open")
+        for move in plan.first_moves:
+            held = {w for w, p in said.items() if move.shard in self._state_of(w, p, plan.step)}
+            if move.source is None:
+                hold(not held or plan.view.fresh, f"the state of shard {move.shard} is lost, and {held} hold it")
+            else:
+                hold(move.source in held, f"{move.source} sends the state of shard {move.shard}, {held} hold it")
+
+    def _remembers(self, plan: Plan) -> None:
+        """Training begins with the newest checkpoint that a member can read, also if no leader has heard of it."""
+        document = self.simulation.register.document
+        if document is None or document.finished is not None or not document.checkpoints:
+            return
+        stores = {self.simulation.workers[w].saves.number for w in plan.view.workers}
+        known = [saved[0] for number in stores for saved in self.simulation.stores[number].whole.values()]
+        newest = max(known, default=Step(0))
+        begins = f"view {plan.view.number} begins with step {plan.step}"
+        hold(plan.step >= newest, f"{begins}, and a checkpoint has {newest}")
+
+    def _state_of(self, worker: WorkerId, position: Position, step: Step) -> set[Shard]:
+        """The shards whose state a member has when `step` begins: what it computed in the step before, or got since."""
+        learns = self.simulation.course.trip(step - 1) == STEP
+        if position.applied == step - 1 or (position.applied == step - 2 and not learns):
+            return set(position.shard_state)
+        if position.applied == step - 2:
+            return {shard for (at, shard), who in self.holders.items() if at == step - 1 and worker in who}
+        return set()
+
+    def _dealt(self, dealt: Deal, plan: Plan) -> None:
+        carried = sorted(shard for shards in dealt for shard in shards)
+        hold(carried == list(range(len(carried))), f"every shard has one carrier: {dealt}")
+        known = len(carried) == self.simulation.swarm.shards or self.simulation.is_cut_anew
+        hold(known, f"a batch is cut into {self.simulation.swarm.shards} shards: {dealt}")
+        hold(len(dealt) == len(plan.view.members), "each member has a part of the deal")
+
+    # steps
+
+    def pass_started(self, worker: "Worker", step: Step, shard: Shard, shard_state: set[Shard]) -> None:
+        if self.simulation.swarm.stateful and step > 0 and not self.simulation.restarted:
+            lost = worker.script.steps.plan.lost if worker.script.steps.plan is not None else ()
+            hold(shard in shard_state or shard in lost, f"{worker.name} lacks the state of shard {shard}")
+
+    def foreseen(self, worker: "Worker", shard: Shard, plan: Plan | None, expected: Shard) -> None:
+        """`expected`: what a trip of an ordinary loop got samples of, in that plan's view."""
+        if plan is worker.script.steps.plan:
+            asked = f"it is asked for {shard} first"
+            hold(shard == expected, f"{worker.name} has computed shard {expected} in vain: {asked}")
+
+    def held(self, worker: "Worker", step: Step, shard: Shard) -> None:
+        self.holders.setdefault((step, shard), set()).add(worker.id)
+
+    def applied(self, worker: "Worker", plan: Plan, results: Results, shards: int) -> None:
+        step = results.step
+        stop = " (stop)" if results.stop else ""
+        self.simulation.world.say(f"{worker.name} applies step {step} in view {plan.view.number}{stop}")
+        if plan.view.fresh and step == plan.step > 0 and step > self.furthest:
+            self._remembers(plan)
+        self.right(worker, results, shards)
+        hold(step <= self.furthest + 1, f"{worker.name} applies step {step}, a step ahead of everybody's next")
+        self.furthest = max(self.furthest, step)
+        mine = {loss for loss in worker.script.losses if loss[0] < step}
+        for other in plan.view.workers:
+            script = self.simulation.workers[other].script
+            kept, theirs = script.kept, script.steps.position.applied
+            if kept is not None and kept.step >= step - 1:
+                same = kept.step != step or (kept.digest in (results.digest, None) and kept.anew == results.anew)
+                hold(
+                    same and {loss for loss in script.losses if loss[0] < step} == mine,
+                    f"all members apply one sum of each step, and {worker.name} and {other} have sums for which the "
+                    f"strategy state of other shards was lost",
+                )
+            near = step < plan.step if theirs is None else theirs >= step - 1  # fed while another waits for the state
+            hold(near, f"{worker.name} applies step {step} while {other} of its view is at {theirs}")
+
+    def right(self, worker: "Worker", results: Results, shards: int) -> None:
+        step, bits, state = results.step, self.simulation.bits, worker.script.state
+        hold(self._is_undisturbed(step, state), f"{worker.name} has another State({step})")
+        right = bits.expected(step, state, shards)
+        hold(results.digest == right, f"{worker.name} applies another result of step {step}")
+
+    def _is_undisturbed(self, step: int, state: Digest) -> bool:
+        """Where batches were cut anew, members are compared with each other instead."""
+        return self.simulation.is_cut_anew or state == self.simulation.bits.undisturbed(step)
+
+    def nothing_in_vain(self, worker: "Worker", step: Step, others: set[Shard]) -> None:
+        plan = worker.script.steps.plan
+        assert plan is not None
+        if self.returned.isdisjoint(plan.view.workers):  # its shards went to others when it left
+            hold(not others, f"no shard is computed twice: {worker.name} holds {others} of step {step}")
+
+    def took(self, worker: "Worker", how: str, step: Step, state: Digest) -> None:
+        self.simulation.world.say(f"{worker.name} {how} State({step})")
+        hold(self._is_undisturbed(step, state), f"{worker.name} {how} another State({step})")
+
+    def dealt(self, plan: Plan, step: Step, deal: Deal) -> None:
+        first = self.deals.setdefault((plan.view.number, step), deal)
+        hold(deal == first, f"all members have one deal of step {step} in view {plan.view.number}: {first} and {deal}")
+        self._dealt(deal, plan)
+        at, before = self.changed.get(plan.view.number, (Step(step - IN_A_ROW), deal))
+        cut_anew = sum(map(len, before)) != sum(map(len, deal))
+        if before != deal and not cut_anew:
+            is_steady = step - at >= IN_A_ROW or at <= plan.step + 1
+            hold(is_steady, f"a deal does not flap: it changed at {at}, and at {step}")
+        if before != deal or plan.view.number not in self.changed:
+            self.changed[plan.view.number] = (step, deal)
+
+    # parameters with owners
+
+    def updates(self, worker: "Worker", step: Step) -> None:
+        """An optimizer is about to be stepped, before the exchange of new values that is `step`."""
+        script, simulation = worker.script, self.simulation
+        if simulation.is_cut_anew:
+            return
+        before = simulation.bits.undisturbed_kept(step - 1)
+        stale = [i for i in script.ownership.held if script.weights.kept.get(i) != before.get(i)]
+        hold(not stale, f"{worker.name} updates parameters {stale} with an optimizer state that is old or missing")
+
+    def shared(self, plan: Plan, step: Step, holders: Sequence[Collection[int]]) -> None:
+        """New values are exchanged. One that has to end may finish this alone, in what is left of its view."""
+        key = plan.view.number, len(plan.view.members), step
+        first = self.shares.setdefault(key, tuple(holders))
+        hold(first == tuple(holders), f"all members know the same holders in step {step}: {first} and {holders}")
+        hold(all(holders), f"every parameter has a holder in step {step}: {holders}")
+
+    def gives_up(self, worker: "Worker") -> None:
+        """It gives way, because nobody is said to have the optimizer state of some parameter. Some may have been put
+        out of the view, because they did not answer."""
+        view = worker.member.view
+        assert view is not None
+        if view.number in self.given_up:
+            return  # who has what it lacked may have gone for the same reason
+        self.given_up.add(view.number)
+        having = [w for w in self.simulation.living() if w is worker or not self.simulation.was_faulty(w.host)]
+        kept = {index for other in having for index in other.script.weights.kept}
+        hold(
+            len(kept) < len(worker.script.weights.values),
+            f"{worker.name} gives way, although {[w.name for w in having]} have all optimizer state",
+        )
+
+    def drops(self, worker: "Worker", index: int) -> None:
+        """Its optimizer state of a parameter."""
+        plan = worker.script.steps.plan
+        assert plan is not None
+        others = [self.simulation.workers[w] for w in plan.view.workers if w != worker.id]
+        kept = any(index in other.script.ownership.held or not other.alive for other in others)
+        hold(kept, f"{worker.name} drops the optimizer state of parameter {index}, and nobody else has it")
+
+    # the end
+
+    def rest(self, worker: "Worker") -> None:
+        """The script's code after the loops runs."""
+        finished = self.finished
+        hold(finished is not None, f"{worker.name} runs the rest before the end")
+        assert finished is not None
+        same = str(worker.script.state) == finished.digest
+        hold(same, f"{worker.name} goes on with another state than the end's")
+        self.rested += 1
+
+    @property
+    def _a_store_is_silent(self) -> bool:
+        return not all(store.answers for store in self.simulation.stores.values())
+
+    def ended(self) -> None:
+        document = self.simulation.register.document
+        assert document is not None
+        if self.simulation.is_given_up:
+            living = [worker.name for worker in self.simulation.living() if worker.member.saw]
+            hold(not living, f"the job is given up, and {living} train")
+            return
+        if document.stop == "interrupted":
+            saved = [step for store in self.simulation.stores.values() for step, *_ in store.whole.values()]
+            kept = max(saved, default=0) > self.furthest
+            hold(kept, f"an interrupted job has saved what it did: step {self.furthest}, not only {saved}")
+            return
+        if self.simulation.has_begun_anew or (document.failure is not None and self._a_store_is_silent):
+            return
+        hold(document.status in (JobStatus.FINISHED, JobStatus.STOPPED), f"the job ends well, not {document.status}")
+        if document.finished is None:
+            hold(bool(document.stop), "a job without an end was asked to stop")
+            return
+        hold(self.rested > 0, "somebody ran the rest of the script")
+        if self.simulation.swarm.save_every_s and not self.simulation.swarm.owners:
+            self._last_state_is_saved(document.finished)
+        were = self.lost_steps + self.forgotten_steps
+        hold(document.lost_steps <= were, f"{document.lost_steps} steps said to be lost, {were} were")
+        if not self.simulation.restarted and not self.outlived:
+            hold(document.lost_steps == 0 and self.lost_steps == 0, "no lost step")
+
+    def _last_state_is_saved(self, finished: Finished) -> None:
+        assert finished.cursor is not None
+        saved = {step for store in self.simulation.stores.values() for step, *_ in store.whole.values()}
+        last = finished.steps + finished.cursor.evaluations
+        hold(last in saved, f"the last checkpoint has the end's state, State({last}), and there are {sorted(saved)}")

@@ -1,0 +1,418 @@
+"""One broken rule each: what the simulator must notice.
+
+A mutant has a name, the rule that it breaks, and one or more edits: a function of `orch_core.protocol`, a piece of its
+source, and what stands there instead. An edit whose text is no longer there is an error, so that a mutant cannot become
+a harmless no-op when the code around it changes.
+"""
+
+import inspect
+import pkgutil
+import sys
+import textwrap
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, field
+from itertools import chain
+from types import FunctionType
+from typing import Any
+from unittest import mock
+
+# An indented line belongs to the mutant above it, and one that is indented further continues the last one.
+_EDITS = """
+# how a job ends on a host
+ends-without-time-to-save: a step that takes longer than half of the grace is not waited for: workers save the state
+        from before it
+    agent.shutdown.Closing.intent: self.grace_s / 2 => self.grace_s
+interrupted-trains-on: a job that is told to end starts no worker and ends after its step
+    agent.shutdown.Closing.intent: if not self._signals: => if True:
+
+# the position and the hello
+hello-amended: a member plans with the position that its hello names
+    worker.member.Member._greet: Hello(view, self.me, position, => Hello(view, self.me, Position(position.applied),
+applied-while-frozen: nothing is applied once the position is in a hello
+    worker.stepper.Stepper.apply: if not self._is_open(): => if False:
+state-taken-while-frozen: no state is taken once the position is in a hello
+    worker.stepper.Stepper.take: if not self._is_open(): => if False:
+fed-after-the-hello: a follower accepts nothing more once its position is in a hello
+    worker.stepper.Stepper.arrive_results: if not self.takes_more: => if False:
+follower-for-ever: a former follower sends its hello like any other member
+    worker.member.Member.handle: if self.view is not None and self._fed is None: => if False:
+outer-body-not-applied: a step whose gradient went to the outer body counts as applied
+    worker.stepper.Stepper.position: applied=self.applied,
+        => applied=Step(self.applied - 1) if self.stage is Stage.OUTER else self.applied,
+computing-unsaid: a hello names the shard that is being computed
+    worker.stepper.Stepper.position: self._computing => None
+pass-while-greeting: while a view forms, the script starts no pass that its hello does not promise
+    worker.stepper.Stepper.position: self._ahead => ()
+opens-before-own-hello: a group opens only when the member's own hello has reached all others, too
+    worker.member.Member._missing: (w not in self._hellos or w not in self._greeted) => w not in self._hellos
+break-while-closing-forgotten: a link that breaks while the group is being closed breaks the view
+    worker.member.Member._break: "closing", =>
+older-view-adopted: views may be skipped and never go back
+    worker.member.Member._see: view.number <= newest.number => view.number == newest.number
+break-unsaid: a member that leaves a view because of a broken link reports it
+    worker.member.Member._break: self._state, self.broken, self.deadline = "broken", number, None => self._state = "broken"
+complaint-not-withdrawn: a report is withdrawn when the hello comes
+    worker.member.Member._reached: missing = self._missing() => return []
+no-complaint: after the forming deadline a member reports which hellos are missing
+    worker.member.Member._complain: self.unreachable = self._missing() => self.unreachable = ()
+state-zero-forgotten: a member of view 1 holds State(0) even if it skipped view 1
+    leader.views.install: origin = begins if fresh => origin = () if fresh
+
+# going on from the most advanced
+any-holder-donates: the donor is a member at the highest applied step
+    worker.member.make_plan: donor=holders[0] => donor=next(w for w in view.workers if positions[w].applied is not None)
+wrong-step-fed: the donor feeds the results of the last applied step
+    worker.stepper.Stepper._go_on: return Give(plan.step, => return Give(Step(plan.step - 1),
+state-without-stop: a state says whether it is the last one
+    worker.stepper.Stepper.go_on_from: stateful, over => stateful, ""
+behind-not-fed: members a step behind are told what its barrier decided
+    worker.member.make_plan: behind=standing.behind => behind=()
+sums-that-nobody-keeps: a follower gets the sums of a step from a member that has them
+    worker.member.stand: if p.keeps => if True
+leaves-with-strategy-state: who leaves hands the strategy's state of its shards over first
+    leader.views._hands_over_until: until if now < until else None => None
+evaluations-make-strategy-state: an evaluation leaves strategy state as it is
+    sharding.shard_assignment._state_at: or not position.learns =>
+lost-state-claimed: strategy state that a view has declared lost is gone, also if it has arrived since
+    worker.stepper.Stepper._enter_view: if shard not in lost) => )
+
+# the deal
+redeal-by-own-claims: all members compute the deal from all hellos
+    worker.member.make_plan: [positions[w] for w in view.workers]
+        => [positions[w] if w == me else Position(positions[w].applied) for w in view.workers]
+deal-overlaps: every shard is carried by exactly one member
+    sharding.shard_assignment._ranges: range(at, at + count) => range(max(0, at - 1), at + count)
+partials-dealt-away: partials stay with who holds them
+    sharding.shard_assignment.redeal: owner.setdefault(shard, i) => None
+computing-dealt-away: a shard being computed stays with its worker
+    sharding.shard_assignment.redeal: () if position.computing is None else (position.computing,) => ()
+promised-dealt-away: a shard that is promised stays with its worker
+    sharding.shard_assignment.redeal: *position.promised =>
+fed-state-forgotten: a member that is fed holds the strategy state of the shards that it computed
+    sharding.shard_assignment._state_at: return tuple(shard for partial in position.partials for shard in partial) => return ()
+
+# a step
+no-barrier: every member takes part in the barrier, with or without shards
+    worker.stepper.Stepper._go_on: step), plan.index) => step), plan.index) if self._held else Wait()
+sums-kept-after-a-loss: if strategy state was lost in the open step, all survivors make its sums anew
+    worker.stepper.Stepper._enter_view: plan.lost if self.stateful and => () if self.stateful and
+another-feeder: where strategy state can be lost with its feeder, a follower asks no other member
+    worker.catch_up.Follower.ask: stateful and self.had is not None => False
+end-kept-local: a member that has not heard where training ended before ends there with the others
+    worker.stepper.Stepper.ends: self.next_step + 1 >= self.end_at => False
+stop-kept-local: the members end at the step at which the barrier says so
+    worker.stepper.Stepper._leave_inner: if stop: => if stop and self.stop_asked:
+cut-by-own-order: batches are cut anew once all members have heard the order
+    worker.stepper.Stepper._leave_inner: cut is not None and cut.number > self.cut => (cut := self.ordered).number > self.cut
+deal-by-own-clock: all members know the same costs
+    worker.stepper.Stepper._leave_inner: applied(step, costs) => applied(step, (self.cost,) * len(costs))
+deal-flaps: a deal changes when some barriers in a row agree to it
+    sharding.shard_assignment.Deals.applied: if self._in_a_row < IN_A_ROW or not (self._met_anew or self._age >= self._rest):
+        => if wanted == before:
+changed-deal-moves-nothing: strategy state moves with the shards when the deal changes
+    sharding.shard_assignment.Deals.moves: return moves_between( => return () and moves_between(
+
+# following
+follower-greets-at-once: a follower that is admitted goes on receiving results until it is near enough
+    worker.member.Member._freeze_if_level: if len(positions) < len(others) or => if False and
+fed-with-a-gap: a follower gets the results of every step
+    worker.catch_up.need: missing <= 0 => missing <= 1
+fed-what-nobody-keeps: a follower that lacks more than a member keeps gives way
+    worker.catch_up.need: missing == 1 => missing >= 1
+forsaken-for-ever: a follower that no member can feed gives way while others go on
+    worker.catch_up.Follower.is_forsaken: if view is None or view.number != formed: => if True:
+never-told-to-join: a place that can never keep up joins without following
+    worker.catch_up.Drops.outpaced: >= TRIES => < 0
+rest-without-membership: a worker that is not a member does not run the code after the loops
+    worker.member.Member._end: if follows and not gone: => if False:
+taken-in-without-a-state: a joining worker is admitted when it has caught up
+    leader.admission.ready: (Phase.READY,) if train else => (Phase.READY, Phase.FOLLOWING) or
+joins-unreached: a joining worker can reach all others in the next view
+    leader.admission._in_reach: return status is not None and other in status.reached => return True
+joins-at-once: a place whose links flap waits until they are steady
+    leader.admission.hold_s: return 0.0 if times < 2 else => return 0.0 if True else
+follower-waits-for-ever: where too few members train, a joining worker is admitted without following
+    leader.admission.ready: (Phase.READY,) if train else (Phase.READY, Phase.FOLLOWING, Phase.DONE) => (Phase.READY,)
+
+# decide
+pair-drops-the-keeper: one of a pair whose loss leaves no formed member stays
+    leader.views._pair_losers: next((w for w in order if w in may_go and keepers - {w}), None) => order[0]
+pair-by-seniority-only: of a pair the stopped or stale one goes first
+    leader.views._pair_losers: not is_stale(w, observed, now), =>
+pair-judged-in-doubt: a member that has just missed a heartbeat is not judged yet
+    leader.views._ripe: if (t := doubtful_until(w, observed, now)) is not None => if (t := None) is not None
+pair-judged-on-coming-back: a member that was away and is back gets the time to exchange hellos
+    leader.failure_detector.doubtful_until: if heard.back_at is not None and => if False and heard.back_at is not None and
+accuser-goes-for-the-stale: a stale member that must stay causes no eviction
+    leader.views._pair_losers: if not any(is_stale(w, observed, now) and not keepers - {w} for w in p) =>
+last-formed-evicted: if only silent formed members are left, they stay
+    leader.views._removals: set(silent) if restart or not keepers - set(silent) else set() => set()
+last-holder-leaves: the last member with the state cannot leave
+    leader.views._removals: status.leaving and others => status.leaving
+leavers-by-age: if all leave, the first to go is the one for whose next life the others wait
+    leader.views._has_successor: in document.seats => is None
+leaver-gone-at-once: a leaving worker exits when the view without it is formed
+    worker.member.Member._leave_if_free: if self._formed < self._left_out.number: => if False:
+formed-without-a-word: a view is formed only when a member has reported in it that it holds the state
+    leader.views.form: if not first and not any( => if False and not any(
+gone-before-formed: a leaving worker is gone once the view without it is formed
+    leader.incarnations._place: document.formed != document.view.number => False
+leaver-not-taken-back: a leaving worker comes back if nobody in the view holds a state
+    leader.views.next_view: (change.restart or lacking) and (back => False and (back
+unheard-parted-from-who-came-back: ... and then no member goes that has not reported what it holds
+    leader.views._removals: set(living) - heard_in if anew else set() => set()
+overtaken-goes-on: a worker that came back and is more than a step behind gives way
+    worker.member.stand: if w not in behind and w not in lagging) => if False)
+drained-place-filled: a drained place stays empty
+    leader.decision.Document.sends_away: place_and_life(worker)[0] not in self.seats => False
+    leader.commands._seated: drained=drained => drained=()
+last-place-kept: a leaving member takes no seat from a worker that waits
+    leader.views.next_view: sum(not leaves(m.worker, document, observed) for m in stay) => len(stay)
+formed-on-arrival: a view is formed when each member holds the state
+    leader.views.form: if not (first or reported or => if False and not (first or reported or
+restart-parts-the-unheard: in a restart one of a pair leaves only if it was heard in this view
+    leader.views._removals: may_go = heard_in if restart else set(living) => may_go = set(living)
+restart-evicts-the-silent: without a known holder, nobody leaves for being silent
+    leader.views._removals: if restart or not keepers - set(silent) => if not keepers - set(silent)
+later-life-proves-nothing: a later life of a place proves the earlier one dead
+    leader.incarnations._lives: dead.append(known.worker) => pass
+holders-forgotten: a restart view keeps a member that reports holding the state
+    leader.views._removals: {w for w in living if holds_state(w, observed)} => set()
+silence-is-death: only an agent's report makes a death certain
+    leader.views.next_view: stay = [m for
+        => document = replace(document, dead=tuple(dict.fromkeys((*document.dead, *change.out)))); stay = [m for
+new-leader-evicts-at-once: a new leader waits one full period first
+    leader.failure_detector._last_word: max(heard.at, observed.leading_since) if heard else observed.leading_since
+        => heard.at if heard else float('-inf')
+stalled-judge-accuses: the judge's clock advances by at most 100 ms per wake-up
+    leader.judge.JudgeClock.wake: min(max(present - self._last, 0.0), JUDGE_LIMIT_S) => present - self._last
+busy-is-silent: while its agent reports a process as running, it may be silent for longer
+    leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
+death-said-once: deaths are repeated until the document says gone
+    agent.children.unburied: return process.alive or life == newest[place] or not gone(process.worker) => return process.alive
+broken-view-stays: a broken view with nobody to blame is followed by one with the same members
+    leader.views._blameless: if not since: => if True:
+first-word-on-a-link-counts: a broken view waits until it is clear that nobody is to blame
+    leader.views._blameless: accused or _unheard_ends(view, observed) => False
+lost-steps-unsaid: lost steps are counted
+    leader.views.form: lost_steps=document.lost_steps + lost => lost_steps=document.lost_steps
+lost-steps-said-twice: ... and counted once
+    leader.views.form: lost, stands = max(0, stands.made - begins.made), begins => lost = max(0, stands.made - begins.made)
+number-used-twice: one view per number
+    leader.views.install: _next_number(document) => document.view.number if document.view else 1
+
+# who is stuck
+last-holder-killed: a member is called stuck only if others that hold the state wait for it
+    leader.hang_detector._waited_for: if waiting: => if True:
+mute-is-not-stuck: a running worker that sends no status is in the user's code, whatever its last status says
+    leader.hang_detector.where: and not _is_mute(status.worker, observed, now) =>
+
+# several agents
+life-started-twice: a number that a lost agent may have used is skipped
+    leader.slot_assignment.assign: skipped = held[place].life if place in held else 0 => skipped = 0
+superseded-heard: a worker that is heard under a skipped number does not belong to the job
+    leader.incarnations._lives: or is_superseded(worker, document) =>
+    agent.children._superseded: if document is None or not => if True or not
+silent-holder-replaced: a lost agent keeps a place as long as a member may live there
+    leader.slot_assignment._is_free: waits = newest.state in (LifeState.STARTING, LifeState.READY) => waits = True
+lost-place-kept: a lost agent's place goes to another one
+    leader.slot_assignment._is_free: lost = now > _lost_at(current.agent, observed) => lost = False
+main-worker-waits-for-nobody: the main worker's place waits for another host before a worker makes room for it
+    leader.slot_assignment._main_waits_until: + MAIN_S =>
+ends-without-the-main-worker: after training a worker makes room for the main one, whose script may have more to do
+    leader.decision._main_is_to_come: or can_make_room(document, observed, now) =>
+
+# checkpoints
+parts-by-the-latest-view: the barrier that agrees on a checkpoint fixes who writes which part
+    checkpoint.parts.SaveAgreement.decide: self._writers.get(ended_in) => self._writers[max(self._writers)]
+part-forgotten: a member that is behind writes its part, however many views have broken since the barrier
+    checkpoint.parts.SaveAgreement.decide: view >= ended_in => view > max(self._writers) - 4
+no-order-after-a-death: if somebody has gone whose part may be missing, the next checkpoint is ordered at once
+    leader.checkpoint_schedule._somebody_has_gone: not {*before.workers} <= {*after.workers} => False
+checkpoint-unread: if nobody lives who has the state, a worker reads a checkpoint before it is admitted
+    leader.admission.ready: status.applied is not None or status.starts_anew => True
+begins-anew-too-soon: training begins anew only if no worker can read a checkpoint
+    leader.views._start: return (document, tell_at) if now < tell_at else (_waiting_for_all(document, wall), None) => pass
+silence-taken-for-nothing: a store that does not answer may have a checkpoint
+    leader.views._start: if unread or => if
+goes-back-too-soon: a host that may have a newer checkpoint gets the time to boot
+    leader.views._start: patience += NEWEST_PATIENCE_S => pass
+begins-anew-without-a-look: if the last state dies with its holder, the others give way to lives that read a checkpoint
+    worker.member.Member._open_if_complete: view.rereads => False
+checkpoint-after-the-hello: what a worker has read counts only if its hello has not said that it has no state
+    worker.stepper.Stepper.restored: not self.takes_more or self.follows => False
+old-checkpoint-kept: who waits with the state of a checkpoint gives way when there is a newer one
+    worker.stepper.Stepper.is_outdated: self.looked not in checkpoints[-1:] => False
+looks-for-ever: where nobody could read a checkpoint, training begins anew whatever happens to the first view
+    leader.views.next_view: and not nobody_found_one =>
+resumed-from-nothing: who begins a resumed job without its checkpoint does not hold State(0)
+    leader.views.install: number == 1 and not stands.step => number == 1
+last-state-not-saved: whoever holds the state last saves it before it goes
+    worker.last_holder.saves_alone_at: if len(members) > 1: => if True:
+left-out-until-killed: who is told to end, and left out of a view that does not form, saves the state
+    worker.last_holder.saves_alone_at: if left_out: => if False:
+turn-comes-too-late: without a leader nobody waits for its turn longer than half of its time
+    worker.last_holder.saves_alone_at: min(first + turn_s, max(first, half)) => first + turn_s
+too-few-killed-early: members of a job that pauses have as much time to save the state as others
+    agent.children.reconcile: if holds_state else => if False else
+saved-without-need: while a successor may come, training goes on
+    worker.last_holder.saves_alone_at: half if has_successor else told_at + min( => told_at + 0 * min(
+unheard-not-looked-for: the last member may have saved the state without a leader that hears of it
+    leader.checkpoint_schedule.take_in: checkpoints=(UNHEARD,) => checkpoints=()
+gives-way-without-a-reason: who gives way is no failure of the script, also if no leader knows that it was about to
+        leave
+    worker.member.Member._give_way: Exit(EVICTED, why) => Exit(0 if self.leaving else EVICTED, why)
+owners-die-unsaved: members that are told to end, and of which none can leave, write checkpoints until they are killed
+    leader.checkpoint_schedule._all_leave: len(document.living_members) > 1 => False
+follower-before-a-newer-checkpoint: a follower that is left alone looks whether a newer state was saved
+    worker.member.Member._open_if_complete: self.returns or (self.has_followed and view.fresh) => self.returns
+comes-back-without-looking: who is taken back looks whether a newer state was saved meanwhile
+    worker.member.Member._open_if_complete: returns=self.returns or => returns=False and
+looks-in-a-fresh-view-only: ... also if another view has followed the one that took it back
+    worker.member.Member._open_if_complete: returns=self.returns or => returns=(self.returns and view.fresh) or
+waits-for-the-dead-until-it-is-killed: who has to end finishes alone what has to be over before its state can be saved
+    worker.stepper.Stepper.is_held_up: not self._may_end => False
+left-out-in-an-evaluation: ... also if there is a view without it already
+    worker.member.Member.handle: and not self.is_left_out =>
+alone-without-a-store: ... but not if its state can be saved nowhere: then others have to take that over
+    worker.member.Member.handle: or not self.store =>
+last-part-dies-with-its-writer: the living write what the dead have left undone of the last checkpoint
+    checkpoint.parts.left_to: if index in gone) => if False)
+last-checkpoint-dies-with-the-first: if the first member is dead, the next one completes the last checkpoint
+    checkpoint.parts.left_to: if any(index not in gone for index in range(writers.index)): => if writers.index:
+last-state-has-no-heir: who has joined after the last step writes its state if nobody else can
+    checkpoint.parts.SaveAgreement.heir: if not ended_in or => if True or
+
+# parameters with owners
+state-before-the-first-step: before the first step is applied, no optimizer state can be lost
+    worker.optimizer_ownership.Ownership.enter: at_once = plan.step == 0 => at_once = plan.step == 0 and not plan.without_state
+dropped-while-it-moves: members drop optimizer state one step after the new owners have got it
+    sharding.optimizer_holdings.Holdings.moved: if not self._to_come: => if len(self._to_come) <= 1:
+disowned-while-frozen: what a hello may have promised is not dropped
+    worker.stepper.Stepper.disown: if not self._is_open(): => if False:
+moves-where-a-view-begins: optimizer state moves before steps that all members begin in the same view
+    worker.optimizer_ownership.Ownership.begin_step: max(plan.step, self._begun) => self._begun
+values-from-anybody: a parameter's new value comes from a member that has its optimizer state
+    sharding.optimizer_holdings.speakers: min(holders[index], key= => min(range(9), key=
+leaves-with-a-copy: who leaves waits until the others have as many copies of its optimizer state as there should be
+    leader.failure_detector.can_be_spared: worker in view.leaving or mine.owned == nothing(mine.owned) => True
+leaver-drops-at-once: who leaves keeps its optimizer state until it has gone
+    worker.optimizer_ownership.Ownership.enter: {*owners, *holders & leaving} => {*owners}
+leaver-with-the-only-copy-stays-away: who has not left yet comes back if the others lack optimizer state that it has
+    leader.views.next_view: (change.restart or lacking) => change.restart
+goes-on-with-less: if nobody has the optimizer state of some parameter, all members go back to a checkpoint
+    worker.member.Member._open_if_complete: gone := lost( => gone := 0 * lost(
+follower-before-checkpoint: a follower without optimizer state gives way to those that have read all of it
+    worker.member.Member._open_if_complete: if lost(p.owned for p in ahead.values()) and => if False and
+servers-forget: servers that were alone finish what they have begun
+    worker.member.make_plan: sorted({*able, *busy}) => able
+
+# the log of the only coordinator is lost
+lost-log-unnoticed: a leader that has begun anew hears what the clients know before it decides
+    leader.log_recovery.Memory.hear: if not self.alone or knows( => if True or knows(
+decides-before-it-listens: no first view begins while a worker is in one
+    leader.log_recovery.Memory.listens: return any( => return False and any(
+old-log-decides-at-once: the only coordinator decides nothing before clients had the time to say that its log is an
+        older one
+    leader.log_recovery.Memory.listens: or now < LISTEN_S =>
+known-by-revision: a leader without the log of the one before it is not believed, however high its revision
+    leader.log_recovery.knows: dict(mine).get(name, -1) => mine[-1][1]
+known-by-name: a leader that knows the one before it only up to an older revision is not believed
+    leader.log_recovery.knows: >= revision => >= 0
+longest-wait-counts: of two documents that went different ways, the one in which workers went on counts
+    leader.log_recovery._newest: d.forgotten is None, => d.forgotten is not None,
+silent-may-train-elsewhere: after the log was lost, nobody is put out for silence before all are in the next view
+    leader.decision.decide: elif new.forgotten is not None and => elif False and
+dead-may-have-gone-over: a member that has died is left out if it is known that it had seen no forgotten view
+    leader.incarnations._may_have_gone_over: return report.saw is None or => return False and
+later-life-proves-a-death: while views may be forgotten, a later life does not prove that a member has left the job
+    leader.incarnations._lives: if document.forgotten is not None and known => if False and known
+forgotten-numbers-used-again: numbers of views go on above all that may have been used
+    leader.views._next_number: document.forgotten[1] if => 0 if
+
+# passes
+another-shard-first: shards are computed in the order in which they are dealt: a loop over run.loader has the first one
+        ready
+    worker.stepper.Stepper._begin_pass: self._computing, => missing = missing[::-1]; self._computing,
+
+# the end
+first-done-ends: the end is committed when all members are done
+    leader.decision._all_done: None not in steps and len(steps) == 1 => bool(steps - {None})
+admitted-after-the-end: once a worker has exited with 0 nobody is admitted
+    leader.admission.ready: if document.ended or document.finished is not None: => if False:
+    leader.decision.decide: new.finished is not None or (_all_done => new.finished is None and (_all_done
+stop-of-one-counts: run.stop() ends training with its step only if all members call it there
+    leader.decision._stop: if all( => if any(
+stop-of-a-follower-counts: what a worker has asked before it was a member says nothing of the members' last step
+    leader.decision._stop: s.opened == view.number => True
+moves-in-silence: who waits for optimizer state says that it goes on, because its holder may wait for that
+    worker.optimizer_ownership.Ownership.begin_step: machine.exchange(step) => pass
+wants-a-step-in-silence: who waits for strategy state says that it goes on, because its holder may wait for that
+    worker.stepper.Stepper.begun: self._exchanges if => None if
+end-not-taken-back: if all holders of the end die, the job trains again
+    leader.decision._finish: and _end_is_lost(document) => and False
+end-taken-back-late: an end is not taken back once a worker has run the rest of the script
+    leader.decision._end_is_lost: not document.ended and =>
+end-before-commit: the rest of the script runs once the end is committed
+    worker.stepper.Stepper.next: if self.ended: => if self.ended or self.stage is Stage.DONE:
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Edit:
+    """`old` becomes `new` in the source of the function `place`."""
+
+    place: str
+    old: str
+    new: str
+
+    def patches(self) -> list[AbstractContextManager[Any]]:
+        """One for each place where the function is."""
+        owner, _, name = f"orch_core.protocol.{self.place}".rpartition(".")
+        room = pkgutil.resolve_name(owner)
+        original: Any = inspect.getattr_static(room, name)
+        edited = self._edited(original)
+        rooms = [room]
+        if not isinstance(room, type):  # others may have imported it
+            modules = [m for name, m in sys.modules.items() if name.startswith("orch_core.")]
+            rooms = [m for m in modules if getattr(m, name, None) is original]
+        return [mock.patch.object(each, name, edited) for each in rooms]
+
+    def _edited(self, original: FunctionType | property) -> Any:
+        function: Any = original.fget if isinstance(original, property) else original
+        source = textwrap.dedent(inspect.getsource(function))
+        if source.count(self.old) != 1:
+            raise LookupError(f"{self.place} has no single {self.old!r} any more: bring the mutant up to date")
+        found: dict[str, Any] = {}
+        code = compile(source.replace(self.old, self.new), f"<mutant of {self.place}>", "exec")
+        exec(code, function.__globals__, found)  # the source is this repository's own
+        return found[function.__name__]
+
+
+@dataclass(frozen=True, slots=True)
+class Mutant:
+    rule: str  # what it breaks
+    edits: list[Edit] = field(default_factory=list)
+
+    @contextmanager
+    def planted(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for patch in chain.from_iterable(edit.patches() for edit in self.edits):
+                stack.enter_context(patch)
+            yield
+
+
+def _read(text: str) -> dict[str, Mutant]:
+    mutants: dict[str, Mutant] = {}
+    for line in text.replace("\n        ", " ").splitlines():
+        name, _, rest = line.strip().partition(": ")
+        if line.startswith("    "):
+            old, _, new = rest.partition(" =>")
+            mutants[[*mutants][-1]].edits.append(Edit(name, old, new.lstrip()))
+        elif line and not line.startswith("#"):
+            mutants[name] = Mutant(rest)
+    return mutants
+
+
+MUTANTS = _read(_EDITS)

@@ -1,0 +1,10 @@
+"""Directed scenarios: schedules that once broke a draft of the rules, now produced on purpose.
+
+Each function builds a simulation without random faults and says what happens when. The seed still decides latencies,
+so a scenario is a family of schedules; `milestones` show that the situation that it is about has really happened.
+"""
+
+from tests.simulator.play import SCENARIOS
+from tests.simulator.scenarios import forgetting, holders, hosts, joining, judging, leaving, owning, saving
+
+__all__ = ["SCENARIOS", "forgetting", "holders", "hosts", "joining", "judging", "leaving", "owning", "saving"]

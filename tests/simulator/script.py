@@ -1,0 +1,545 @@
+"""The script's thread: drives the real :class:`Stepper`, with digests instead of tensors and time instead of user code.
+
+A generator that yields how long something takes, or None to wait until something has arrived. It decides nothing: the
+machine says what happens next, as in a worker.
+"""
+
+from collections.abc import Collection, Generator, Mapping
+from dataclasses import dataclass, replace
+from itertools import chain
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from orch_core.contracts.cursor import UPDATE, Cut
+from orch_core.contracts.ids import Made, Shard, Step, ViewNumber, WorkerId
+from orch_core.contracts.status import Phase
+from orch_core.protocol.worker import stepper
+from orch_core.protocol.worker.member import Plan
+from orch_core.protocol.worker.optimizer_ownership import Ownership
+from orch_core.protocol.worker.stepper import Stepper, Task
+from tests.simulator.bits import Contribution, Losses, Results, Snapshot, Sum
+from tests.simulator.course import STEP
+from tests.simulator.weights import SIZES, Digest, choose
+from tests.simulator.world import Connection, Violation
+
+if TYPE_CHECKING:
+    from tests.simulator.worker import Worker
+
+Life = Generator[float | None, None, None]
+
+
+class ViewBroken(Exception):
+    """The group was closed."""
+
+
+@dataclass(slots=True, eq=False)
+class Group:
+    """The links of one view, after the hellos, and its plan."""
+
+    plan: Plan
+    outgoing: dict[WorkerId, Connection]
+    incoming: dict[WorkerId, Connection]
+    closed: bool = False
+
+
+class Part(NamedTuple):
+    """What a member sends in a barrier."""
+
+    stop: bool
+    cost: int
+    cut: Cut
+    saves: int
+    logged: tuple[Contribution, ...]  # in an exchange
+
+
+class Script:
+    def __init__(self, worker: "Worker") -> None:
+        self.worker = worker
+        self.bits = worker.simulation.bits
+        self.swarm = worker.simulation.swarm
+        self.checks = worker.simulation.checks
+        self.course = worker.simulation.course
+        self.steps = Stepper(self.swarm.shards, stateful=self.swarm.stateful)
+        sizes = SIZES if self.swarm.owners else ()
+        self.weights = self.bits.weights(len(sizes))  # of parameters that have owners
+        self.ownership = Ownership(sizes)
+        self.steps.owned = self.ownership.all
+        self.phase = Phase.STARTING
+        self.paused = False  # it waits for more members
+        self.stops: Step | None = None  # it wants no step after this one
+        self.starts_anew = False  # it has found no checkpoint
+        self.read_older = False  # it has found one, but not the newest
+        self.state = self.bits.first  # State(applied + 1), once the outer body is over
+        self.kept: Results | None = None  # of the last applied step
+        self._keeps_sums = False  # ... and for others, too
+        self.shard_state: set[Shard] = set()
+        self.losses: Losses = frozenset()  # in the history of its state
+        self._group: Group | None = None
+        self._contributions: dict[Shard, Contribution] = {}  # to the open step
+        self._sum: Sum | None = None  # of the open step's round, once that has ended in some view
+        self._ready: tuple[Plan | None, Shard, float] | None = None  # what a trip has computed of the open step
+        self._trip = STEP  # EVALUATION or UPDATE while it is in one
+        self._told: tuple[ViewNumber | None, bool, bool] = (None, False, True)
+
+    # the thread
+
+    def life(self) -> Life:
+        yield self.swarm.time(self.swarm.start_up_s)
+        while self.worker.document is None:  # it says whether the job runs already, and can be followed
+            yield None
+        self.worker.point("ready")
+        self.phase = Phase.READY
+        self.worker.hop(self.worker.ready)
+        while (yield from self._begin()):
+            yield from self._inner_loop()
+            yield from self._outer_body()
+        yield from self._serve()
+        self.checks.rest(self.worker)
+        yield self.swarm.time(self.swarm.rest_s)
+        self.worker.point("rest")
+        while self.worker.saves.busy:
+            yield None
+        self.worker.exit(0)
+
+    def _next(self) -> Generator[float | None, None, Task]:
+        while True:
+            task = self.steps.next(self.worker.world.now)
+            self._tell()
+            if not isinstance(task, stepper.Wait):
+                return task
+            if task.paused:
+                self._tell_whether_paused(paused=True)
+            yield None
+
+    def _tell_whether_paused(self, *, paused: bool) -> None:
+        if paused != self.paused:
+            self.paused = paused
+            self.worker.hop(self.worker.report)
+
+    def _tell(self) -> None:
+        """The keeper looks as soon as one of these changes."""
+        told = (self.steps.holds, self.steps.level, self.steps.settled)
+        if told != self._told:
+            self._told = told
+            self.worker.hop(self.worker.look)
+
+    def _begin(self) -> Generator[float | None, None, bool]:
+        """The loop over batches asks for the next one. False: there is none."""
+        yield from self._stop()
+        self.steps.begin()
+        while not self._is_through:
+            match (yield from self._next()):
+                case stepper.Over():
+                    return False
+                case stepper.Open(step, results):
+                    if results is None and not (yield from self._carry_out(self._move_owned(step))):
+                        continue
+                    self._tell_whether_paused(paused=False)
+                    self._contributions, self._sum = {}, None
+                    if self.worker.feeds.feeds_somebody:
+                        self.worker.feeds.begin(step, self._snapshot())
+                    if self.swarm.save_every_s:
+                        self.worker.saves.begin(step, self._snapshot(to_write=self.ownership.to_write()))
+                    return not self._is_through  # a state that came in may be the last
+                case task:
+                    yield from self._attempt(task)
+        return False
+
+    def _stop(self) -> Life:
+        """The script has called run.stop() after its last step, and learns when training ends."""
+        applied = self.steps.applied
+        if applied is None or self.steps.over or self.steps.end_at is not None:
+            return
+        if not self.swarm.stops(self.worker.place, Made(self.course.number(applied + 1) - 1), outside=True):
+            return
+        self.stops = applied
+        self.worker.hop(self.worker.report)
+        self.steps.begin(stops=True)
+        while not isinstance(task := (yield from self._next()), stepper.Over | stepper.Open):
+            yield from self._attempt(task)
+        self.stops = None
+
+    @property
+    def _is_through(self) -> bool:
+        return self.steps.applied is not None and self.course.is_over(self.steps.next_step)
+
+    def _inner_loop(self) -> Life:
+        if self.swarm.ordinary:
+            yield from self._begin_trip()
+        self.steps.enter()
+        while self.steps.entered is not None:
+            yield from self._attempt((yield from self._next()))
+
+    def _begin_trip(self) -> Life:
+        """The samples of an ordinary loop are those of a shard that this worker will probably have to compute. That it
+        is in the step is known only when the script comes to its backward pass."""
+        wanted, plan, took = self.steps.missing(self.steps.next_step), self.steps.plan, self._pass_s()
+        yield took if wanted else 0.1 * took
+        self._ready = (plan, wanted[0], took) if wanted else None
+
+    def _pass_s(self) -> float:
+        return self.swarm.time(self.swarm.pass_s * self.swarm.slow.get(self.worker.place, 1.0))
+
+    def _outer_body(self) -> Life:
+        yield self.swarm.time(self.swarm.outer_s)
+        assert self.kept is not None
+        assert self.kept.digest is not None
+        self.state = self.bits.next(self.state, self.kept.digest)
+        if self.swarm.owners:
+            self.checks.updates(self.worker, self.steps.next_step)
+            self.weights.step(self.ownership.held, self.kept.digest)
+        self.worker.point("outer body")
+        while (trip := self.course.trip(self.steps.next_step)) == UPDATE or (trip and not self.steps.over):
+            yield from self._go_through(trip)
+
+    def _go_through(self, trip: int) -> Life:
+        """An exchange that is no step of the script."""
+        self._trip = trip
+        self.steps.begin(entrance=False, may_end=False)
+        while not isinstance(task := (yield from self._next()), stepper.Open):
+            yield from self._attempt(task)
+        self._contributions, self._sum = {}, None
+        self.worker.feeds.begin(task.step, None)
+        self.steps.enter(learns=False)
+        while self.steps.entered is not None:
+            yield from self._attempt((yield from self._next()))
+        self._trip = STEP
+
+    def _serve(self) -> Life:
+        self.steps.leave_loops("steps")
+        if self.swarm.save_every_s:
+            snapshot = self._snapshot(to_write=self.ownership.to_write())
+            self.worker.saves.end(self.steps.next_step, snapshot, self.steps.ended_in)
+        self.phase = Phase.DONE
+        self.worker.point("done")
+        self.worker.hop(self.worker.report)
+        while not isinstance(task := (yield from self._next()), stepper.End):
+            yield from self._attempt(task)
+
+    # what the machine asks for
+
+    def _attempt(self, task: Task) -> Life:
+        yield from self._carry_out(self._do(task))
+        self._tell()
+
+    def _carry_out(self, act: Life) -> Generator[float | None, None, bool]:
+        """False: the view has ended. It is repeated in the next one."""
+        try:
+            yield from act
+        except ViewBroken:
+            self.steps.lose()
+            return False
+        return True
+
+    def _do(self, task: Task) -> Life:
+        match task:
+            case stepper.EnterView():
+                self._enter(task)
+            case stepper.Give():
+                self._give(task)
+            case stepper.Take(step, donor):
+                yield from self._take(step, donor)
+            case stepper.TakeBeside(step, new):
+                self.steps.go_on_from(step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
+                self._read(new)
+                self.checks.took(self.worker, "follows from", step, new.state)
+            case stepper.Restore(names):
+                yield self.swarm.time(self.swarm.write_s)
+                self._restore(names)
+            case stepper.SaveAlone(step):
+                yield from self._save_alone(step)
+            case stepper.LookBack(step):
+                yield self.swarm.time(0.01)
+                if self.worker.saves.has_newer(step, self.steps.ended_in):
+                    self.worker.give_way("there is a newer checkpoint than its state")
+                self.steps.looked_back()
+            case stepper.MoveState():
+                yield from self._exchange(task)
+            case stepper.Pass(shard, rehearsal):
+                yield from self._pass(shard, rehearsal=rehearsal)
+            case stepper.Reduce():
+                yield from self._reduce(task)
+            case stepper.Fetch():
+                yield from self._fetch(task)
+            case stepper.ApplyBeside(step, results):
+                shards, now = self.steps.shards, self.worker.world.now
+                stop, cut, ended_in = results.stop, results.cut, results.ended_in
+                self.steps.apply_beside(step, results.costs, stop=stop, now=now, cut=cut, ended_in=ended_in)
+                self.checks.right(self.worker, results, shards)
+                self._applied(results, (), shards)
+                self.worker.point("applied beside")
+            case _:
+                raise Violation(f"{self.worker.name} is told to {task} in {self.steps.stage}")
+
+    def _save_alone(self, step: Step) -> Life:
+        saves, plan = self.worker.saves, self.steps.plan
+        if not saves.number or plan is None:
+            return
+        yield self.swarm.time(self.swarm.write_s)
+        snapshot = self._snapshot(to_write=self.ownership.to_write())
+        if name := saves.save_alone(step, snapshot, frozenset(self.shard_state), plan.view.number):
+            self.worker.point("saved alone")
+            saves.saved = name, saves.saver.followed
+            self.worker.hop(self.worker.go, name)
+            while True:
+                yield None
+
+    def _restore(self, names: tuple[str, ...]) -> None:
+        found = self.worker.saves.read(names)
+        if found is None:
+            self.steps.restore, self.starts_anew = (), True
+        else:
+            step, snapshot, shards = found
+            self.read_older = names[-1] not in self.worker.saves.store.whole
+            stateful, cut, owned = snapshot.stateful, snapshot.cut, self.ownership.all
+            if self.steps.restored(step, stateful=stateful, cut=cut, shard_state=shards, owned=owned):
+                self._read(snapshot, whole=True)
+                self.checks.took(self.worker, "reads", step, snapshot.state)
+        self.worker.hop(self.worker.report)
+
+    def _enter(self, task: stepper.EnterView) -> None:
+        self._group = task.links
+        self.worker.saves.saver.enter(task.plan)
+        self.phase = Phase.TRAINING if self.phase is Phase.READY else self.phase
+        if self.swarm.owners:
+            self.ownership.enter(task.plan, lambda held: choose(task.plan, held, self.swarm.owners))
+            self._keep()
+        if task.lost:
+            self._sum = None
+            self.shard_state -= set(task.lost)
+            for shard in self._contributions.keys() & set(task.lost):
+                self._contributions[shard] = self._contributions[shard]._replace(anew=True)
+
+    def _give(self, task: stepper.Give) -> None:
+        before = Step(task.step - 1)
+        if (task.behind or task.lagging) and (self.kept is None or self.kept.step != before):
+            raise Violation(f"{self.worker.name} has {self.kept}, and is to feed the results of step {before}")
+        if task.lagging and not self._keeps_sums:
+            raise Violation(f"{self.worker.name} is to send the sums of step {before}, which it does not keep")
+        for member in (*task.behind, *task.lagging):
+            assert self.kept is not None
+            told = self.kept if member in task.lagging else self.kept.decided
+            self._send(member, "results", before, told)
+            self.worker.point("fed")
+        for member in task.without:
+            self._send(member, "state", task.step, self._snapshot())
+            self.worker.point("state sent")
+        self.steps.given()
+
+    def _fetch(self, task: stepper.Fetch) -> Life:
+        results = yield from self._receive(task.donor, "results", task.step)
+        if (results.digest is None) == task.whole:
+            raise Violation(f"{self.worker.name} gets {results} for {task}")
+        if not task.whole:
+            if self._trip:
+                self._sum = self.bits.sum(results.logged)
+            if self._sum is None:
+                raise Violation(f"{self.worker.name} has no sums of step {task.step}, and is not sent any")
+            results = replace(results, digest=self._sum.digest, anew=self._sum.anew, values=self._new_values)
+        for member in task.on_to:
+            self._send(member, "results", task.step, results)
+            self.worker.point("fed")
+        yield from self._apply(results, self._contributions)
+
+    def _take(self, step: Step, donor: int) -> Life:
+        new = yield from self._receive(donor, "state", step)
+        self.worker.point("state received")
+        yield self.worker.core_s()
+        if self.steps.take(step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in):
+            if new.trip:
+                self.worker.give_way("its state is of an exchange, from where its script cannot go on")
+            self._read(new)
+            self.checks.took(self.worker, "installs", step, new.state)
+            self.worker.point("installed")
+
+    def _snapshot(self, *, to_write: Collection[int] = ()) -> Snapshot:
+        """`to_write`: parameters whose optimizer state goes into a checkpoint with it."""
+        cut = Cut(self.steps.cut, self.steps.shards)
+        decided = None if self.kept is None else self.kept.decided
+        saves, values = self.worker.saves.saver.followed, tuple(self.weights.values)
+        kept = tuple((index, self.weights.kept[index]) for index in to_write if index in self.weights.kept)
+        return Snapshot(
+            *(self.state, decided, self.steps.over, cut, self.steps.stateful, self.losses, saves),
+            *(self._trip, values, kept),
+        )
+
+    def _read(self, snapshot: Snapshot, *, whole: bool = False) -> None:
+        """`whole`: with all optimizer state."""
+        self.weights.take(snapshot.values, dict(snapshot.kept))
+        self.ownership.have(self.steps.next_step, everything=whole)
+        self.state, self.kept, self._keeps_sums = snapshot.state, snapshot.decided, False
+        self.shard_state = set(self.steps.position.shard_state)
+        self.losses = snapshot.losses
+        self.worker.saves.saver.followed = snapshot.saves
+
+    def _exchange(self, task: stepper.MoveState) -> Life:
+        plan = self._open_group().plan
+        given = [move for move in task.moves if move.source == plan.me]
+        for move in given:
+            if move.shard not in self.shard_state and (task.step - 1, move.shard) not in self.losses:
+                raise Violation(f"{self.worker.name} has no state of shard {move.shard} to send")
+        sources = {plan.index_of(move.source) for move in task.moves if move.target == plan.me}
+        yield from self._swap("shards", task.step, {plan.index_of(move.target): None for move in given}, sources)
+        self.worker.point("shards received")
+        yield self.worker.core_s()
+        self.shard_state |= {move.shard for move in task.moves if move.target == plan.me}
+        self.steps.exchanged(task.step, tuple(sorted(self.shard_state)))
+
+    def _pass(self, shard: Shard, *, rehearsal: bool) -> Life:
+        took = 0.0 if self._trip == UPDATE else self._pass_s()
+        ready, self._ready = self._ready, None
+        if rehearsal:
+            yield took
+            return
+        step = self.steps.next_step
+        self.checks.pass_started(self.worker, step, shard, self.shard_state)
+        if ready is not None:
+            self.checks.foreseen(self.worker, shard, *ready[:2])
+        if ready is not None and ready[1] == shard:
+            took = ready[2]
+        elif took:
+            yield took
+        anew = self.swarm.stateful and step > 0 and shard not in self.shard_state
+        self._contributions[shard] = Contribution(step, shard, self.state, anew)
+        self.checks.held(self.worker, step, shard)
+        self.steps.passed(shard, None if self._trip else int(1e6 * took))
+        self.worker.point("pass")
+
+    def _reduce(self, task: stepper.Reduce) -> Life:
+        """One round, and the barrier. An exchange has no round."""
+        group, step, mine = self._open_group(), task.step, task.deal[task.index]
+        if not group.plan.alone:
+            self.checks.dealt(group.plan, step, task.deal)
+        self.checks.nothing_in_vain(self.worker, step, set(self._contributions) - set(mine))
+        self._contributions = {shard: self._contributions[shard] for shard in mine}
+        self.worker.point("contributed")
+        if self._trip == UPDATE:
+            yield from self._exchange_values(group, step)
+        elif not self._trip:
+            parts, others = tuple(self._contributions.values()), self._others(group)
+            carriers = [member for member in others if task.deal[member]]  # the others take part in the barrier only
+            theirs = yield from self._swap("round", step, dict.fromkeys(others if mine else (), parts), carriers)
+            self._sum = self._sum or self.bits.sum([*parts, *chain(*theirs.values())])
+        if not self.steps.summed():
+            raise ViewBroken
+        results = yield from self._barrier(group, step, self._sum)
+        yield from self._apply(results, mine)
+
+    def _barrier(self, group: Group, step: Step, total: Sum | None) -> Generator[float | None, None, Results]:
+        """`total`: None in an exchange."""
+        wanted = not self._trip and self.swarm.stops(self.worker.place, self.course.number(step))
+        ends, saves = self.steps.ends(wanted=wanted), self.worker.saves
+        willing = saves.saver.willing(self.steps.save, free=not saves.busy)
+        logged = tuple(self._contributions.values()) if self._trip else ()
+        mine, others = Part(ends, self.steps.cost, self.steps.ordered, willing, logged), self._others(group)
+        parts = yield from self._swap("barrier", step, dict.fromkeys(others, mine), others, point="barrier part sent")
+        parts[group.plan.index] = mine
+        costs = tuple(parts[member].cost for member in sorted(parts))
+        cut = min((part.cut for part in parts.values()), key=lambda cut: cut.number)
+        stop, view = any(part.stop for part in parts.values()), group.plan.view.number
+        order = min(part.saves for part in parts.values())
+        logged = tuple(contribution for part in parts.values() for contribution in part.logged)
+        total = total or self.bits.sum(logged)
+        return Results(*(step, total.digest, stop, costs, total.anew, cut, view, order), *(logged, self._new_values))
+
+    # parameters with owners
+
+    def _move_owned(self, step: Step) -> Life:
+        """Optimizer state moves to new owners before this step."""
+        if (routes := self.ownership.begin_step(step, self.steps)) is None:
+            return
+        sends, receives = routes
+        given = {member: {i: self.weights.kept.get(i) for i in which} for member, which in sends.items()}
+        received = yield from self._swap("owned", step, given, receives, point="optimizer state sent")
+        if received:
+            self.worker.point("optimizer state received")
+        yield self.worker.core_s()
+        self.ownership.moved(step)
+        self._keep()
+        for kept in received.values():
+            self.weights.kept |= kept
+
+    def _keep(self) -> None:
+        for index in self.ownership.keep(self.steps):
+            if self.weights.kept.pop(index, None) is not None:
+                self.checks.drops(self.worker, index)
+
+    def _exchange_values(self, group: Group, step: Step) -> Life:
+        """Those that have updated a parameter send its new value to the others."""
+        self.checks.shared(group.plan, step, self.ownership.holders)
+        sends, receives = self.ownership.routes(range(len(self.weights.values)))
+        mine = {member: {i: self.weights.values[i] for i in which} for member, which in sends.items()}
+        for values in (yield from self._swap("values", step, mine, receives)).values():
+            for index, value in values.items():
+                self.weights.values[index] = value
+
+    @property
+    def _new_values(self) -> tuple[Digest, ...]:
+        return tuple(self.weights.values) if self._trip == UPDATE else ()
+
+    # the end of a step
+
+    def _apply(self, results: Results, carried: Collection[Shard]) -> Life:
+        yield self.worker.core_s()
+        if self._trip:
+            carried = sorted(self.shard_state)  # as it was
+        shards, keeps = self.steps.shards, self.worker.feeds.feeds_somebody
+        step, costs, stop, cut = results.step, results.costs, results.stop, results.cut
+        shard_state, ended_in = tuple(carried), results.ended_in
+        if self.steps.apply(step, shard_state, costs, stop=stop, cut=cut, ended_in=ended_in, keeps=keeps):
+            assert self.steps.plan is not None
+            self.checks.applied(self.worker, self.steps.plan, results, shards)
+            self._applied(results, carried, shards, keeps=keeps)
+            self.worker.point("applied")
+
+    def _applied(self, results: Results, carried: Collection[Shard], shards: int, *, keeps: bool = False) -> None:
+        if self._trip == UPDATE:
+            self.weights.values = list(results.values)
+            self.state = self.bits.next(self.state, self.weights.digest)
+        self.kept, self._keeps_sums = results, keeps
+        cut_anew = self.steps.shards != shards  # then no shard has a state
+        self.shard_state = set(self.steps.position.shard_state) if cut_anew else set(carried)
+        self.steps.stateful = self.swarm.stateful and not cut_anew
+        self.losses |= {(results.step, shard) for shard in results.anew}
+        self.worker.saves.saver.decide(results.saves, results.ended_in)
+        if self.worker.simulation.swarm.save_every_s and self.worker.first_step_at is None:
+            self.worker.first_step_at = self.worker.world.now
+        self.worker.feeds.push(results)
+
+    # links
+
+    def _others(self, group: Group) -> list[int]:
+        return [member for member in range(len(group.plan.view.members)) if member != group.plan.index]
+
+    def _open_group(self) -> Group:
+        if self._group is None or self._group.closed:
+            raise ViewBroken
+        return self._group
+
+    def _swap(
+        self, kind: str, step: Step, given: Mapping[int, Any], sources: Collection[int], point: str = ""
+    ) -> Generator[None, None, dict[int, Any]]:
+        """Give these members something, and get the same kind of thing from those. `point`: after each that is sent."""
+        for member, value in given.items():
+            self._send(member, kind, step, value)
+            if point:
+                self.worker.point(point)
+        received = {}
+        for member in sources:
+            received[member] = yield from self._receive(member, kind, step)
+        return received
+
+    def _send(self, member: int, kind: str, step: Step, value: Any) -> None:
+        group = self._open_group()
+        group.outgoing[group.plan.view.workers[member]].send(self.worker, (kind, step, value))
+
+    def _receive(self, member: int, kind: str, step: Step) -> Generator[None, None, Any]:
+        while not (frames := self._frames_of(member)):
+            yield None
+        found, at, value = frames.pop(0)
+        if (found, at) != (kind, step):
+            raise Violation(f"{self.worker.name} waits for {kind} of {step} from {member} and gets {found} of {at}")
+        return value
+
+    def _frames_of(self, member: int) -> list[Any]:
+        group = self._open_group()
+        return group.incoming[group.plan.view.workers[member]].frames

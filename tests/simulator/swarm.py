@@ -1,0 +1,203 @@
+"""Draws one seed's job: its size and times, and which faults happen how often.
+
+With all faults equally likely in every seed only half of the planted bugs are found. In a *swarm* each seed leaves out
+most kinds of faults and has more of the others: that finds the rest.
+"""
+
+import random
+from dataclasses import dataclass, field, fields
+
+from orch_core.contracts.ids import Made, PlaceId
+from tests.simulator.course import Course
+
+POINTS = (
+    "ready",
+    "status",
+    "status sent",
+    "hello",
+    "hello sent",
+    "opened",
+    "state received",
+    "shards received",
+    "installed",
+    "fed",
+    "state half sent",
+    "state sent",
+    "pass",
+    "contributed",
+    "barrier part sent",
+    "applied",
+    "captured",
+    "fed beside",
+    "applied beside",
+    "checkpoint copied",
+    "part written",
+    "checkpoint whole",
+    "outer body",
+    "done",
+    "rest",
+    "exit",
+    "before-commit",
+    "committed",
+    "before-end-commit",
+    "end-committed",
+)
+FAULTS = (
+    "kill",
+    "kill at points",
+    "freeze",
+    "busy",
+    "cut",
+    "cut one way",
+    "cut from leader",
+    "reset",
+    "flap",
+    "kill leader",
+    "freeze leader",
+    "isolate leader",
+    "late reaping",
+    "freeze agent",
+    "slow network",
+    "slow user code",
+    "drain",
+    "kill all",
+    "run.stop",
+    "orch stop",
+)
+# "power cut" and "end all" are drawn where there are checkpoints, "lose the log" where there is one coordinator
+ORDERS = ("scale", "orch drain")  # a person's commands, in addition to faults
+
+
+@dataclass(slots=True)
+class Swarm:
+    """Times are in seconds, those of a job without faults as means."""
+
+    rng: random.Random
+    workers: int = 3
+    min_workers: int = 1
+    max_workers: int = 0  # 0: as many as `workers`
+    shards: int = 4
+    steps: int = 5
+    coordinators: int = 3
+    start_up_s: float = 0.3
+    pass_s: float = 0.04
+    outer_s: float = 0.02
+    rest_s: float = 0.05
+    commit_s: float = 0.002
+    freeze_s: float = 0.0  # from CloseGroup to GroupClosed, at most
+    slow_user: float = 0.0  # share of user code that takes much longer
+    stop_at: Made | None = None
+    stop_place: PlaceId | None = None  # the place whose worker calls run.stop() there; None: all do
+    stop_outside: bool = False  # in the outer body, and not in a pass
+    agents: dict[str, int] = field(default_factory=dict)  # how many workers each offers; none: one fills all places
+    faults: dict[str, float] = field(default_factory=dict)  # kind -> per second
+    points: dict[str, float] = field(default_factory=dict)  # effect boundary -> probability of a kill there
+    kills: int = 0  # at most
+    slow: dict[PlaceId, float] = field(default_factory=dict)  # how many times longer passes take there
+    step_timeout_s: float | None = None
+    stateful: bool = True  # the strategy keeps state for each shard
+    follow: bool = True  # joining workers follow; otherwise they are admitted without a state
+    cuts: bool = False  # scaling cuts batches anew
+    feed_s: float = 0.0  # how long it takes to send a follower the results of a step
+    results_bytes: int = 0  # their size
+    save_every_s: float = 0.0  # between two checkpoints; 0: there are none
+    write_s: float = 0.1  # what a part of one takes
+    stores: int = 1  # places' workers write to them in turn
+    grace_s: float = 9.0  # from SIGTERM to SIGKILL
+    evaluate_every: int = 0  # so many steps; 0: never
+    owners: int = 0  # members that have the optimizer state of each parameter; 0: all of them
+    servers: int = 0  # which own all parameters
+    ordinary: bool = False  # the script loops over `run.loader`: see `Script._begin_trip`
+    until_s: float = 4.0  # when faults stop
+
+    def time(self, mean: float) -> float:
+        value = mean * (0.5 + self.rng.random())
+        if self.slow_user and self.rng.random() < self.slow_user:
+            value += self.rng.random() * 3.0
+        return value
+
+    @property
+    def alone_s(self) -> float:
+        """What all passes take whoever is the slowest."""
+        evaluations = self.steps // self.evaluate_every if self.evaluate_every else 0
+        slowest_s = self.shards * self.pass_s * max(self.slow.values(), default=1.0)
+        return (self.steps + evaluations) * (self.outer_s + slowest_s)
+
+    def course(self) -> Course:
+        return Course(self.steps, self.shards, evaluate_every=self.evaluate_every, updates=bool(self.owners))
+
+    def described(self) -> str:
+        return ", ".join(f"{f.name}={getattr(self, f.name)}" for f in fields(self) if f.name != "rng")
+
+    def stops(self, place: PlaceId, step: Made, *, outside: bool = False) -> bool:
+        return step == self.stop_at and self.stop_place in (None, place) and outside == self.stop_outside
+
+
+def draw(rng: random.Random) -> Swarm:
+    """One seed's job."""
+    workers = rng.choice((1, 2, 2, 3, 3, 3, 4))
+    swarm = Swarm(rng, workers=workers)
+    swarm.shards = rng.randint(1, 6)
+    swarm.steps = rng.randint(3, 8)
+    swarm.coordinators = rng.choice((1, 3, 3, 3))
+    swarm.min_workers = rng.choice((1, 1, 1, workers))
+    swarm.pass_s = rng.choice((0.005, 0.03, 0.1))
+    swarm.outer_s = rng.choice((0.001, 0.02, 0.2))
+    swarm.start_up_s = rng.choice((0.05, 0.3, 0.8))
+    swarm.rest_s = rng.choice((0.005, 0.1))
+    swarm.commit_s = rng.choice((0.001, 0.004, 0.05))
+    swarm.freeze_s = rng.choice((0.0, 0.0, 0.02))
+    chosen = rng.sample(FAULTS, rng.choice((1, 2, 2, 3, 3, 4, 6)))
+    for fault in chosen:
+        swarm.faults[fault] = rng.choice((0.3, 1.0, 3.0))
+    if "drain" in chosen:
+        swarm.min_workers = 1  # otherwise the members that are left would wait for ever, as they should
+    swarm.kills = rng.choice((1, 2, 3, 6))
+    if "kill at points" in chosen:
+        for name in rng.sample(POINTS, rng.choice((1, 1, 2, 4))):
+            swarm.points[name] = rng.choice((0.02, 0.1, 0.5))
+    if "slow user code" in chosen:
+        swarm.slow_user = 0.02
+    if "run.stop" in chosen:
+        swarm.stop_at = Made(rng.randrange(swarm.steps))
+        swarm.stop_place = rng.choice((None, PlaceId("w0"), PlaceId("w1")))
+        swarm.stop_outside = rng.random() < 0.5
+    swarm.follow = rng.random() < 0.75
+    if swarm.follow and rng.random() < 0.5:  # long enough for followers to catch up, and to go on as members
+        swarm.steps, swarm.pass_s, swarm.outer_s = rng.randint(10, 40), 0.02, rng.choice((0.001, 0.02, 0.1))
+    if swarm.follow and rng.random() < 0.2:  # too slow for some followers, which are dropped
+        swarm.feed_s, swarm.results_bytes = rng.choice((0.005, 0.05, 0.3)), 1 << 29
+    if rng.random() < 0.3:
+        swarm.slow[PlaceId(f"w{rng.randrange(workers)}")] = rng.choice((0.3, 3.0, 10.0))
+    swarm.until_s = rng.uniform(1.0, 6.0)
+    for order in ORDERS:
+        if rng.random() < 0.25:
+            swarm.faults[order] = rng.choice((0.3, 1.0, 3.0))
+            swarm.max_workers, swarm.min_workers = workers + 1, 1
+            swarm.cuts = rng.random() < 0.5
+    if rng.random() < 0.25:
+        swarm.agents = _agents(rng, swarm.max_workers or workers, swarm.min_workers)
+    swarm.stateful = rng.random() < 0.6
+    if rng.random() < 0.3:
+        swarm.save_every_s, swarm.write_s = rng.choice((0.1, 0.5)), rng.choice((0.005, 0.1, 0.6))
+        swarm.stores = rng.choice((1, 1, 2))
+        swarm.faults["power cut"] = rng.choice((0.3, 1.0))
+        swarm.steps = rng.randint(10, 40)
+    if rng.random() < 0.06:
+        swarm.evaluate_every = rng.choice((1, 2, 5))
+    if rng.random() < 0.12:
+        swarm.owners = rng.choice((1, 2, 2, 3))
+        swarm.servers = 0 if swarm.agents else rng.choice((0, 0, 1, 2))
+    if swarm.save_every_s and rng.random() < 0.5:
+        swarm.faults["end all"] = rng.choice((0.3, 1.0))
+        swarm.grace_s = rng.choice((1.0, 9.0))
+    if swarm.coordinators == 1 and rng.random() < 0.4:
+        swarm.faults["lose the log"] = rng.choice((0.3, 1.0))
+    swarm.ordinary = rng.random() < 0.5
+    return swarm
+
+
+def _agents(rng: random.Random, workers: int, least: int) -> dict[str, int]:
+    """Several agents, with room for twice as many workers, for just enough, or for one more."""
+    twice, one_more = {"a": workers, "b": workers}, dict.fromkeys("abcdefgh"[: workers + 1], 1)
+    return rng.choice((twice, dict.fromkeys("abcdefgh"[:least], 1), one_more))

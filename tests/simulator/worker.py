@@ -1,0 +1,387 @@
+"""A worker process: the keeper with the real `Member`, its links to peers, and the script's thread."""
+
+from collections import deque
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NoReturn, assert_never
+
+from orch_core.contracts.cluster_state import Document, Finished, Training
+from orch_core.contracts.ids import PlaceId, ViewNumber, WorkerId, place_and_life
+from orch_core.contracts.status import Phase, WorkerStatus
+from orch_core.coordinator.publish import for_workers
+from orch_core.protocol.checkpoint.parts import News
+from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
+from orch_core.protocol.worker import member as machine
+from orch_core.protocol.worker.last_holder import LastHours, has_successor
+from orch_core.protocol.worker.member import EVICTED, Effect, Event, Hello, Member, Plan
+from orch_core.protocol.worker.status_report import phase_of, status_of
+from orch_core.protocol.worker.stepper import Instructions
+from tests.simulator.coordinator import Client
+from tests.simulator.follow import Feeds, Following, Label, Wish
+from tests.simulator.saves import Saves
+from tests.simulator.script import Group, Script
+from tests.simulator.world import Connection, Killed, Process, Violation
+
+if TYPE_CHECKING:
+    from tests.simulator.simulation import Simulation
+
+LOOK_S = 0.05  # as in keepers
+TRAINING = Training(epochs=1, samples=1, batch_size=1)
+
+
+class Worker(Client):
+    def __init__(self, simulation: "Simulation", worker: WorkerId, pid: int, host: str) -> None:
+        self.place: PlaceId = place_and_life(worker)[0]
+        super().__init__(simulation, worker, host)
+        self.id = worker
+        self.pid = pid
+        self.member = Member(worker, simulation.swarm.shards, simulation.swarm.min_workers)
+        swarm = simulation.swarm
+        self.saves = Saves(self, int(self.place[1:]) % swarm.stores + 1 if swarm.save_every_s else 0)
+        self.member.store = self.saves.number
+        self.first_step_at: float | None = None
+        self.script = Script(self)
+        self.feeds = Feeds(self)
+        self.following = Following(self)
+        self.group: Group | None = None  # open, whether or not the script has taken it
+        self.stalled_s = 0.0  # set by a scenario: how long its script waits for a core next time
+        self.busy = False  # frozen, but its agent sees a running process
+        self.exit_code: int | None = None
+        self.links: dict[tuple[ViewNumber, WorkerId, bool], Connection] = {}  # (view, peer, dialled by me)
+        self._life = self.script.life()
+        self._blocked = False  # the script waits to be woken
+        self._woken = False
+        self._events: deque[Event] = deque()
+        self._handling = False
+        self._hello: Hello | None = None  # the one with which peers are dialled
+        self._armed: float | None = None
+        self._sequence = 0
+        self._announced = False
+        self._last_hours = LastHours(simulation.spec.grace_s)
+        self._goes_with = ""  # a checkpoint that has its state
+
+    def start(self) -> None:
+        self.find_leader()
+        self.later(0.0, self._resume)
+        self.later(HEARTBEAT_S * self.world.rng.random(), self._heartbeat)
+
+    @property
+    def is_stopped(self) -> bool:
+        """As its agent sees it."""
+        return self.frozen and not self.busy
+
+    # the script's thread
+
+    def hop(self, action: Any, *args: Any) -> None:
+        """From the script's thread to the keeper's loop."""
+        self.later(self.hop_s(), action, *args)
+
+    def hop_s(self) -> float:
+        """How long it takes until another thread runs."""
+        return 0.00005 + 0.0003 * self.world.rng.random()
+
+    def core_s(self) -> float:
+        """How long it takes until this thread goes on: it may wait for a core while views change."""
+        stalled, self.stalled_s = self.stalled_s, 0.0
+        rng = self.world.rng
+        return stalled or self.hop_s() if rng.random() < 0.95 else 0.1 * rng.random()
+
+    def wake(self) -> None:
+        if self._blocked and not self._woken:
+            self._woken = True
+            self.later(self.hop_s(), self._resume)
+
+    def _resume(self) -> None:
+        self._woken = False
+        self._blocked = False
+        wait = next(self._life, None)
+        if wait is None:
+            self._blocked = True
+        else:
+            self.later(wait, self._resume)
+
+    # the leader
+
+    def report(self) -> None:
+        self.point("status")
+        self.tell(self._status())
+        self.point("status sent")
+
+    def look(self) -> None:
+        """The script holds a view's state, or has caught up with the members."""
+        self.tell_what_was_fed()
+        holds = self.script.steps.holds
+        if holds is not None and holds != self.member.opened:
+            self.feed(machine.StateHeld(holds))
+        else:
+            self.report()
+
+    def tell_what_was_fed(self) -> None:
+        """As keepers do: whenever they look, and for as long as the worker lives."""
+        applied = self.script.steps.position.applied
+        if self.script.steps.follows and applied is not None:
+            self.feed(machine.Fed(applied))
+
+    def _heartbeat(self) -> None:
+        self.tell_what_was_fed()
+        document, follower = self.document, self.following.follower
+        waits = follower.lost and self.member.view is None and self.script.phase is not Phase.DONE
+        if waits and document and follower.is_forsaken(document.view, document.formed, self._reached()):
+            self.exit(EVICTED)
+        self.tell(self._status())
+        self.later(HEARTBEAT_S, self._heartbeat)
+
+    def _status(self) -> WorkerStatus:
+        script, steps, saves = self.script, self.script.steps, self.saves
+        self._sequence += 1
+        follower = self.following.follower if self.following.begun else None
+        is_done = script.phase is Phase.DONE
+        status = status_of(
+            self.member,
+            steps,
+            phase_of(self.member, steps, follower, ready=self._announced, done=is_done),
+            reached=self._reached() if self.member.view is None else (),
+            sequence=self._sequence,
+            pid=self.pid,
+            host=self.host,
+            address=self.id,
+        )
+        return replace(
+            status,
+            cursor=self.simulation.course.cursor(steps.next_step),
+            paused=script.paused,
+            stops=script.stops,
+            saved=saves.saved,
+            unsaved=saves.unsaved,
+            starts_anew=script.starts_anew,
+            unread="" if saves.store.answers else "no answer",
+            read_older=script.read_older,
+            first_step_at=self.first_step_at,
+            done=self._done() if is_done else None,
+        )
+
+    def _reached(self) -> list[WorkerId]:
+        """Workers that answer its probes: not if the network is cut in either direction, nor if they are stopped."""
+        document = self.document
+        places = () if document is None else document.places
+        members = () if document is None or document.view is None else document.view.workers
+        known = {*members, *(place.worker for place in places)}
+        others = [self.simulation.workers[worker] for worker in known - {self.id}]
+        return [o.id for o in others if o.alive and not o.frozen and self.world.is_open(self.host, o.host)]
+
+    def ready(self) -> None:
+        """The script is ready. Begin to follow before the leader hears of it, or it might admit the worker as it is."""
+        self._announced = True
+        self.begin_following()
+        self.report()
+
+    def begin_following(self) -> None:
+        if self.simulation.swarm.follow and self.document is not None:
+            self.following.look(self.document)
+
+    def _done(self) -> Finished:
+        script = self.script
+        cursor = self.simulation.course.cursor(script.steps.next_step)
+        steps, digest = cursor.made(script.steps.next_step), str(script.state)
+        return Finished(steps, digest, digest, {}, TRAINING, cursor=cursor)
+
+    def receive(self, connection: Connection, payload: Any) -> None:
+        if connection is self.uplink:
+            self._hear(for_workers(payload))
+        elif isinstance(payload, Hello):
+            self._greeted_by(connection, payload)
+        elif isinstance(payload, Wish):
+            self.feeds.accept(connection, payload)
+        elif isinstance(connection.label, Label):
+            self.following.hear(connection, payload)
+        else:
+            connection.frames.append(payload)
+            self.wake()
+
+    def lost(self, connection: Connection) -> None:
+        if connection is self.uplink:
+            super().lost(connection)
+        elif isinstance(connection.label, Label):
+            (self.following if connection.label.follower == self.id else self.feeds).lost(connection)
+        elif isinstance(connection.label, tuple):
+            view, peer, _ = key = self._key(connection)
+            if self.links.get(key) is connection:
+                del self.links[key]
+                others = {w: link.peer_of(self).host for (v, w, _), link in self.links.items() if v == view}
+                for other in sorted(
+                    w for w, host in others.items() if w != peer and self.world.is_quiet(self.host, host)
+                ):
+                    self.feed(machine.LinkBroken(view, other, True))
+                self.feed(machine.LinkBroken(view, peer, self.host in connection.silent_at))
+
+    def _key(self, connection: Connection) -> tuple[ViewNumber, WorkerId, bool]:
+        view, dialler, answerer = connection.label
+        return (view, answerer, True) if dialler == self.id else (view, dialler, False)
+
+    def _hear(self, document: Document) -> None:
+        if not self.takes(document):
+            return
+        if self.script.phase is Phase.READY:
+            self.begin_following()
+        self.script.steps.hear(Instructions.of(document))
+        self.saves.news = News(document.save, document.living_members)
+        self.wake()
+        is_outdated = self.script.steps.is_outdated(document.checkpoints)
+        self.feed(machine.DocumentSeen(document, is_outdated, done=self.script.phase is Phase.DONE))
+
+    # the machine
+
+    def sigterm(self) -> None:
+        if self._last_hours.told_at is None:
+            self._last_hours.told_at = self.world.now
+            self._look_at_the_end()
+        self.terminate()
+
+    def _look_at_the_end(self) -> None:
+        now, document, last_hours = self.world.now, self.document, self._last_hours
+        last_hours.look(now, led=self.uplink is not None)
+        last_hours.has_successor = document is not None and has_successor(document, self.id)
+        if self._goes_with:
+            if last_hours.may_end(self._goes_with, document.checkpoints if document else (), now):
+                self.exit(EVICTED)
+        elif last_hours.has_to_save(self.member, now):
+            self.script.steps.must_go = True
+            if self.script.steps.is_held_up:
+                self.feed(machine.GoAlone())
+            self.wake()
+        self.later(LOOK_S, self._look_at_the_end)
+
+    def go(self, checkpoint: str) -> None:
+        """Its state is in there."""
+        self._goes_with = checkpoint
+        self.report()
+
+    def terminate(self) -> None:
+        """SIGTERM, or the document says that it should leave."""
+        if self.script.phase is not Phase.DONE and not self.member.leaving:
+            self.feed(machine.Leave())
+
+    def feed(self, event: Event) -> None:
+        self._events.append(event)
+        if self._handling:
+            return
+        self._handling = True
+        try:
+            while self._events:
+                for effect in self.member.handle(self._events.popleft(), self.world.now):
+                    self._perform(effect)
+        finally:
+            self._handling = False
+        deadline = self.member.deadline
+        if deadline is not None and deadline != self._armed:
+            self.world.at(deadline, self, self._tick, deadline)
+        self._armed = deadline
+
+    def _tick(self, deadline: float) -> None:
+        if self.member.deadline == deadline:
+            self._armed = None
+            self.feed(machine.Tick())
+
+    def _perform(self, effect: Effect) -> None:
+        match effect:
+            case machine.CloseGroup():
+                self._close_group()
+            case machine.Greet(hello, peers):
+                self._hello = hello
+                self.simulation.checks.hello(self, hello)
+                for peer in peers:
+                    self._dial_after(0.0, hello, peer)
+            case machine.OpenGroup(plan):
+                self._open_group(plan)
+            case machine.SendStatus():
+                self.report()
+            case machine.Rest():
+                self.script.steps.ended = True
+                self.wake()
+            case machine.Exit(code, reason):
+                self.world.say(f"{self.name} exits {code}: {reason}")
+                if code == 2:
+                    raise Violation(reason)
+                if "optimizer state" in reason:
+                    self.simulation.checks.gives_up(self)
+                self.exit(code)
+            case _:
+                assert_never(effect)
+
+    def give_way(self, reason: str) -> NoReturn:
+        """The script's thread ends the process."""
+        self.world.say(f"{self.name} gives way: {reason}")
+        self.exit(EVICTED)
+        raise Killed
+
+    def exit(self, code: int) -> None:
+        self.exit_code = code
+        self.simulation.exited(self)
+        self.point("exit")
+
+    # groups and links
+
+    def _close_group(self) -> None:
+        if self.group is not None:
+            self.group.closed = True
+            self.group = None
+            self.wake()
+        self._hello = None
+        view = self.member.view
+        if view is None:
+            return
+        self.following.stop()
+        for key in [k for k in self.links if k[0] < self.member.drops_below]:
+            self.links.pop(key).close(self)
+        position = self.script.steps.close()
+        delay = self.simulation.swarm.freeze_s * self.world.rng.random()
+        if delay:
+            self.later(delay, self._group_closed, view.number, position)
+        else:
+            self._events.append(machine.GroupClosed(position))
+
+    def _group_closed(self, view: ViewNumber, position: Any) -> None:
+        if self.member.view is not None and self.member.view.number == view:
+            self.feed(machine.GroupClosed(position))
+
+    def _dial_after(self, delay: float, hello: Hello, peer: WorkerId) -> None:
+        self.later(delay + self.world.latency(), self._dial, hello, peer)
+
+    def _dial(self, hello: Hello, peer: WorkerId) -> None:
+        if self._hello is not hello:
+            return
+        answers: Process | None = self.simulation.workers.get(peer)
+        assert answers is not None
+        number = hello.view.number
+        connection = self.world.connect(self, answers, (number, self.id, peer))
+        if connection is None:
+            self._dial_after(0.05 + 0.1 * self.world.rng.random(), hello, peer)
+            return
+        self.links[number, peer, True] = connection
+        self.point("hello")
+        connection.send(self, hello)
+        self.point("hello sent")
+        self.feed(machine.HelloDelivered(number, peer))
+
+    def _greeted_by(self, connection: Connection, hello: Hello) -> None:
+        key = (hello.view.number, hello.sender, False)
+        if key in self.links:
+            connection.close(self)
+            return
+        self.links[key] = connection
+        self.feed(machine.HelloReceived(hello))
+
+    def _open_group(self, plan: Plan) -> None:
+        number = plan.view.number
+        others = [w for w in plan.view.workers if w != self.id]
+        missing = [w for w in others for mine in (True, False) if (number, w, mine) not in self.links]
+        if missing:
+            raise Violation(f"{self.name} opens view {number} without its links to {missing}")
+        outgoing = {w: self.links[number, w, True] for w in others}
+        incoming = {w: self.links[number, w, False] for w in others}
+        self.group = Group(plan, outgoing, incoming)
+        self.feeds.drops.forget(plan.view.workers)
+        self.script.steps.offer(plan, self.group)
+        if not plan.alone:
+            self.simulation.checks.opened(self, plan)
+        self.point("opened")
+        self.wake()

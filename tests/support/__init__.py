@@ -1,0 +1,1 @@
+"""Helpers that the tests of the core and of the plugins share."""

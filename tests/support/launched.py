@@ -1,0 +1,146 @@
+"""Jobs that `orch run --on ENGINE` starts, on hosts that are network namespaces: see :mod:`orch_core.testing.netns`.
+
+All hosts share the file system. The command is typed on the first of them, and the engine reaches the others.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Self
+
+from orch_core.testing.live import HANG_S, POLL_S
+from orch_core.testing.netns import Host
+
+ORCH = [sys.executable, "-m", "orch_core.cli.main"]
+JOB = "far"
+
+#: Makes 20 steps a second, as many as it is told.
+SCRIPT = """
+import sys, time
+import torch
+from torch.utils.data import TensorDataset
+import orch_core as orch
+
+run = orch.init()
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+run.prepare(model, optimizer)
+print("hello")
+for epoch in run.epochs(int(sys.argv[1]) // 100):
+    for batch in run.batches(TensorDataset(torch.ones(400, 4)), batch_size=4):
+        for (x,) in batch:
+            loss = model(x).square().mean()
+            run.log(loss=loss)
+            loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        time.sleep(0.05)
+"""
+
+#: `orch status --json` for each line that it reads: without a start each time.
+ASK = f"""
+import json, sys
+from orch_core.agent import folder
+from orch_core.cli.commands.status import read
+from orch_core.contracts.errors import OrchError
+for _ in sys.stdin:
+    try:
+        print(json.dumps(read(folder.find(folder.home(), {JOB!r}))), flush=True)
+    except OrchError:
+        print("null", flush=True)
+"""
+
+Status = dict[str, Any]
+
+
+class Launched:
+    """A context manager: the command is ended with it. Its hosts have to be closed by who has made them."""
+
+    def __init__(self, host: Host, folder: Path, environment: Mapping[str, str] = os.environ) -> None:
+        self.folder, self._host = folder, host
+        self._env = {**environment, "OMP_NUM_THREADS": "1"}
+        (folder / "train.py").write_text(SCRIPT)
+        self._command: subprocess.Popen[bytes] | None = None
+        self._asker: subprocess.Popen[str] | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for process in (self._command, self._asker):
+            if process is not None:
+                process.kill()
+                process.communicate()
+
+    def start(self, *options: str, steps: int = 100_000) -> None:
+        """`orch run --on ...`."""
+        self.start_script(*options, "train.py", str(steps))
+
+    def start_script(self, *words: str) -> None:
+        """The same with a script of the caller's. `words`: options, its path, and its arguments."""
+        with (self.folder / "out").open("ab") as out:
+            self._command = self._host.popen(
+                [*ORCH, "run", "--job", JOB, *words],
+                cwd=self.folder,
+                env=self._env,
+                stdout=out,
+                stderr=subprocess.STDOUT,
+            )
+
+    def signal(self, number: signal.Signals) -> int:
+        """To the command; returns its exit code."""
+        assert self._command is not None
+        self._command.send_signal(number)
+        return self.end()
+
+    def end(self) -> int:
+        """Wait for it."""
+        assert self._command is not None
+        return self._command.wait(HANG_S)
+
+    def orch(self, *words: str) -> str:
+        """What `orch WORDS --job` prints where the job was started."""
+        return self.run(*ORCH, *words, "--job", JOB)
+
+    def run(self, *words: str) -> str:
+        """What any command prints there."""
+        command = self._host.popen(
+            words, cwd=self.folder, env=self._env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+        return str(command.communicate(timeout=HANG_S)[0])
+
+    def wait_for(self, truth: Callable[[Status], object]) -> Status:
+        """Until `orch status` says so."""
+        deadline = time.monotonic() + HANG_S
+        while time.monotonic() < deadline:
+            if (status := self._ask()) and truth(status):
+                return status
+            time.sleep(POLL_S)
+        raise AssertionError(f"it never came about: {self.output()[-5000:]}")
+
+    def _ask(self) -> Status | None:
+        if self._asker is None:
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+            self._asker = self._host.popen(
+                [sys.executable, "-c", ASK], cwd=self.folder, env=self._env, text=True, **pipes
+            )
+        assert self._asker.stdin is not None
+        assert self._asker.stdout is not None
+        self._asker.stdin.write("\n")
+        self._asker.stdin.flush()
+        status: Status | None = json.loads(self._asker.stdout.readline())
+        return status
+
+    def output(self) -> str:
+        return (self.folder / "out").read_text(errors="replace")
+
+
+def members(status: Status) -> Sequence[str]:
+    """Of the present view, if it is formed."""
+    view = status["view"]
+    return [one["worker"] for one in view["members"]] if view and status["formed"] == view["number"] else []

@@ -1,0 +1,223 @@
+"""The process from which :mod:`tests.support.warm` forks others.
+
+It has one thread and no connection, like the nursery of a job (:mod:`orch_core.worker.fork_server`), whose way to fork it
+shares: the new process is a child of the one that has asked.
+"""
+
+import atexit
+import ctypes
+import fcntl
+import gc
+import io
+import json
+import multiprocessing.process
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from pathlib import Path
+from types import TracebackType
+from typing import Any, NoReturn
+
+from orch_core.local import proc
+from orch_core.testing import netns
+from orch_core.testing.parent import end_with_parent
+from orch_core.worker import fork_server
+from orch_core.worker import main as worker_main
+from tests.support import warm
+
+#: What orch's processes and most scripts import, if it is there.
+IMPORTED = (
+    *(
+        "orch_core.agent.agent",
+        "orch_core.cli.commands.run",
+        "orch_core.cli.output.display",
+        "orch_core.coordinator.main",
+    ),
+    *("orch_consensus_raft", "orch_sync_allreduce", "orch_checkpoint_local"),
+)
+UNFLUSHED = 120  # Python's exit code if its output cannot be written
+
+
+def enter() -> NoReturn:
+    """As a process of its own, and in each one that is forked."""
+    control = socket.socket(fileno=int(sys.argv[1]))
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # Ctrl-C is for who is forked
+    fork_server.import_optimizers()
+    for name in IMPORTED:
+        import_module(name)
+    gc.collect()
+    gc.freeze()
+    control.send(fork_server.unfit().encode() or b"ready")
+    run(serve(control))
+
+
+def serve(control: socket.socket) -> Sequence[str]:
+    """Fork one process after the other until nobody can ask any more. Returns in each of them, with its command."""
+    while True:
+        data, fds, _, _ = socket.recv_fds(control, 16, 64, socket.MSG_CMSG_CLOEXEC)
+        if not data:
+            os._exit(0)
+        if fork_server.clone() == 0:
+            control.close()
+            return _become(fds)
+        for fd in fds:
+            os.close(fd)
+
+
+def run(command: Sequence[str]) -> NoReturn:
+    """Do and end as Python does with these arguments."""
+    safe = command[1] == "-P"
+    _set_flags(safe_path=safe, utf8_mode=int(os.environ.get("PYTHONUTF8", sys.flags.utf8_mode)))
+    sys.orig_argv = list(command)
+    code = 0
+    try:
+        program = worker_main.program(command[1 + safe :])
+        sys.modules["__main__"].__annotations__ = {}
+        if safe:
+            del sys.path[0]
+        program()
+    except SystemExit as error:
+        code = _code_of(error)
+    except BaseException as error:  # noqa: BLE001 - the edge of the program
+        error.__traceback__ = _below(error.__traceback__, 2)
+        sys.excepthook(type(error), error, error.__traceback__)
+        code = -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
+    _end(code)
+
+
+def _end(code: int) -> NoReturn:
+    """`code`: a signal's number if it is negative. Python's objects are not taken apart: that would copy the memory
+    that this process shares with the template, which costs more than all the rest."""
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except (OSError, ValueError):
+            code = UNFLUSHED
+    if code < 0:
+        signal.signal(-code, signal.SIG_DFL)
+        os.kill(os.getpid(), -code)
+    os._exit(code)
+
+
+def _code_of(error: SystemExit) -> int:
+    if error.code is None or isinstance(error.code, int):
+        return (error.code or 0) & 0xFF
+    print(error.code, file=sys.stderr)
+    return 1
+
+
+def _below(trace: TracebackType | None, frames: int) -> TracebackType | None:
+    """Without the outermost frames, which are ours."""
+    return trace if trace is None or frames == 0 else _below(trace.tb_next, frames - 1)
+
+
+def _become(fds: Sequence[int]) -> Sequence[str]:
+    """In the new process: be what the order says. Returns the command."""
+    written, folder, *others = fds
+    os.fchdir(folder)
+    os.close(folder)
+    with open(written, "rb") as file:
+        file.seek(0)
+        order = warm.Order(**json.load(file))
+    told = _place(others, order.numbers)
+    if order.ends_with_parent:
+        end_with_parent()
+    if os.getppid() != order.parent:
+        os._exit(1)
+    if order.network:
+        netns.enter(order.network)
+    if order.leads_session:
+        os.setsid()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+    if order.starts_jobs:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        if os.fork() == 0:
+            ours.close()
+            os.close(told)
+            return _serve_parent(theirs, order)
+        theirs.close()
+        warm.install(warm.Template(ours))
+    fork_server.adapt(order.environment)
+    _show(order)
+    _open_streams(order.environment)
+    fork_server.renew()
+    multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # type: ignore[attr-defined]
+    os.write(told, str(os.getpid()).encode())
+    os.close(told)
+    return order.command
+
+
+def _place(fds: Sequence[int], numbers: Sequence[int]) -> int:
+    """Give descriptors their numbers. Returns the first one, which has none."""
+    least = max(numbers) + 1
+    told, *given = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, least) for fd in fds]
+    for fd in fds:
+        os.close(fd)
+    for fd, number in zip(given, numbers, strict=True):
+        os.dup2(fd, number)
+        os.close(fd)
+    return told
+
+
+def _serve_parent(control: socket.socket, order: warm.Order) -> Sequence[str]:
+    """Be the template of the parent alone. Nothing shows that it belongs to a job."""
+    os.setsid()
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for number in order.numbers:
+        os.dup2(nothing, number)
+    os.close(nothing)
+    return serve(control)
+
+
+def _show(order: warm.Order) -> None:
+    """Write what /proc/PID/cmdline and environ show. The environment moves first: it has lain there until now."""
+    for name, value in os.environ.items():
+        os.putenv(name, value)
+    numbers = proc.fields(Path("/proc/self/stat").read_bytes())[proc.ARGUMENTS]
+    arguments, arguments_end, environment, environment_end = map(int, numbers)
+    fork_server.write_words(arguments, arguments_end, order.command)
+    fork_server.write_words(environment, environment_end, [f"{k}={v}" for k, v in order.environment.items()])
+
+
+def _open_streams(environment: Mapping[str, str]) -> None:
+    """Standard input, output and errors, as a start of Python opens them."""
+    encoding, _, errors = environment.get("PYTHONIOENCODING", "").partition(":")
+    unbuffered = bool(environment.get("PYTHONUNBUFFERED"))
+    for number, name in enumerate(("stdin", "stdout", "stderr")):
+        old = getattr(sys, name)
+        buffering = 0 if number and unbuffered else -1
+        file: Any = open(number, "wb" if number else "rb", buffering, closefd=False)  # noqa: SIM115
+        getattr(file, "raw", file).name = f"<{name}>"
+        stream: Any = io.TextIOWrapper(
+            file,
+            encoding or old.encoding,
+            old.errors if number == 2 else errors or old.errors,
+            newline="\n",
+            line_buffering=not unbuffered and (file.isatty() or number == 2),
+            write_through=unbuffered,
+        )
+        stream.mode = "w" if number else "r"
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
+
+
+def _set_flags(**flags: int) -> None:
+    """Python has no way to change them, but passes them on to the processes that it starts."""
+    names = type(sys.flags).__match_args__
+    for name, value in flags.items():
+        place = ctypes.c_ssize_t(names.index(name))
+        held = ctypes.py_object(value)
+        ctypes.pythonapi.Py_IncRef(held)
+        ctypes.pythonapi.PyStructSequence_SetItem(ctypes.py_object(sys.flags), place, held)
+
+
+if __name__ == "__main__":
+    from tests.support.template import enter as _enter  # not from __main__, which will be the program's
+
+    _enter()

@@ -1,0 +1,192 @@
+"""orch's programs and training scripts start in milliseconds where tests start them, instead of seconds.
+
+Importing torch and making the first optimizer costs four seconds of CPU, and a run of all tests starts some hundred
+processes that need them. After :func:`install`, ``subprocess`` forks such a process from a *template* that has imported
+everything already (:mod:`tests.support.template`). Everything else starts as ever, and so does everything while
+`cold` is set.
+
+The process is a child of the one that asks, with the arguments, environment, descriptors and working directory that it
+has asked for, and /proc shows the same of it, too: neither the tests nor the product can tell the difference.
+``tests/testing/test_warm.py`` compares the two ways to start. An `orch run` that is forked has a template of its own,
+from which it starts its coordinators and its nursery.
+"""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from orch_core.agent.spawn import exec_child
+from orch_core.agent.spawn.environment import LARGE_MODELS
+from orch_core.local.shared_memory import memory_file
+from orch_core.testing.parent import end_with_parent
+
+NAME = "tests.support.template"
+ROOM = 16384  # bytes for the environment of any process, and a quarter of it for its arguments
+COMMAND = "orch_core.cli.main"
+MODULES = (COMMAND, "orch_core.coordinator.main", "orch_core.worker.main", "orch_core.worker.fork_server_start")
+STARTS_JOBS = ("run", "agent", "worker")  # verbs of the command
+
+#: What libraries and Python itself read only when a process begins, so that it is the template's for all.
+SETTLED = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", "GLIBC_TUNABLES": LARGE_MODELS}
+#: What the template sets up in each process.
+ADAPTED = ("PYTHONIOENCODING", "PYTHONUNBUFFERED", "PYTHONUTF8")
+
+cold = False  # whether everything starts as it does for users
+
+
+@dataclass(frozen=True, slots=True)
+class Order:
+    """One process. Its descriptors travel beside it."""
+
+    command: Sequence[str]  # as it would be executed
+    environment: Mapping[str, str]
+    numbers: Sequence[int]  # of the descriptors
+    parent: int
+    leads_session: bool
+    ends_with_parent: bool
+    network: str = ""  # the file of another network namespace
+
+    @property
+    def starts_jobs(self) -> bool:
+        """Whether it gets a template of its own."""
+        return COMMAND in self.command and any(verb in self.command for verb in STARTS_JOBS)
+
+
+class Template:
+    """The process that is forked. It starts when it is first needed, because most tests need none, and ends when nobody
+    can ask it any more."""
+
+    def __init__(self, control: socket.socket | None = None) -> None:
+        """`control`: of one that runs already."""
+        self._control = control
+        self._process: subprocess.Popen[bytes] | None = None
+        self._environment = {k: v for k, v in os.environ.items() if k != "PYTEST_CURRENT_TEST"} | SETTLED
+
+    def fits(self, environment: Mapping[str, str]) -> bool:
+        """Whether a process with this environment can be forked."""
+        if sum(len(os.fsencode(k + v)) + 2 for k, v in environment.items()) > ROOM:
+            return False
+        if any(environment.get(name, value) != value for name, value in SETTLED.items()):
+            return False
+        names = {n for n in environment.keys() | self._environment.keys() if n.startswith(("PYTHON", "LD_"))}
+        return all(environment.get(n) == self._environment.get(n) for n in names - SETTLED.keys() - set(ADAPTED))
+
+    def fork(self, order: Order, folder: str, given: Sequence[int]) -> int:
+        """The pid of a new child of this process, which runs already. `given`: its descriptors."""
+        if self._control is None:
+            self._start()
+        assert self._control is not None
+        there = os.open(folder, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        written = memory_file("order")  # an environment may be larger than any message
+        ours, theirs = socket.socketpair()
+        try:
+            os.write(written, json.dumps(asdict(order)).encode())
+            with ours:
+                with theirs:
+                    socket.send_fds(self._control, [b"fork"], [written, there, theirs.fileno(), *given])
+                said = ours.recv(32)
+        finally:
+            os.close(written)
+            os.close(there)
+        if not said:
+            raise OSError(f"{' '.join(order.command)} could not be forked")
+        return int(said)
+
+    def close(self) -> None:
+        """End it. Idempotent."""
+        if self._process is not None and self._control is not None:
+            self._control.close()
+            self._process.wait()
+            self._process = self._control = None
+
+    def _start(self) -> None:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", NAME, str(theirs.fileno()), " " * (ROOM // 4)],
+                env={**self._environment, "ROOM": " " * ROOM},
+                stdin=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+            )
+        self._control = ours
+        if (said := ours.recv(1024)) != b"ready":
+            raise OSError(f"no process can be forked: {said.decode() or 'the template has ended'}")
+
+
+class Popen(subprocess.Popen[Any]):
+    """As its base, but for how the process is made."""
+
+    def _execute_child(
+        self, args: Any, executable: Any, preexec_fn: Any, close_fds: Any, pass_fds: Any, cwd: Any, env: Any, *rest: Any
+    ) -> None:
+        """Where :mod:`subprocess` makes the process. What leads to it and follows, pipes and waiting, is unchanged."""
+        _, _, shell, *pipes, _, gid, gids, uid, umask, leads_session, group = rest
+        network, words = _on_host([os.fsdecode(word) for word in (args if isinstance(args, list | tuple) else [args])])
+        command, is_launched = _unwrapped(words)
+        environment = os.environ if env is None else env
+        plain = (executable, shell, gid, gids, uid, umask, group) == (None, False, None, None, None, -1, -1)
+        known = plain and close_fds and preexec_fn in (None, end_with_parent) and is_ours(command)
+        if cold or not known or not _template.fits(environment):
+            options = (executable, preexec_fn, close_fds, pass_fds, cwd, env)
+            super()._execute_child(args, *options, *rest)  # type: ignore[misc]
+            return
+        order = Order(
+            command,
+            dict(environment),
+            [0, 1, 2, *pass_fds],
+            os.getpid(),
+            leads_session,
+            is_launched or preexec_fn is not None,
+            network,
+        )
+        given = [number if pipe == -1 else pipe for number, pipe in enumerate((pipes[0], pipes[3], pipes[5]))]
+        self.pid = _template.fork(order, cwd or ".", [*given, *pass_fds])
+        self._child_created = True
+        self._close_pipe_fds(*pipes)  # type: ignore[attr-defined]
+
+
+def is_ours(command: Sequence[str]) -> bool:
+    """A program of orch, or a script."""
+    match command:
+        case [sys.executable, "-m", module, *_] | [sys.executable, "-P", "-m", module, *_]:
+            return module in MODULES
+        case [sys.executable, script, *_]:
+            return script.endswith(".py")
+    return False
+
+
+def _on_host(command: list[str]) -> tuple[str, list[str]]:
+    """The network namespace in which :class:`~orch_core.testing.netns.Host` starts a program, and that program."""
+    match command:
+        case ["nsenter", network, "--", *program] if network.startswith("--net="):
+            return network.removeprefix("--net="), program
+    return "", command
+
+
+def _unwrapped(command: list[str]) -> tuple[list[str], bool]:
+    """The program that is to run, and whether :mod:`orch_core.agent.spawn.exec_child` is to execute it. That only prepares the
+    process, as the template does, too."""
+    match command:
+        case [sys.executable, "-I", "-S", exec_child.__file__, _, _, _, *program]:
+            return program, True
+    return command, False
+
+
+def install(template: Template | None = None) -> None:
+    """From now on this process starts what it can in this way."""
+    global _template
+    _template = template or Template()
+    subprocess.Popen = Popen  # type: ignore[misc]
+
+
+def close() -> None:
+    """End the template."""
+    _template.close()
+
+
+_template = Template()

@@ -1,0 +1,532 @@
+"""A checkpoint that a changed script reads: what is set now counts, the rest goes on, what does not fit is named."""
+
+import json
+from collections import defaultdict
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler
+
+from orch_core.contracts.cluster_state import Training
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import Step
+from orch_core.dataplane.wire.group import Blob
+from orch_core.worker.checkpoint.storage_format import Stored
+from orch_core.worker.resume.adapt_state import fitted
+from orch_core.worker.resume.initial_options import options_of
+from orch_core.worker.state.capture import Start, capture, install
+from orch_core.worker.state.history import History
+from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.snapshot import Snapshot
+
+
+def net():
+    torch.manual_seed(1)
+    return nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Linear(6, 2))
+
+
+class Job:
+    """A script's objects, from where its loops begin."""
+
+    def __init__(self, *objects, **kept):
+        self.prepared = Prepared()
+        for obj in filter(None, objects):
+            self.prepared.add(obj)
+        for name, obj in kept.items():
+            self.prepared.keep(name, obj)
+        self.prepared.close()
+        self.options = options_of(self.prepared)
+        self.model, self.optimizer, *self.schedulers = objects
+
+    def train(self, steps):
+        for step in range(steps):
+            torch.manual_seed(step)
+            self.model(torch.randn(8, 4, dtype=self.model[0].weight.dtype)).pow(2).sum().backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            for scheduler in self.schedulers:
+                scheduler.step()
+        return self
+
+    def save(self, **facts):
+        """Its checkpoint, as it is read again."""
+        blob = capture(self.prepared, Start.of(self.prepared)).blob()
+        names = [*self.prepared.names, *(buffer.name for buffer in self.prepared.buffers)]
+        tensors = [tensor.clone() for tensor in blob.tensors]
+        snapshot = Snapshot(
+            step=Step(3),
+            history=History(Cursor(2, epoch=1), ((0, 2),), Training(3, 20, 10), means={}),
+            cut_order=0, saves=1, decision=None, over="", inexact="", totals={},
+            heads=(), state=Blob(json.loads(json.dumps(blob.header)), tensors), strategy=Blob({"kinds": []}),
+        )  # fmt: skip
+        about = {"models": self.prepared.layout(), "options": self.options, **facts}
+        about = {key: value for key, value in json.loads(json.dumps(about)).items() if value is not None}
+        return Stored("1-step-3", about, snapshot, dict(zip(names, tensors, strict=False)))
+
+    def resume(self, stored):
+        """What is told about it."""
+        resumed = fitted(self.prepared, stored)
+        told = resumed.remarks(self.prepared)
+        install(self.prepared, resumed.state)
+        return told
+
+    @property
+    def digests(self):
+        return capture(self.prepared, Start.of(self.prepared)).digests()
+
+
+OPTIMIZERS = {
+    "Adadelta": {}, "Adafactor": {}, "Adagrad": {}, "Adam": {"amsgrad": True}, "AdamW": {}, "Adamax": {}, "ASGD": {},
+    "NAdam": {}, "RAdam": {}, "RMSprop": {"momentum": 0.5, "centered": True}, "Rprop": {}, "SGD": {"momentum": 0.9},
+}  # fmt: skip
+
+
+class Decay:
+    """A factor for LambdaLR, which keeps such an object's attributes in its state."""
+
+    def __init__(self):
+        self.factor = 1.0
+
+    def __call__(self, step):
+        self.factor *= 0.9
+        return self.factor
+
+
+def test_a_schedule_that_counts_its_calls_is_called_by_its_steps_only():
+    def job():
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        return Job(model, optimizer, lr_scheduler.LambdaLR(optimizer, Decay()))
+
+    model = net()
+    stored = job().train(3).save()
+    resumed = job()
+    assert resumed.resume(stored) == []
+    assert resumed.train(2).optimizer.param_groups[0]["lr"] == pytest.approx(0.9**6)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+def test_an_unchanged_script_goes_on_with_the_same_bits(kind, dtype):
+    def job():
+        model = net().to(dtype)
+        return Job(model, getattr(torch.optim, kind)(model.parameters(), lr=0.01, **OPTIMIZERS[kind]))
+
+    before, after = job().train(3), job()
+    assert after.resume(before.save()) == []
+    assert after.digests == before.digests
+    assert after.train(2).digests == before.train(2).digests
+
+
+def sgd(rate=0.1, make_scheduler=None, groups=lambda model: model.parameters(), **options):
+    model = net()
+    optimizer = torch.optim.SGD(groups(model), lr=rate, **{"momentum": 0.9, **options})
+    return Job(model, optimizer, *([make_scheduler(optimizer)] if make_scheduler else []))
+
+
+class TestOptions:
+    def test_what_the_script_sets_otherwise_counts_and_is_told(self):
+        before, after = sgd(0.1, weight_decay=0.5).train(3), sgd(0.01, weight_decay=0.5)
+        before.optimizer.param_groups[0]["weight_decay"] = 0.25  # the script's loop does so after some steps
+        told = after.resume(before.save())
+        assert told == ["SGD goes on with lr 0.01, as your script sets it now; the checkpoint has 0.1"]
+        assert [after.optimizer.param_groups[0][key] for key in ("lr", "weight_decay", "momentum")] == [0.01, 0.25, 0.9]
+        assert after.optimizer.state[after.model[0].weight]["momentum_buffer"].count_nonzero()
+
+    def test_an_older_checkpoint_says_that_its_options_stay(self):
+        before, after = sgd(0.1).train(3), sgd(0.01)
+        [told] = after.resume(before.save(options=None))
+        assert "another learning rate" in told
+        assert after.optimizer.param_groups[0]["lr"] == 0.1
+
+    def test_an_option_that_is_new_in_pytorch_has_the_value_of_the_class(self):
+        """So are checkpoints that were written with torch 2.6."""
+
+        def job():
+            model = net()
+            return Job(model, torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0.5))
+
+        before, after = job().train(3), job()
+        (group,) = before.optimizer.param_groups
+        is_decoupled = group.pop("decoupled_weight_decay")
+        stored = before.save(options=None)
+        group["decoupled_weight_decay"] = is_decoupled
+        after.resume(stored)
+        assert after.train(2).digests == before.train(2).digests
+
+    def test_adam_that_is_now_adamw_decays_as_adamw(self):
+        def job(kind):
+            model = net()
+            return Job(model, kind(model.parameters(), lr=0.01, weight_decay=0.5))
+
+        before, after = job(torch.optim.Adam).train(3), job(torch.optim.AdamW)
+        after.resume(before.save())
+        assert after.optimizer.param_groups[0]["decoupled_weight_decay"]
+        assert after.optimizer.state[after.model[0].weight]["step"] == 3
+
+    def test_hooks_and_setstate_of_the_optimizer_apply(self):
+        class Second(torch.optim.SGD):
+            def __setstate__(self, state):
+                super().__setstate__(state)
+                for held in self.state.values():
+                    held.setdefault("since", 3)
+
+        model = net()
+        after, seen = Job(model, Second(model.parameters(), lr=0.1, momentum=0.9)), []
+        after.optimizer.register_load_state_dict_pre_hook(lambda _, state: seen.append(len(state["state"])))
+        after.resume(sgd().train(3).save())
+        assert seen == [6]
+        assert {held["since"] for held in after.optimizer.state.values()} == {3}
+
+    def test_a_rate_that_is_set_in_the_epoch_before_its_batches_is_told_about(self):
+        before, after = sgd(0.1).train(3), sgd(0.1)
+        resumed = fitted(after.prepared, before.save())
+        assert resumed.remarks(after.prepared) == []
+        after.optimizer.param_groups[0]["lr"] = 0.02
+        [told] = resumed.remarks(after.prepared)
+        assert "lr 0.1, as in the checkpoint, until your script sets it again (it has just set 0.02)" in told
+
+    def test_a_new_rate_may_be_set_anew_in_each_epoch(self):
+        before, after = sgd(0.1).train(3), sgd(0.01)
+        before.optimizer.param_groups[0]["lr"] = 0.05
+        resumed = fitted(after.prepared, before.save())
+        after.optimizer.param_groups[0]["lr"] = 0.005  # in the epoch, before its batches
+        told = resumed.remarks(after.prepared)
+        install(after.prepared, resumed.state)
+        assert told == ["SGD goes on with lr 0.005, as your script sets it now; the checkpoint has 0.05"]
+        assert after.optimizer.param_groups[0]["lr"] == 0.005
+
+    def test_an_optimizer_with_a_state_dict_of_its_own_gets_that_back(self):
+        class Counting(torch.optim.SGD):
+            steps = 0
+
+            def step(self, closure=None):
+                self.steps += 1
+                return super().step(closure)
+
+            def state_dict(self):
+                return {**super().state_dict(), "steps": self.steps}
+
+            def load_state_dict(self, state):
+                self.steps = state["steps"]
+                super().load_state_dict({key: value for key, value in state.items() if key != "steps"})
+
+        def job(rate):
+            model = net()
+            return Job(model, Counting(model.parameters(), lr=rate, momentum=0.9))
+
+        before, after, other = job(0.1).train(3), job(0.1), job(0.01)
+        assert after.resume(before.save()) == []
+        assert after.train(2).digests == before.train(2).digests
+        assert other.resume(before.save()) == [
+            "Counting goes on with lr 0.01, as your script sets it now; the checkpoint has 0.1"
+        ]
+        assert (other.optimizer.steps, other.optimizer.param_groups[0]["lr"]) == (5, 0.01)
+
+    def test_the_scripts_objects_are_only_tried_out(self):
+        before, after = sgd(0.1, COSINE).train(3), sgd(0.01, COSINE)
+        digests = after.digests
+        fitted(after.prepared, before.save())
+        assert after.digests == digests
+
+
+def cosine(steps):
+    return lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, steps)
+
+
+def falling(steps):
+    return lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: max(0.0, 1 - step / steps))
+
+
+def one_cycle(rate):
+    return lambda optimizer: lr_scheduler.OneCycleLR(optimizer, rate, total_steps=40)
+
+
+def warm(steps):
+    return lambda optimizer: lr_scheduler.SequentialLR(
+        optimizer,
+        [lr_scheduler.LinearLR(optimizer, total_iters=steps), lr_scheduler.ExponentialLR(optimizer, 0.9)],
+        [steps],
+    )
+
+
+def chained(gamma):
+    return lambda optimizer: lr_scheduler.ChainedScheduler(
+        [lr_scheduler.ExponentialLR(optimizer, gamma), lr_scheduler.StepLR(optimizer, 4)]
+    )
+
+
+COSINE = cosine(20)
+
+
+class TestSchedules:
+    @pytest.mark.parametrize(
+        ("old", "new"),
+        [
+            ((0.1, COSINE), (0.01, COSINE)),
+            ((0.1, cosine(10)), (0.1, cosine(30))),  # it had come to zero, and trains on
+            ((0.1, falling(10)), (0.1, falling(30))),
+            ((0.1, one_cycle(1.0)), (0.1, one_cycle(0.5))),
+            ((0.1, warm(3)), (0.1, warm(12))),
+            ((0.1, chained(0.9)), (0.1, chained(0.8))),
+            ((0.1, COSINE), (0.1, falling(30))),
+            ((0.1, COSINE), (0.1, None)),
+        ],
+    )
+    def test_after_a_change_the_rate_is_that_of_a_run_that_always_had_the_new_schedule(self, old, new):
+        before, after, always = sgd(*old).train(10), sgd(*new), sgd(*new).train(10)
+        told = after.resume(before.save())
+        assert any("SGD goes on with lr" in sentence for sentence in told)
+        for _ in range(5):
+            assert after.optimizer.param_groups[0]["lr"] == always.optimizer.param_groups[0]["lr"]
+            assert after.optimizer.param_groups[0]["momentum"] == always.optimizer.param_groups[0]["momentum"]
+            after.train(1)
+            always.train(1)
+
+    @pytest.mark.parametrize("schedule", [COSINE, falling(30), one_cycle(1.0), warm(3), chained(0.9)])
+    def test_an_unchanged_one_goes_on_with_the_same_bits(self, schedule):
+        before, after = sgd(0.1, schedule).train(7), sgd(0.1, schedule)
+        before.optimizer.param_groups[0]["lr"] *= 0.5  # the script's loop does so after some steps
+        assert after.resume(before.save()) == []
+        assert after.train(4).digests == before.train(4).digests
+
+    def test_a_new_one_begins_at_its_beginning(self):
+        before, after = sgd(0.1).train(5), sgd(0.1, warm(6))
+        told = after.resume(before.save())
+        assert after.optimizer.param_groups[0]["lr"] == pytest.approx(0.1 / 3)
+        assert "after 0 steps" in told[0]
+
+    def test_one_that_waits_for_a_plateau_keeps_what_it_has_seen(self):
+        def job(patience):
+            model = net()
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+            made = Job(model, optimizer, lr_scheduler.ReduceLROnPlateau(optimizer, patience=patience))
+            (made.scheduler,), made.schedulers = made.schedulers, []
+            return made
+
+        before, after = job(2).train(3), job(5)
+        for loss in (3.0, 2.0, 2.5):
+            before.scheduler.step(loss)
+        told = after.resume(before.save())
+        assert told == ["ReduceLROnPlateau 0 goes on with patience 5, as your script sets it now; the checkpoint has 2"]
+        assert (after.scheduler.best, after.scheduler.num_bad_epochs, after.scheduler.patience) == (2.0, 1, 5)
+
+
+def halves(model):
+    return [{"params": model[0].parameters()}, {"params": [*model[1].parameters(), *model[2].parameters()]}]
+
+
+class TestGroups:
+    def test_a_new_one_stays_and_begins_anew(self):
+        before = sgd(groups=lambda model: model[0].parameters()).train(3)
+        after = sgd(
+            groups=lambda model: [{"params": model[0].parameters()}, {"params": model[2].parameters(), "lr": 0.5}]
+        )
+        assert after.resume(before.save()) == ["SGD has the parameter groups that your script makes now"]
+        assert [group["lr"] for group in after.optimizer.param_groups] == [0.1, 0.5]
+        assert {*after.optimizer.state} == {*after.model[0].parameters()}
+        after.train(1)
+        assert {*after.optimizer.state} == {*after.model[0].parameters(), *after.model[2].parameters()}
+
+    def test_an_older_checkpoint_with_a_schedule_may_get_new_ones_too(self):
+        before, after = (sgd(0.1, COSINE, groups) for groups in (lambda m: m.parameters(), lambda m: halves(m)))
+        after.resume(before.train(3).save(options=None))
+        assert len({group["lr"] for group in after.train(1).optimizer.param_groups}) == 1
+
+    def test_state_follows_its_parameter_into_another_group(self):
+        before = sgd().train(3)
+        after = sgd(
+            groups=lambda model: [
+                {"params": [p for p in model.parameters() if p.dim() == 1], "weight_decay": 0.0},
+                {"params": [p for p in model.parameters() if p.dim() > 1], "weight_decay": 0.5},
+            ]
+        )
+        after.resume(before.save())
+        for mine, its in zip(after.model.parameters(), before.model.parameters(), strict=True):
+            held, kept = (job.optimizer.state[p] for job, p in ((after, mine), (before, its)))
+            assert held["momentum_buffer"].equal(kept["momentum_buffer"])
+        assert [group["weight_decay"] for group in after.optimizer.param_groups] == [0.0, 0.5]
+
+    def test_one_that_the_loop_has_added_is_there_again(self):
+        before, after = (sgd(groups=lambda model: model[0].parameters()) for _ in range(2))
+        before.optimizer.add_param_group({"params": before.model[2].parameters(), "lr": 0.5})
+        assert after.resume(before.train(3).save()) == []
+        assert after.train(2).digests == before.train(2).digests
+
+
+class Trunk(nn.Module):
+    def __init__(self, *names):
+        super().__init__()
+        for name in names:
+            self.add_module(name, nn.Linear(3, 3))
+
+    def forward(self, x):
+        return x
+
+
+class TestModels:
+    @pytest.mark.parametrize("wrap", [nn.DataParallel, lambda model: torch.compile(model, backend="eager")])
+    @pytest.mark.parametrize("wrapped_first", [True, False])
+    def test_a_wrapper_may_come_or_go(self, wrap, wrapped_first):
+        def job(*, wrapped):
+            model = net()
+            return Job(wrap(model) if wrapped else model, torch.optim.AdamW(model.parameters(), lr=0.01))
+
+        before, after = job(wrapped=wrapped_first), job(wrapped=not wrapped_first)
+        with torch.no_grad():
+            for parameter in before.prepared.parameters:
+                parameter.grad = torch.ones_like(parameter)
+        before.optimizer.step()
+        assert after.resume(before.save()) == []
+        assert after.digests == before.digests
+
+    def test_parameters_have_names_and_no_order(self):
+        before, after = Trunk("one", "two"), Trunk("two", "one")
+        Job(after, torch.optim.SGD(after.parameters())).resume(Job(before, torch.optim.SGD(before.parameters())).save())
+        assert after.one.weight.equal(before.one.weight)
+        assert after.two.weight.equal(before.two.weight)
+
+    def test_a_layer_that_the_script_freezes_now_is_frozen(self):
+        before, model = sgd().train(2), net()
+        model[0].requires_grad_(False)
+        told = Job(model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)).resume(before.save())
+        assert told == ["0.weight is frozen now, as your script sets it (and 1 more)"]
+        assert [parameter.requires_grad for parameter in model.parameters()] == [False, False, True, True, True, True]
+
+    def test_one_that_the_loop_has_frozen_stays_frozen(self):
+        before, after = sgd().train(2), sgd()
+        before.model[0].requires_grad_(False)
+        assert after.resume(before.save()) == []
+        assert not after.model[0].weight.requires_grad
+
+    def test_a_buffer_that_no_state_dict_has_is_the_scripts_if_it_makes_another_one(self):
+        def job(value):
+            model = net()
+            model.register_buffer("scratch", torch.full((2,), value), persistent=False)
+            return Job(model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
+
+        before, same, other = job(1.0), job(1.0), job(2.0)
+        before.model.scratch += 5  # as training does
+        same.resume(before.save())
+        other.resume(before.save())
+        assert (same.model.scratch.tolist(), other.model.scratch.tolist()) == ([6, 6], [2, 2])
+        assert sgd().resume(before.save()) == []
+
+    def test_a_constant_buffer_stays_the_checkpoints_and_that_is_told(self):
+        def job(value):
+            model = net()
+            model.register_buffer("classes", torch.full((2,), value))
+            return Job(model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
+
+        before, same, other = job(1.0).train(1), job(1.0), job(2.0)
+        assert same.resume(before.save()) == []
+        assert other.resume(before.save()) == [
+            "buffer classes stays as in the checkpoint, although your script now gives it another value"
+        ]
+        assert other.model.classes.tolist() == [1, 1]
+
+    def test_weights_become_what_the_model_has_now(self):
+        before, model = sgd().train(2), net().bfloat16()
+        after = Job(model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9))
+        assert after.resume(before.save()) == ["float32 weights become bfloat16, which your model has now"]
+        assert model[0].weight.equal(before.model[0].weight.bfloat16())
+        assert after.optimizer.state[model[0].weight]["momentum_buffer"].dtype == torch.bfloat16
+
+
+class Meter:
+    def __init__(self, **values):
+        vars(self).update(values)
+
+
+class TestOtherObjects:
+    def test_a_scaler_may_be_switched_on(self):
+        def job(*, enabled):
+            made = Job(net(), None, torch.amp.GradScaler("cpu", init_scale=4.0, enabled=enabled))
+            return made, made.schedulers[0]
+
+        (before, _), (after, scaler) = job(enabled=False), job(enabled=True)
+        assert after.resume(before.save()) == ["GradScaler 0 begins anew, because it was switched off"]
+        assert scaler.get_scale() == 4.0
+        assert job(enabled=False)[0].resume(after.save()) == []
+
+    def test_one_that_is_new_begins_and_one_that_is_gone_is_left_out(self):
+        before, after = Job(net(), None, best={"loss": 1.0}), Job(net(), None, torch.amp.GradScaler("cpu"), seen=[])
+        assert after.resume(before.save()) == [
+            "GradScaler 0 begins anew, because the checkpoint has none",
+            "keep(seen) begins anew, because the checkpoint has none",
+            "keep(best) is left out, because your script does not keep it",
+        ]
+
+    def test_what_a_kept_object_has_only_now_stays_and_what_training_removed_does_not_return(self):
+        table, meter = {"loss": 9.0, "first": 1}, Meter(loss=9.0)
+        before = Job(net(), None, table=table, meter=meter)
+        table["loss"] = meter.loss = 2.0
+        del table["first"]
+        later, newer = {"loss": 9.0, "first": 1, "patience": 5}, Meter(loss=9.0, patience=5)
+        assert Job(net(), None, table=later, meter=newer).resume(before.save()) == []
+        assert (later, vars(newer)) == ({"loss": 2.0, "patience": 5}, {"loss": 2.0, "patience": 5})
+
+
+class TestSeveralOptimizers:
+    @staticmethod
+    def job(*parts):
+        model, optimizers = net(), []
+        for part in parts:
+            optimizers.append(torch.optim.Adam(model[part].parameters(), lr=0.1 + part))
+        made = Job(model, *optimizers)
+        made.schedulers = []
+        return made, optimizers
+
+    def test_each_is_known_by_its_parameters(self):
+        (before, (first, third)), (after, (third_now, first_now)) = self.job(0, 2), self.job(2, 0)
+        before.train(1)
+        third.step()
+        assert after.resume(before.save()) == []
+        assert [o.param_groups[0]["lr"] for o in (first_now, third_now)] == [0.1, 2.1]
+        for old, new, part in ((first, first_now, 0), (third, third_now, 2)):
+            held, kept = new.state[after.model[part].weight], old.state[before.model[part].weight]
+            assert held["exp_avg"].equal(kept["exp_avg"])
+
+    def test_a_new_one_begins_anew(self):
+        (before, _), (after, (_, third)) = self.job(0), self.job(0, 2)
+        assert after.resume(before.train(2).save()) == [
+            "Adam begins anew, because the checkpoint has no state of its parameters"
+        ]
+        assert not third.state
+
+
+class TestWhatDoesNotFit:
+    @pytest.mark.parametrize(("one", "other", "option"), [("SGD", "Adam", "dampening"), ("Adam", "Adamax", "amsgrad")])
+    def test_another_kind_of_optimizer(self, one, other, option):
+        def job(kind):
+            model = net()
+            return Job(model, getattr(torch.optim, kind)(model.parameters(), lr=0.1))
+
+        with pytest.raises(ConfigurationError, match=f"1-step-3: {other} cannot use what {one} .* {option}"):
+            job(other).resume(job(one).train(2).save())
+
+    def test_another_model(self):
+        model = nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Linear(6, 3))
+        after = Job(model, torch.optim.SGD(model.parameters()))
+        with pytest.raises(
+            ConfigurationError,
+            match=r"2\.weight is float32 \(2, 6\) in the checkpoint and float32 \(3, 6\) in your script",
+        ):
+            after.resume(sgd().save())
+        smaller = nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6))
+        with pytest.raises(
+            ConfigurationError, match=r"2\.weight is float32 \(2, 6\) in the checkpoint and missing in your script"
+        ):
+            Job(smaller, torch.optim.SGD(smaller.parameters())).resume(sgd().save())
+
+    def test_a_kept_dict_that_is_now_a_list(self):
+        counts = defaultdict(int, seen=3)
+        Job(net(), None, table=defaultdict(int)).resume(Job(net(), None, table=counts).save())
+        with pytest.raises(ConfigurationError, match=r"keep\(table\) is a list, and was a dict"):
+            Job(net(), None, table=[]).resume(Job(net(), None, table=counts).save())
+
+    def test_a_kept_tensor_of_another_shape(self):
+        before, after = (Job(net(), None, table=torch.zeros(size)) for size in (2, 3))
+        with pytest.raises(ConfigurationError, match=r"keep\(table\) has the shape \(3,\), and had \(2,\)"):
+            after.resume(before.save())

@@ -1,0 +1,21 @@
+"""What telemetry is told of a checkpoint that has failed."""
+
+import errno
+
+import pytest
+
+from orch_core.worker.checkpoint import cost_metrics
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        (OSError(errno.ENOSPC, "No space left on device"), "disk-full"),
+        (PermissionError(errno.EACCES, "Permission denied"), "not-writable"),
+        (ConnectionResetError(errno.ECONNRESET, "reset"), "store"),
+        (RuntimeError("a bucket's own"), "store"),
+        (TimeoutError("w1.1 has not written its part within 60 s"), "late"),
+    ],
+)
+def test_reasons_are_few_words(error: Exception, reason: str) -> None:
+    assert cost_metrics.reason_of(error) == reason

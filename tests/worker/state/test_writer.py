@@ -1,0 +1,741 @@
+"""Members that write one state to a store, without a job around them."""
+
+import errno
+import json
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+import safetensors.torch
+import torch
+
+from orch_core.checkpoints import manifests
+from orch_core.contracts.cluster_state import Cause, Training, View, ViewMember
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
+from orch_core.contracts.job import NEWEST, UNHEARD
+from orch_core.contracts.metric import Metric
+from orch_core.dataplane.wire.group import Blob
+from orch_core.protocol.checkpoint.parts import News, alone
+from orch_core.protocol.checkpoint.retention import Rule
+from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker.member import make_plan
+from orch_core.testing.checkpoint import MemoryStore, write_empty
+from orch_core.worker.checkpoint import writer
+from orch_core.worker.checkpoint.cleanup import RESERVE
+from orch_core.worker.checkpoint.storage_format import load, share
+from orch_core.worker.checkpoint.writer import Checkpoints, Policy
+from orch_core.worker.state.history import History
+from orch_core.worker.state.snapshot import Snapshot
+from orch_core.worker.state.tensorfile import parse, pieces
+
+FACTS = {"job": "test", "started_at": 1.5, "seed": 7}
+TENSORS = [torch.arange(12.0).view(3, 4), torch.tensor(5), torch.zeros(0), torch.full((7,), 1.5, dtype=torch.bfloat16)]
+WORKERS = tuple(WorkerId(f"w{place}.1") for place in range(5))
+HANG_S = 20
+
+
+def snapshot(step):
+    return Snapshot(
+        step=Step(step),
+        history=History(Cursor(2, epoch=1, samples=40), ((0, 2),), Training(3, 20, 10), means={"loss": 0.5}),
+        cut_order=0, saves=0, decision=None, over="", inexact="",
+        totals={"loss": (1.0, 20.0)}, heads=({"accuracy": 0.25},),
+        state=Blob({"requires_grad": [True, True]}, [*TENSORS, torch.tensor([step])]), strategy=Blob({"kinds": []}),
+    )  # fmt: skip
+
+
+class Member:
+    """A worker's checkpoints, and what they tell the leader."""
+
+    def __init__(self, place, workers, store, **options):
+        self.saved, self.unsaved, self.warnings, self.news = [], [], (), News(0, workers)
+        job = Policy(FACTS, Rule(options.pop("keep", 2), best=options.pop("best", None)), **options)
+        self.checkpoints = Checkpoints(lambda: store, job, self.tell, lambda: self.news)
+        self.number = self.checkpoints.open()
+        self.checkpoints.start(["weight", "bias"])
+        self.me = workers[place]
+
+    def tell(self, *, saved=None, unsaved=None, warnings=()):
+        self.saved += [saved] if saved else []
+        self.unsaved += [unsaved] if unsaved else []
+        self.warnings = warnings or self.warnings
+
+    def enter(self, number, workers, stores=()):
+        positions = {worker: Position(Step(0)) for worker in workers}
+        view = View(ViewNumber(number), tuple(ViewMember(w, "") for w in workers), Cause.START, "", Step(0), 0.0)
+        plan = make_plan(view, self.me, positions, 2)
+        self.checkpoints.enter_view(replace(plan, stores=stores))
+
+    def hear(self, order=0, living=None):
+        self.news = News(order or self.news.order, self.news.living if living is None else living)
+
+    def save(self, step, order, number=1):
+        """The order of a barrier in view `number`, and the next batch."""
+        self.checkpoints.decide(order, ViewNumber(number), step)
+        self.checkpoints.begin(Step(step), lambda: snapshot(step), None)
+
+
+@pytest.fixture
+def job():
+    """Members of view 1 that write to one store."""
+    members = []
+
+    def make(count=2, store=None, **options):
+        store = MemoryStore() if store is None else store
+        members.extend(Member(place, WORKERS[:count], store, **options) for place in range(count))
+        for member in members[-count:]:
+            member.enter(1, WORKERS[:count])
+        return members[-count:], store
+
+    yield make
+    for member in members:
+        member.hear(living=())
+        member.checkpoints.close()
+
+
+def wait_until(truth):
+    deadline = time.monotonic() + HANG_S
+    while not truth():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+def save(members, step, order):
+    for member in members:
+        member.save(step, order)
+
+
+def test_members_find_a_shared_store_that_cannot_tell_who_is_first(monkeypatch):
+    """They come at the same time, or later; another store has another number."""
+
+    class Plain(MemoryStore):
+        def put_if_absent(self, key, data):
+            raise ConfigurationError("there are neither hard links nor exclusive renames")
+
+    monkeypatch.setattr(writer, "SETTLED_S", 0.2)
+    stores = [Plain(), Plain()]
+    members = [Checkpoints(lambda store=store: store, Policy(FACTS, Rule(), one_host=False)) for store in 4 * stores]
+    with ThreadPoolExecutor(len(members)) as pool:
+        numbers = list(pool.map(Checkpoints.open, members))
+    late = Checkpoints(lambda: stores[0], Policy(FACTS, Rule(), one_host=False))
+    assert {late.open()} == {*numbers[::2]} != {*numbers[1::2]}
+    assert len({*numbers}) == 2
+    for member in (late, *members):
+        member.close()
+
+
+def test_a_file_is_what_safetensors_reads_and_writes():
+    tensors = {f"t{i}": tensor for i, tensor in enumerate(TENSORS)}
+    data = b"".join(pieces(tensors))
+    for found in (parse(data), safetensors.torch.load(data), parse(safetensors.torch.save(tensors))):
+        assert found.keys() == tensors.keys()
+        for name, tensor in tensors.items():
+            assert found[name].dtype == tensor.dtype
+            assert found[name].equal(tensor)
+
+
+@pytest.mark.parametrize("data", [b"", b"\xff" * 8, b"".join(pieces({"a": torch.ones(9)}))[:-1]])
+def test_half_a_file_is_a_malformed_message(data):
+    with pytest.raises(MalformedMessage):
+        parse(data)
+
+
+@pytest.mark.parametrize("sizes", [[], [0], [5, 5, 5, 5], [100, 1, 1, 1], [1, 1, 1, 100], [0, 0, 9, 0]])
+@pytest.mark.parametrize("count", [1, 2, 3, 7])
+def test_each_tensor_is_in_one_part(sizes, count):
+    parts = [share(sizes, index, count) for index in range(count)]
+    assert [at for part in parts for at in part] == list(range(len(sizes)))
+
+
+@pytest.mark.parametrize("count", [1, 2, 5])
+def test_what_members_have_written_is_the_state(job, count):
+    members, store = job(count)
+    save(members, 12, 1)
+    wait_until(lambda: members[0].saved)
+    [(name, order)] = members[0].saved
+    assert order == 1
+    stored, expected = load(store, name), snapshot(12)
+    found = stored.snapshot
+    assert (found.history, found.totals, found.heads) == (*(expected.history, expected.totals, expected.heads),)
+    for one, other in zip(found.state.tensors, expected.state.tensors, strict=True):
+        assert one.equal(other)
+        assert one.data_ptr() % 8 == 0
+    assert stored.model.keys() == {"weight", "bias"}
+
+
+def test_what_a_strategy_keeps_for_each_shard_is_stored_by_whoever_has_it(job, monkeypatch):
+    members, store = job(2)
+    for place, member in enumerate(members):
+        states = {Shard(s): Blob({"shard": s}, [torch.full((3,), float(s))]) for s in (0, 1 + place)}
+        member.checkpoints.decide(1, ViewNumber(1))
+        member.checkpoints.begin(Step(4), lambda states=states: replace(snapshot(4), shards=states), None)
+    wait_until(lambda: members[0].saved)
+    shards = load(store, members[0].saved[0][0]).shards
+    assert {shard: blob.tensors[0].tolist() for shard, blob in shards.items()} == {s: [s] * 3 for s in range(3)}
+
+
+def test_members_with_stores_of_their_own_write_a_whole_state_each(job):
+    (first, second, third), store = job(3, one_host=False)
+    assert first.number == second.number > 1
+    elsewhere = MemoryStore()
+    third.checkpoints._store = elsewhere
+    for member in (first, second, third):
+        member.enter(1, WORKERS[:3], (first.number, second.number, 5))
+        member.save(12, 1)
+    wait_until(lambda: first.saved and third.saved)
+    assert first.saved == third.saved
+    for place, parts in ((store, 2), (elsewhere, 1)):
+        assert len(manifests.read(place, first.saved[0][0])["parts"]) == parts
+        assert load(place, first.saved[0][0]).snapshot.step == 12
+
+
+def test_if_a_member_is_gone_its_part_is_not_waited_for(job):
+    (first, _), store = job()
+    first.save(12, 1)
+    wait_until(lambda: len(store.objects) == 2)
+    first.hear(living=WORKERS[:1])
+    wait_until(lambda: first.checkpoints.willing(2) == 2)
+    assert (first.saved, manifests.found(store)) == ([], [])
+    first.enter(2, WORKERS[:1])
+    first.save(13, 2, number=2)
+    wait_until(lambda: first.saved)
+    assert {key.partition("/")[0] for key in store.objects} == {first.saved[0][0]}, "the rest of the first is gone"
+
+
+def test_a_newer_order_says_that_nobody_waits_for_the_older_one(job):
+    (first, _), store = job()
+    first.save(12, 1)
+    wait_until(lambda: len(store.objects) == 2)
+    assert first.checkpoints.willing(1) == 1
+    first.hear(order=2)
+    wait_until(lambda: first.checkpoints.willing(2) == 2)
+    assert (first.saved, first.unsaved) == ([], [])
+
+
+def test_a_view_that_comes_after_the_barrier_changes_nobodys_part(job):
+    (first, second), _ = job()
+    first.save(12, 1)
+    second.enter(2, WORKERS[:3])  # it begins the same batch in a later view, in which somebody has joined
+    second.save(12, 1)
+    wait_until(lambda: first.saved)
+    third = Member(2, WORKERS[:3], MemoryStore())
+    third.enter(2, WORKERS[:3])
+    third.save(12, 1)  # the results of that barrier have come to it, too
+    assert third.checkpoints.willing(1) == 1
+    third.checkpoints.close()
+    assert third.saved == third.unsaved == []
+
+
+def test_the_last_state_is_written_although_the_one_before_never_becomes_whole(job):
+    (first, second), _ = job()
+    first.save(12, 1)
+    first.hear(order=7)  # an order that came when training was over
+    for member in (first, second):
+        member.checkpoints.end(ViewNumber(1), lambda: snapshot(15))
+    wait_until(lambda: first.saved)
+    assert first.saved[0][0].split("-")[2] == "000000015"
+
+
+@pytest.mark.parametrize("how", ["end", "stop"])
+@pytest.mark.parametrize("dead", range(3))
+def test_the_living_write_the_last_state_without_the_dead(job, dead, how):
+    members, store = job(3)
+    living = [member for place, member in enumerate(members) if place != dead]
+    for member in living:
+        getattr(member.checkpoints, how)(ViewNumber(1), lambda: snapshot(15))
+    wait_until(lambda: len(store.objects) == 4)  # two parts
+    for member in living:
+        assert member.checkpoints.needs_state()
+        member.hear(living=[WORKERS[place] for place in range(3) if place != dead])
+    for member in living:
+        wait_until(lambda member=member: not member.checkpoints.needs_state())
+    assert [len(member.saved) for member in living] == [1, 0], "the first that lives completes it"
+    found = load(store, living[0].saved[0][0]).snapshot
+    assert [tensor.tolist() for tensor in found.state.tensors] == [t.tolist() for t in snapshot(15).state.tensors]
+
+
+@pytest.mark.parametrize("how", ["end", "stop"])
+@pytest.mark.parametrize("dies", [True, False])
+def test_who_has_joined_after_the_last_barrier_writes_the_last_state_if_nobody_else_can(job, how, dies):
+    [first], store = job(1)
+    newcomer = Member(1, WORKERS[:2], store)
+    newcomer.enter(2, WORKERS[:2])
+    getattr(newcomer.checkpoints, how)(ViewNumber(1), lambda: snapshot(15))
+    assert newcomer.checkpoints.needs_state()
+    if dies:
+        newcomer.hear(living=WORKERS[1:2])
+    else:
+        first.checkpoints.end(ViewNumber(1), lambda: snapshot(15))
+    newcomer.checkpoints.close()
+    assert not newcomer.checkpoints.needs_state()
+    assert (len(newcomer.saved), newcomer.unsaved) == (int(dies), [])
+    [name] = manifests.found(store)
+    assert load(store, name).snapshot.step == 15
+
+
+def test_nobody_writes_a_state_that_the_script_has_changed(job):
+    (first, _), store = job()
+    first.checkpoints.stop(ViewNumber(1), lambda: snapshot(15))
+    wait_until(lambda: len(store.objects) == 2)
+    first.checkpoints.let_go()
+    first.hear(living=WORKERS[:1])
+    wait_until(lambda: first.unsaved)
+    assert "w1.1 is gone, and its part is missing" in first.unsaved[0][1]
+    assert manifests.found(store) == []
+
+
+def test_the_newest_ones_are_kept_and_those_of_other_jobs_too(job):
+    members, store = job(2)
+    other = f"{manifests.name_of(0.5, 3, 1)}/{manifests.MANIFEST}"
+    store.put(other, b"{}")
+    for order, step in enumerate((3, 5, 9, 11), start=1):
+        for member in members:
+            wait_until(lambda order=order, member=member: member.checkpoints.willing(order) == order)
+        save(members, step, order)
+        wait_until(lambda order=order: len(members[0].saved) == order)
+    wait_until(lambda: len(manifests.found(store)) == 3)
+    assert [load(store, name).snapshot.step for name in manifests.found(store)[1:]] == [9, 11]
+    assert other in store.objects
+
+
+def test_a_job_that_has_gone_back_keeps_what_it_writes_from_then_on(job):
+    """The newest ones could not be read, say."""
+    [member], store = job(1, keep=1)
+    member.enter(3, WORKERS[:1])
+    for step in (40, 50):
+        store.put(f"{manifests.name_of(FACTS['started_at'], step, 1)}/{manifests.MANIFEST}", b"damaged")
+    member.save(12, 1, number=3)
+    wait_until(lambda: manifests.found(store) == [manifests.name_of(FACTS["started_at"], 12, 3)])
+
+
+def test_what_a_run_has_left_that_never_completed_one_goes_unless_it_still_writes(job):
+    dead, living = (manifests.name_of(started_at, 3, 1) for started_at in (0.5, 0.7))
+    store = MemoryStore()
+    for name in (dead, living):
+        store.put(f"{name}/part-0-of-3.json", b"{}")
+    [member], _ = job(1, store)
+    for order in (1, 2):
+        wait_until(lambda order=order: member.checkpoints.willing(order) == order)
+        assert f"{dead}/part-0-of-3.json" in store.objects, "it may yet become whole"
+        member.save(10 + order, order)
+        wait_until(lambda order=order: len(member.saved) == order)
+        store.put(f"{living}/part-{order}-of-3.json", b"{}")
+    assert [key for key in store.objects if key.startswith(dead)] == []
+    assert len([key for key in store.objects if key.startswith(living)]) == 3
+
+
+def test_a_job_that_resumes_another_one_tidies_up_for_both(job):
+    [member], store = job(1, keep=1)
+    first, second, other = (manifests.name_of(at, 3, 1) for at in (0.5, 0.7, 0.9))
+    for name in (first, second, other):
+        store.put(f"{name}/{manifests.MANIFEST}", b"{}")
+    store.put(f"{manifests.name_of(0.5, 2, 1)}/part-0-of-2.json", b"{}")
+    member.checkpoints.learn(0, (first, second))
+    member.save(12, 1)
+    wait_until(lambda: member.saved)
+    wait_until(lambda: {key.partition("/")[0] for key in store.objects} == {other, member.saved[0][0]})
+
+
+def test_what_a_run_writes_after_another_one_has_taken_over_stays_until_that_has_come_further(job):
+    """It was cut off from the network, say, and the platform has started the job anew elsewhere."""
+    [member], store = job(1, keep=1)
+    taken, later = (manifests.name_of(0.5, step, 1) for step in (3, 5))
+    for name in (taken, later):
+        store.put(f"{name}/{manifests.MANIFEST}", b"{}")
+    member.checkpoints.learn(0, (taken,))
+    member.save(4, 1)
+    wait_until(lambda: member.saved)
+    wait_until(lambda: manifests.found(store) == [later, member.saved[0][0]])
+    wait_until(lambda: member.checkpoints.willing(2) == 2)
+    member.save(6, 2)
+    wait_until(lambda: len(member.saved) == 2)
+    wait_until(lambda: manifests.found(store) == [member.saved[1][0]])
+
+
+@pytest.mark.parametrize("ever", [True, False])
+def test_what_was_spoilt_before_a_job_went_back_makes_room_unless_it_was_always_so(job, ever):
+    [member], store = job(1, keep=9)
+    first, second = (write_empty(store, 0.5, step) for step in (3, 5))
+    for name in (first, second)[ever:]:
+        write_empty(store, 0.5, manifests.step_of(name), parts=[{"key": "", "bytes": 0, "spoilt": "weight"}])
+    member.checkpoints.learn(0, (first,))
+    member.save(4, 1)
+    wait_until(lambda: member.saved and len(manifests.found(store)) == 2)
+    assert (second in manifests.found(store)) == (not ever)
+
+
+def test_a_state_says_from_which_checkpoints_it_comes(job):
+    [member], store = job(1)
+    member.checkpoints.learn(0, ("before",))
+    member.checkpoints.decide(1, ViewNumber(1))
+    member.checkpoints.begin(Step(7), lambda: replace(snapshot(7), origins=member.checkpoints.origins), None)
+    wait_until(lambda: member.saved)
+    name = member.saved[0][0]
+    assert load(store, name).origins == ("before", name)
+    manifest = json.loads(store.objects[f"{name}/{manifests.MANIFEST}"])
+    del manifest["header"]["origins"]
+    store.put(f"{name}/{manifests.MANIFEST}", json.dumps({**manifest, "resumed": ["older", "old"]}).encode())
+    assert load(store, name).origins == ("older", "old", name), "as releases before this one have written it"
+
+
+def test_a_damaged_part_is_never_loaded(job):
+    members, store = job()
+    save(members, 12, 1)
+    wait_until(lambda: members[0].saved)
+    name = members[0].saved[0][0]
+    key = next(key for key in store.objects if key.endswith("1-of-2.safetensors"))
+    good = store.objects[key]
+    for bad in (good[:-1], good[:-1] + bytes([good[-1] ^ 1]), good + b"x", b""):
+        store.objects[key] = bad
+        with pytest.raises(MalformedMessage, match="part-1-of-2.safetensors is damaged"):
+            load(store, name)
+    del store.objects[key]
+    with pytest.raises(MalformedMessage, match="is missing"):
+        load(store, name)
+
+
+def test_the_next_older_one_is_read_if_the_newest_is_damaged_and_another_model_is_refused(job):
+    members, store = job(1)
+    for order in (1, 2):
+        wait_until(lambda order=order: members[0].checkpoints.willing(order) == order)
+        save(members, 10 + order, order)
+        wait_until(lambda order=order: len(members[0].saved) == order)
+    names, model = manifests.found(store), {"weight": TENSORS[0], "bias": TENSORS[1]}
+    read = members[0].checkpoints.read
+    assert {read(known, model).name for known in (names, names[:1], [NEWEST], [UNHEARD])} == {names[1]}
+    store.objects[f"{names[1]}/part-0-of-1.safetensors"] = b"?"
+    assert read(names, model).name == names[0]
+    with pytest.raises(
+        ConfigurationError, match=r"weight is float32 \(3, 4\) in the checkpoint and float32 \(3, 5\) in your script"
+    ):
+        read(names, model | {"weight": torch.zeros(3, 5)})
+    with pytest.raises(ConfigurationError, match="extra is missing in the checkpoint and float32"):
+        read(names, model | {"extra": torch.zeros(1)})
+
+
+def test_one_of_which_the_leader_has_not_heard_is_read_if_the_others_are_gone(job):
+    """All die before the news has arrived, or after they have trained without a leader for long."""
+    [member], store = job(1, keep=1)
+    member.save(11, 1)
+    wait_until(lambda: member.saved)
+    heard = [name for name, _ in member.saved]
+    wait_until(lambda: member.checkpoints.willing(2) == 2)
+    member.save(12, 2)
+    wait_until(lambda: manifests.found(store) not in ([], heard) and len(manifests.found(store)) == 1)
+    model = {"weight": TENSORS[0], "bias": TENSORS[1]}
+    assert member.checkpoints.read(heard, model).snapshot.step == 12
+
+
+def test_a_slow_store_gets_fewer_checkpoints_and_a_broken_one_none(job):
+    class Slow(MemoryStore):
+        go_on = threading.Event()
+
+        def put(self, key, data):
+            self.go_on.wait(HANG_S)
+            raise OSError("no space left on device")
+
+    [member], _ = job(1, Slow())
+    member.save(12, 1)
+    assert member.checkpoints.willing(2) == 1, "it is still busy with the first"
+    Slow.go_on.set()
+    wait_until(lambda: member.checkpoints.willing(2) == 2)
+    assert member.unsaved == [(1, "no space left on device")]
+    assert member.saved == []
+
+
+def test_a_store_that_hangs_at_the_end_holds_nobody_up_and_a_slow_one_gets_its_time(job, monkeypatch):
+    class Pausing(MemoryStore):
+        """Answers after `pause_s`, or when `go_on` is set."""
+
+        pause_s, go_on = 0.0, threading.Event()
+
+        def put(self, key, data):
+            if not isinstance(data, bytes):
+                data = b"".join(piece for piece in data if not self.go_on.wait(self.pause_s))
+            super().put(key, data)
+
+    monkeypatch.setattr(writer, "STALLED_S", 1.0)
+    store = Pausing()
+    [member], _ = job(1, store)
+    member.save(12, 1)
+    wait_until(lambda: member.saved)
+    store.pause_s = 0.3  # before each of more than four pieces
+    began = time.monotonic()
+    member.checkpoints.end(ViewNumber(1), lambda: snapshot(15))
+    member.checkpoints.close()
+    assert time.monotonic() - began > 1.2
+    assert [name.split("-")[2] for name, _ in member.saved] == ["000000012", "000000015"]
+    assert not member.unsaved
+
+    [member], _ = job(1, store)
+    store.pause_s = HANG_S
+    member.checkpoints.end(ViewNumber(1), lambda: snapshot(18))
+    began = time.monotonic()
+    member.checkpoints.close()
+    assert time.monotonic() - began < HANG_S / 2
+    assert [order for order, _ in member.unsaved] == [1], "one that was never ordered, so that the leader hears of it"
+    assert "the last checkpoint is missing, and the older ones are good" in member.unsaved[0][1]
+    store.go_on.set()
+    member.checkpoints._thread.join()
+    assert not member.saved
+
+
+def test_by_steps_members_need_no_order_and_two_agree(job):
+    members, _ = job(2, every_steps=5)
+    willing = [[member.checkpoints.willing(0, steps) for steps in range(4, 12)] for member in members]
+    assert willing == [[0, 1, 1, 1, 1, 1, 1, 1]] * 2
+    save(members, 5, 1)
+    assert members[0].checkpoints.willing(0, 9) == 1
+    wait_until(lambda: all(member.checkpoints.willing(0, 10) == 2 for member in members))
+
+
+def test_a_checkpoint_for_which_there_is_no_room_is_not_begun(job):
+    class Small(MemoryStore):
+        def free(self):
+            return RESERVE + 10
+
+    [member], store = job(1, Small())
+    member.save(12, 1)
+    wait_until(lambda: member.unsaved)
+    assert "No older checkpoint can make way for it: free some space" in member.unsaved[0][1]
+    assert not store.objects
+
+
+class Disk(MemoryStore):
+    """Has room for so many bytes beside the reserve. `tells`: how much is free."""
+
+    def __init__(self, size, *, tells=True):
+        super().__init__()
+        self.size, self.tells = size, tells
+
+    def free(self):
+        return RESERVE + self.size - sum(map(len, self.objects.values())) if self.tells else None
+
+    def put(self, key, data):
+        whole = data if isinstance(data, bytes) else b"".join(data)
+        if sum(map(len, self.objects.values())) + len(whole) > self.size:
+            raise OSError(errno.ENOSPC, "no space left on device")
+        super().put(key, whole)
+
+
+@pytest.mark.parametrize(("count", "tells"), [(1, True), (1, False), (2, True)])
+def test_on_a_full_disk_the_next_one_takes_the_place_of_the_oldest_one(job, count, tells):
+    members, store = job(count)
+    save(members, 10, 1)
+    wait_until(lambda: members[0].saved)
+    size = sum(map(len, store.objects.values()))
+    members, store = job(count, Disk(int(3.5 * size), tells=tells), keep=9)
+    for order in range(1, 8):
+        wait_until(lambda order=order: all(member.checkpoints.willing(order) == order for member in members))
+        save(members, 10 + order, order)
+        wait_until(lambda order=order: members[0].saved and members[0].saved[-1][1] == order)
+        there = manifests.found(store)
+        assert load(store, there[-1]).snapshot.step == 10 + order
+    assert len(there) == 3
+    assert [member.unsaved for member in members] == [[]] * count
+
+
+def test_training_that_has_gone_wrong_deletes_no_good_checkpoint(job):
+    [member], store = job(1, keep=1)
+    bad = [TENSORS[0].clone(), *TENSORS[1:]]
+    bad[0][1, 2] = torch.nan
+    for order, step in enumerate(range(5, 30, 5), start=1):
+        wait_until(lambda order=order: member.checkpoints.willing(order) == order)
+        state = snapshot(step)
+        if step > 10:
+            state = replace(state, state=Blob(state.state.header, [*bad, torch.tensor([step])]))
+        member.checkpoints.decide(order, ViewNumber(1))
+        member.checkpoints.begin(Step(step), lambda state=state: state, None)
+    wait_until(lambda: member.checkpoints.willing(9) == 9)
+    good, newest = manifests.found(store)
+    assert [manifests.step_of(name) for name in (good, newest)] == [10, 25]
+    [warning] = member.warnings
+    assert f"weight is not finite any more: checkpoint {good} of step 10 is the last good one" in warning
+    model = {"weight": TENSORS[0], "bias": TENSORS[1]}
+    assert member.checkpoints.read([NEWEST], model).name == good, "somebody resumes the job"
+    assert member.checkpoints.read([good, newest], model).name == newest, "all workers have died"
+
+
+def test_a_disk_that_hangs_does_not_hold_up_the_script(job):
+    class Hangs(MemoryStore):
+        go_on = threading.Event()
+
+        def free(self):
+            assert self.go_on.wait(HANG_S)
+
+    [member], _ = job(1, Hangs())
+    member.save(12, 1)
+    assert member.checkpoints.willing(2) == 1
+    Hangs.go_on.set()
+    wait_until(lambda: member.saved)
+
+
+class Gated(MemoryStore):
+    """Takes nothing before it may, and has no room for what is in `full`."""
+
+    def __init__(self, full="nothing"):
+        super().__init__()
+        self.may, self.full = threading.Event(), full
+
+    def put(self, key, data):
+        assert self.may.wait(HANG_S)
+        if self.full in key:
+            raise OSError(errno.EIO, "it is broken")
+        super().put(key, data)
+
+
+def test_a_state_that_was_saved_in_vain_is_not_written_once_training_has_gone_on(job, monkeypatch):
+    monkeypatch.setattr(writer, "STALLED_S", 0.1)
+    store = Gated()
+    [member], _ = job(1, store)
+    weight = torch.zeros(4)
+    state = replace(snapshot(12), state=Blob({"requires_grad": [True, True]}, [weight, torch.ones(1)]))
+    assert not member.checkpoints.save_alone(alone(member.me, ViewNumber(1)), lambda: state)
+    weight += 1
+    store.may.set()
+    wait_until(lambda: member.unsaved)
+    assert manifests.found(store) == []
+    name = member.checkpoints.save_alone(alone(member.me, ViewNumber(1)), lambda: state)
+    assert load(store, name).model["weight"].tolist() == [1.0] * 4
+
+
+def test_an_older_checkpoint_that_becomes_whole_meanwhile_is_not_the_last_state(job):
+    store = Gated(full="step-000000015")
+    [member], _ = job(1, store)
+    member.save(10, 1)
+    with ThreadPoolExecutor(1) as pool:
+        saved = pool.submit(member.checkpoints.save_alone, alone(member.me, ViewNumber(1)), lambda: snapshot(15))
+        wait_until(lambda: len(member.checkpoints._parts) == 2)
+        store.may.set()
+        assert saved.result(HANG_S) == ""
+    assert [manifests.step_of(name) for name, _ in member.saved] == [10]
+
+
+def test_a_store_that_puts_a_large_object_together_in_silence_gets_its_time(job, monkeypatch):
+    """It has taken everything, and says nothing for longer than a store that hangs may."""
+
+    class Joins(MemoryStore):
+        def put(self, key, data):
+            whole = data if isinstance(data, bytes) else b"".join(data)
+            time.sleep(0.0 if isinstance(data, bytes) else 0.5)
+            super().put(key, whole)
+
+    monkeypatch.setattr(writer, "STALLED_S", 0.0)
+    monkeypatch.setattr(writer, "HANGS_S", 0.0)
+    monkeypatch.setattr(writer, "JOINED_PER_S", 1.0)  # bytes
+    [member], _ = job(1, Joins())
+    member.save(12, 1)
+    assert member.checkpoints.willing(2) == 1, "it is still being written"
+    wait_until(lambda: member.saved)
+    [member], _ = job(1, Joins())
+    member.checkpoints.end(ViewNumber(1), lambda: snapshot(15))
+    member.checkpoints.close()
+    assert member.saved
+    assert not member.unsaved
+
+
+def test_a_disk_that_hangs_keeps_no_other_host_from_its_checkpoints(job, monkeypatch):
+    class Hangs(MemoryStore):
+        go_on = threading.Event()
+
+        def put(self, key, data):
+            assert self.go_on.wait(HANG_S)
+
+    [member], _ = job(1, Hangs())
+    member.save(12, 1)
+    assert member.checkpoints.willing(2) == 1
+    monkeypatch.setattr("orch_core.worker.checkpoint.writer.HANGS_S", 0.0)
+    wait_until(lambda: member.checkpoints.willing(2) == 2)
+    member.save(13, 2)
+    assert [order for order, _ in member.unsaved] == [2]
+    assert "its disk has hung since" in member.unsaved[0][1]
+    member.hear(order=2)
+    Hangs.go_on.set()
+    wait_until(lambda: member.checkpoints.willing(3) == 3)
+
+
+def test_a_store_that_cannot_be_opened_is_told_when_a_checkpoint_is_ordered():
+    def refuse():
+        raise ConfigurationError("there is no such bucket")
+
+    told = []
+    checkpoints = Checkpoints(refuse, Policy(FACTS, Rule()), lambda **news: told.append(news))
+    assert checkpoints.open() == 0
+    checkpoints.decide(1, ViewNumber(1))
+    checkpoints.close()
+    assert told == [{"unsaved": (1, "there is no such bucket")}]
+
+
+@pytest.mark.parametrize("others", [(), WORKERS[1:2]])
+def test_a_store_that_is_back_later_than_the_workers_is_waited_for_unless_others_train(job, monkeypatch, others):
+    members, store = job(1)
+    save(members, 12, 1)
+    wait_until(lambda: members[0].saved)
+    [(name, _)] = members[0].saved
+    tries = []
+
+    def slow():
+        tries.append(1)
+        if len(tries) < 4:
+            raise OSError("connection refused")
+        return store
+
+    monkeypatch.setattr("orch_core.worker.checkpoint.writer.AGAIN_S", 0.001)
+    late = Checkpoints(slow, Policy(FACTS, Rule()), news=lambda: News(0, others))
+    assert late.open() == 0
+    found = late.read([name], {"weight": TENSORS[0], "bias": TENSORS[1]})
+    assert (found and found.name, len(tries)) == ((None, 2) if others else (name, 4))
+    late.close()
+
+
+def test_a_manifest_of_a_later_release_is_named(job):
+    store = MemoryStore()
+    store.put("step-1/manifest.json", json.dumps({"format": 9}).encode())
+    with pytest.raises(MalformedMessage, match="format 9; this program reads 1"):
+        load(store, "step-1")
+
+
+def test_an_evaluation_orders_a_checkpoint_that_has_its_result_and_the_best_one_stays(job):
+    members, store = job(2, keep=1, best=Metric.of("accuracy"))
+    for order, accuracy in enumerate((0.5, 0.9, 0.7, 0.8), start=1):
+        wait_until(lambda order=order: all(m.checkpoints.willing(0, evaluates=True) == order for m in members))
+        for member in members:
+            member.checkpoints.measures.evaluate({"accuracy": accuracy})
+            member.checkpoints.decide(order, ViewNumber(1), 10 * order, {"accuracy": accuracy})
+            member.checkpoints.begin(Step(10 * order), lambda order=order: snapshot(10 * order), None)
+        wait_until(lambda order=order: len(members[0].saved) == order)
+    wait_until(lambda: [manifests.step_of(name) for name in manifests.found(store)] == [20, 40])
+
+
+def test_an_evaluation_of_something_else_orders_nothing(job):
+    [member], _ = job(1, best=Metric.of("accuracy"))
+    assert member.checkpoints.willing(0, evaluates=True) == 1, "it cannot know yet"
+    member.checkpoints.measures.evaluate({"bleu": 0.5})
+    member.checkpoints.decide(1, ViewNumber(1), 10, {"bleu": 0.5})
+    assert member.checkpoints.followed == 0
+    assert member.checkpoints.willing(0) == 0
+
+
+def test_what_is_measured_after_a_state_was_copied_belongs_to_its_checkpoint(job):
+    [member], store = job(1, best=Metric.of("accuracy"))
+    member.save(10, 1)
+    wait_until(lambda: member.saved)
+    member.checkpoints.measures.evaluate({"accuracy": 0.5})
+    member.checkpoints.measured(10)
+    name = member.saved[0][0]
+    wait_until(lambda: manifests.read(store, name)["measured"] == {"accuracy": 0.5})
+    assert load(store, name).snapshot.step == 10
+    assert member.checkpoints.willing(0) == 1, "there is nothing left to save"
+
+
+def test_a_metric_that_is_never_logged_is_told(job):
+    [member], _ = job(1, best=Metric.of("max:los"))
+    member.save(10, 1)
+    wait_until(lambda: member.warnings)
+    assert member.warnings == (
+        "--keep-best los has no effect yet, because the script has not logged los: did you mean loss?",
+    )

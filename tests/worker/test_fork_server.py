@@ -1,0 +1,92 @@
+"""Which of a script's imports the nursery makes. As a process it is tested in tests/agent, with its agent."""
+
+import ast
+import os
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from orch_core.agent.spawn.environment import worker_environment
+from orch_core.contracts.ids import JobName, WorkerId
+from orch_core.contracts.job import JobSpec
+from orch_core.worker import fork_server
+
+
+@pytest.fixture
+def beginning(tmp_path):
+    def read(source):
+        return [ast.unparse(s) for s in fork_server.beginning(ast.parse(textwrap.dedent(source)), str(tmp_path))]
+
+    return read
+
+
+def test_the_imports_that_a_script_begins_with_are_taken(beginning):
+    assert beginning(
+        '''
+        """What it is."""
+        from __future__ import annotations
+        import math, os.path
+        import numpy as np
+        from torch import nn
+        from sklearn.datasets import load_digits
+        import orch_core as orch
+        run = orch.init()
+        import json
+        '''
+    ) == [
+        "import math, os.path",
+        "import numpy as np",
+        "from torch import nn",
+        "from sklearn.datasets import load_digits",
+        "import orch_core as orch",
+    ]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "os.environ['CUDA_VISIBLE_DEVICES'] = ''",
+        "import mine",
+        "from . import sibling",
+        "import surely_absent_qz",
+        "try:\n    import json\nexcept ImportError:\n    pass",
+        "if True:\n    import json",
+    ],
+)
+def test_nothing_behind_a_line_that_may_do_anything_is_taken(beginning, tmp_path, line):
+    (tmp_path / "mine.py").write_text("")
+    assert beginning(f"import os\n{line}\nimport math") == ["import os"]
+
+
+def test_a_file_beside_the_script_hides_the_installed_module(beginning, tmp_path):
+    (tmp_path / "random.py").write_text("")
+    assert beginning("import math\nimport random\nimport json") == ["import math"]
+
+
+def test_what_its_user_works_on_is_not_taken(beginning, tmp_path, monkeypatch):
+    elsewhere = tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    (elsewhere / "library_of_mine_qz.py").write_text("raise RuntimeError")
+    monkeypatch.syspath_prepend(elsewhere)
+    assert beginning("import math\nimport library_of_mine_qz") == ["import math"]
+
+
+def test_an_import_that_fails_is_left_to_the_script(tmp_path, capsys):
+    script = tmp_path / "train.py"
+    script.write_text("import math\nfrom math import surely_absent_qz\nimport json")
+    fork_server.load_beginning(str(script), str(tmp_path))
+    assert "surely_absent_qz" in capsys.readouterr().err
+    fork_server.load_beginning(str(tmp_path / "absent.py"), str(tmp_path))
+    script.write_text("x = = 1")
+    fork_server.load_beginning(str(script), str(tmp_path))
+
+
+def test_pyarrow_starts_no_thread_that_would_forbid_to_fork():
+    look = (
+        "import os, pyarrow; print(*(open(f'/proc/self/task/{t}/comm').read() for t in os.listdir('/proc/self/task')))"
+    )
+    env = worker_environment(os.environ, JobSpec(JobName("test"), seed=7), WorkerId("w0.1"))
+    said = subprocess.run([sys.executable, "-c", look], env=env, capture_output=True, text=True, check=True).stdout
+    assert "jemalloc" not in said

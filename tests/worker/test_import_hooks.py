@@ -1,0 +1,119 @@
+"""A framework's plugin is called when a script has imported the framework, and never otherwise."""
+
+import importlib
+import sys
+import textwrap
+
+import pytest
+
+from orch_core.worker.internals.import_hooks import Imports
+
+HANG_S = 120
+
+
+@pytest.fixture
+def imports(tmp_path, monkeypatch):
+    """It, and a package to import: `frame` with `frame.work`, which imports the former again while it is made."""
+    (tmp_path / "frame").mkdir()
+    (tmp_path / "frame" / "__init__.py").write_text("made = True")
+    (tmp_path / "frame" / "work.py").write_text("import frame, frame.work\nfrom frame import made\nvalue = 3")
+    monkeypatch.syspath_prepend(tmp_path)
+    made = Imports()
+    monkeypatch.setattr(sys, "meta_path", [made, *sys.meta_path])
+    yield made
+    for name in ("frame", "frame.work"):
+        sys.modules.pop(name, None)
+
+
+class TestImports:
+    def test_an_act_comes_after_the_module_and_before_the_script_goes_on(self, imports):
+        seen = []
+        imports.after("frame.work", lambda: seen.append(sys.modules["frame.work"].value))
+        imports.after("frame", lambda: seen.append(sys.modules["frame"].made))
+        assert seen == []
+        importlib.import_module("frame.work")
+        assert seen == [True, 3]
+        importlib.reload(sys.modules["frame.work"])
+        assert seen == [True, 3]
+
+    def test_it_comes_at_once_if_the_module_is_there(self, imports):
+        importlib.import_module("frame")
+        seen = []
+        imports.after("frame", lambda: seen.append("now"))
+        assert seen == ["now"]
+
+    def test_an_act_may_wait_for_a_part_of_the_module(self, imports):
+        seen = []
+        imports.after("frame", lambda: imports.after("frame.work", lambda: seen.append("then")))
+        importlib.import_module("frame")
+        assert seen == []
+        importlib.import_module("frame.work")
+        assert seen == ["then"]
+
+    def test_a_library_may_ask_first_whether_it_is_installed(self, imports):
+        seen = []
+        imports.after("frame", lambda: seen.append("made"))
+        assert importlib.util.find_spec("frame") is not None
+        importlib.import_module("frame")
+        assert seen == ["made"]
+
+    def test_a_failed_import_may_be_tried_again(self, imports, tmp_path):
+        seen = []
+        imports.after("frame.late", lambda: seen.append("made"))
+        with pytest.raises(ModuleNotFoundError):
+            importlib.import_module("frame.late")
+        (tmp_path / "frame" / "late.py").write_text("raise OSError")
+        importlib.invalidate_caches()
+        with pytest.raises(OSError):
+            importlib.import_module("frame.late")
+        (tmp_path / "frame" / "late.py").write_text("value = 1")  # of another size, by which Python sees that it is new
+        importlib.import_module("frame.late")
+        assert seen == ["made"]
+
+
+PLUGIN = """
+    from orch_core.hookspecs import hookimpl
+
+    print("the plugin is loaded", flush=True)
+
+    @hookimpl
+    def orch_integrate(after_import):
+        import framework, torch
+        framework.owner = f"orch, {torch.rand(()).item():.6f}"
+"""
+SCRIPT = """
+    print("the script begins", flush=True)
+    import sys
+    if sys.argv[1] == "yes":
+        import framework
+        print(framework.owner)
+"""
+
+
+@pytest.fixture
+def framework(tmp_path):
+    """A framework and its plugin, as pip would install them. Returns the environment that has them."""
+    site = tmp_path / "site"
+    (site / "orch_integration_framework-1.dist-info").mkdir(parents=True)
+    (site / "framework.py").write_text("owner = 'nobody'")
+    (site / "fitting.py").write_text(textwrap.dedent(PLUGIN))
+    folder = site / "orch_integration_framework-1.dist-info"
+    (folder / "METADATA").write_text("Metadata-Version: 2.1\nName: orch-integration-framework\nVersion: 1\n")
+    (folder / "entry_points.txt").write_text("[orch.integration]\nframework = fitting\n")
+    return {"PYTHONPATH": str(site)}
+
+
+def test_a_script_that_imports_a_framework_finds_it_fitted_to_orch_and_its_numbers_seeded(start, framework):
+    said = [start(SCRIPT, "yes", env=framework).communicate(timeout=HANG_S)[0].splitlines() for _ in range(2)]
+    assert said[0][:2] == ["the script begins", "the plugin is loaded"]
+    assert said[0][2].startswith("orch, 0.")
+    assert said[0] == said[1]
+
+
+def test_a_script_that_does_not_import_it_loads_nothing(start, framework):
+    assert start(SCRIPT, "no", env=framework).communicate(timeout=HANG_S)[0] == "the script begins\n"
+
+
+def test_nor_does_one_that_wants_to_be_left_alone(start, framework):
+    said, _ = start(SCRIPT, "yes", env=framework, integrations=False).communicate(timeout=HANG_S)
+    assert said == "the script begins\nnobody\n"

@@ -1,0 +1,103 @@
+"""A script that trains without orch is stopped at its first optimizer step, and one that uses orch later is not."""
+
+import sys
+from types import ModuleType
+
+import pytest
+import torch
+
+from orch_core import plugins
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import JobSpec
+from orch_core.worker.internals import missing_init
+from orch_core.worker.session import Session
+from orch_core.worker.settings import Setting
+from orch_core.worker.standalone import handover_alone
+
+STEP = """
+import torch
+weight = torch.nn.Parameter(torch.ones(1))
+weight.grad = torch.ones(1)
+torch.optim.SGD([weight], lr=1.0).step()
+"""
+
+
+@pytest.fixture
+def execute(tmp_path, monkeypatch):
+    """Run STEP and then `rest` as the main module. Returns the weight, and the message if the script was refused."""
+    threads, main = torch.get_num_threads(), ModuleType("__main__")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    monkeypatch.setattr(missing_init, "_has_imported_init", lambda module: False)  # other tests have
+
+    def run(rest, **spec):
+        setting = Setting(JobSpec(JobName("test"), seed=7, shards=1, **spec))
+        main.session, main.__file__ = Session(setting, handover_alone(setting)), str(tmp_path / "train.py")
+        (tmp_path / "train.py").write_text(STEP + rest)
+        try:
+            with missing_init.refused(main.session):
+                exec(STEP + rest, vars(main))
+        except ConfigurationError as error:
+            return main.weight.item(), str(error)
+        return main.weight.item(), ""
+
+    yield run
+    torch.set_num_threads(threads)
+
+
+def test_a_worker_ends_with_exit_code_2_before_the_weights_change(start):
+    process = start("import atexit; atexit.register(lambda: print(weight.item()))" + STEP)
+    out, err = process.communicate(timeout=120)
+    assert (process.returncode, out) == (2, "1.0\n")
+    assert "orch: the script trains without orch" in err
+    assert "run = orch.init()" in err
+
+
+@pytest.mark.parametrize("rest", ["", "class Trainer: pass\nTrainer()", "import json\ntorch.nn.init.ones_(weight)"])
+def test_a_script_without_a_way_into_orch_is_refused_at_the_step(execute, rest):
+    weight, message = execute(rest)
+    assert (weight, "run = orch.init()" in message) == (1.0, True)
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        "import orch_core as orch; orch.init()",
+        "from own.training import train",
+        "from accelerate import Accelerator",
+        "import lightning; lightning.Trainer()",
+        "import importlib; importlib.import_module(name)",
+    ],
+)
+def test_a_script_may_step_an_optimizer_before_it_uses_orch(execute, tmp_path, later):
+    (tmp_path / "own").mkdir()
+    (tmp_path / "own" / "training.py").write_text("from . import job")
+    (tmp_path / "own" / "job.py").write_text("from orch_core import init")
+    assert execute(f"def later(): {later}\nsession.begin()") == (0.0, "")
+
+
+def test_a_script_that_could_have_used_orch_is_refused_at_its_end(execute):
+    weight, message = execute("def never(): import orch_core; orch_core.init()")
+    assert (weight, "trains without orch" in message) == (0.0, True)
+
+
+@pytest.mark.parametrize(
+    ("integrations", "remedy"), [(False, "leave out --no-integrations"), (True, "./plugins/integration_transformers")]
+)
+def test_a_framework_script_without_its_adapter_is_told_how_to_get_it(execute, monkeypatch, integrations, remedy):
+    for kind, name in plugins.OURS:
+        if kind == "integration":
+            monkeypatch.delitem(sys.modules, name, raising=False)
+    monkeypatch.setitem(sys.modules, "accelerate", ModuleType("accelerate"))
+    if integrations:
+        monkeypatch.setattr(missing_init, "_adapted", set)
+    weight, message = execute("from accelerate import Accelerator", integrations=integrations)
+    assert (weight, remedy in message) == (1.0, True)
+
+
+def test_a_framework_without_its_adapter_that_looks_for_a_process_group_gets_the_same_message(start):
+    pytest.importorskip("accelerate")
+    process = start("from accelerate import Accelerator\nAccelerator(cpu=True)", integrations=False)
+    _, err = process.communicate(timeout=120)
+    assert (process.returncode, "leave out --no-integrations" in err) == (2, True), err

@@ -1,0 +1,236 @@
+"""A joiner and the members that it asks, each one a socket that says what this test lets it say."""
+
+import socket
+import time
+from dataclasses import replace
+
+import pytest
+import torch
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ViewMember
+from orch_core.contracts.ids import Step, WorkerId
+from orch_core.dataplane.step.barrier import BarrierPart
+from orch_core.dataplane.step.step_results import Results
+from orch_core.dataplane.wire.group import Blob, pack_blob
+from orch_core.dataplane.wire.tcp import Header, Kind
+from orch_core.protocol.worker.stepper import ApplyBeside, Open, Pass, TakeBeside
+from orch_core.worker.view import thread_bridge as module
+from orch_core.worker.view.peers import _LENGTH, Greeting
+from orch_core.worker.view.state_receiver import Following
+from orch_core.worker.view.thread_bridge import Handover
+from tests.worker.view.test_feeds import snapshot
+
+HANG_S = 20.0
+
+
+class Member:
+    """Hears who asks it, and sends."""
+
+    def __init__(self, name):
+        self.worker = WorkerId(name)
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener.settimeout(HANG_S)
+        self._files = []
+
+    @property
+    def row(self):
+        return ViewMember(self.worker, f"127.0.0.1:{self._listener.getsockname()[1]}")
+
+    def asked(self):
+        """What the next one that dials has already."""
+        self._sock, _ = self._listener.accept()
+        self._sock.settimeout(HANG_S)
+        self._files += [self._sock, file := self._sock.makefile("rb")]
+        greeting = codec.decode(Greeting, file.read(_LENGTH.unpack(file.read(_LENGTH.size))[0]))
+        assert greeting.follower == "w9.1"
+        return greeting.had
+
+    def send_state(self, step):
+        sent = replace(snapshot(step), decision=None, state=Blob({}, [torch.arange(4.0) + step]))
+        self._send(Kind.FOLLOWED_STATE, step, sent.pack())
+
+    def send_results(self, step, *, behind=0, but=0):
+        """All but their last bytes, which are returned."""
+        results = Results(Step(step), 4, (BarrierPart(0, (0, 1, 2, 3)),), 1, (), {(0, 0): torch.ones(3)})
+        return self._send(Kind.FOLLOWED_RESULTS, step, results.encode(), behind=behind, but=but)
+
+    def send(self, data):
+        self._sock.sendall(data)
+
+    def hang_up(self):
+        self._sock.shutdown(socket.SHUT_RDWR)
+
+    def _send(self, kind, step, blob, but=0, behind=0):
+        text, views = pack_blob(blob)
+        data = b"".join([Header(kind, step, length=len(text), behind=behind).pack(), text, *views])
+        self.send(data[: len(data) - but])
+        return data[len(data) - but :]
+
+    def close(self):
+        for closable in (*self._files, self._listener):
+            closable.close()
+
+
+@pytest.fixture
+def members():
+    made = [Member("w0.1"), Member("w1.1")]
+    yield made
+    for member in made:
+        member.close()
+
+
+@pytest.fixture
+def follow():
+    started = []
+
+    def make(view):
+        following = Following(WorkerId("w9.1"), "token", lambda: [m.row for m in view], Handover(4), lambda: None)
+        started.append(following)
+        following.start()
+        return following
+
+    yield make
+    for following in started:
+        following.stop()
+        following._thread.join(HANG_S)
+
+
+def until(truth):
+    deadline = time.monotonic() + HANG_S
+    while not truth():
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+
+
+def install(handover, step):
+    """The script takes the state that has arrived."""
+    assert isinstance(handover.next(), TakeBeside)
+    with handover as stepper:
+        stepper.go_on_from(Step(step), stateful=False, over="")
+
+
+def apply(handover, step):
+    """... and the results of a step."""
+    task = handover.next()
+    assert isinstance(task, Open)
+    assert task.step == step
+    with handover as stepper:
+        stepper.enter()
+    task = handover.next()
+    if isinstance(task, Pass):
+        task = handover.next()
+    assert isinstance(task, ApplyBeside)
+    with handover as stepper:
+        stepper.apply_beside(Step(step), (), stop=False, now=time.monotonic())
+        stepper.begin()
+
+
+def test_a_state_and_the_results_behind_it_reach_the_script_in_order(members, follow):
+    handover = follow(members)._handover
+    assert members[1].asked() is None
+    members[1].send_state(5)
+    for step in (5, 6):
+        members[1].send_results(step)
+    install(handover, 5)
+    apply(handover, 5)
+    apply(handover, 6)
+    assert handover.read().position.applied == 6
+
+
+def test_when_its_feeder_goes_before_the_state_is_whole_it_begins_anew_elsewhere(members, follow):
+    follow(members)
+    assert members[1].asked() is None
+    members[1].hang_up()
+    assert members[0].asked() is None
+
+
+def test_when_its_feeder_goes_later_it_asks_another_for_what_is_missing_and_takes_nothing_twice(members, follow):
+    following = follow(members)
+    members[1].asked()
+    members[1].send_state(5)
+    members[1].send_results(5)
+    until(lambda: following.follower.had == 5)
+    install(following._handover, 5)
+    members[1].hang_up()
+    assert members[0].asked() == 5
+    for step in (5, 6):
+        members[0].send_results(step)
+    until(lambda: following.follower.had == 6)
+
+
+def test_a_feeder_that_is_out_of_the_view_is_let_go_though_its_connection_stands(members, follow):
+    following = follow(members)
+    members[1].asked()
+    following.seen(["w0.1", "w1.1"])
+    following.seen(["w0.1"])
+    assert members[0].asked() is None
+
+
+def test_with_a_state_and_nobody_left_to_ask_it_is_lost(members, follow):
+    following = follow(members[:1])
+    members[0].asked()
+    members[0].send_state(5)
+    until(lambda: following.follower.had == 4)
+    members[0].hang_up()
+    following._thread.join(HANG_S)
+    assert following.follower.lost
+
+
+def test_who_stops_while_it_dials_leaves_no_connection(members):
+    """Whoever is taken in meanwhile follows nobody."""
+    started = []
+
+    def stops_in_between():
+        started[0].stop()
+        return [members[0].row]
+
+    started.append(Following(WorkerId("w9.1"), "token", stops_in_between, Handover(4), lambda: None))
+    started[0].start()
+    started[0]._thread.join(HANG_S)
+    assert not started[0]._thread.is_alive()
+    assert not started[0].follower.lost
+
+
+def test_it_is_not_level_while_more_arrives(members, follow):
+    """All members would wait for the rest of it."""
+    handover = follow(members[:1])._handover
+    members[0].asked()
+    members[0].send_state(5)
+    members[0].send_results(5)
+    left = members[0].send_results(6, but=1)
+    until(lambda: handover._stepper._expected == 6)
+    install(handover, 5)
+    apply(handover, 5)
+    with handover as stepper:
+        stepper.next(time.monotonic())
+        assert not stepper.level
+    members[0].send(left)
+    apply(handover, 6)
+    with handover as stepper:
+        stepper.next(time.monotonic())
+        assert stepper.level
+
+
+def test_who_is_told_that_it_cannot_keep_up_joins_without_a_state(members, follow):
+    following = follow(members[:1])
+    members[0].asked()
+    members[0].send(Header(Kind.OUTPACED, 0).pack())
+    following._thread.join(HANG_S)
+    assert not following.follower.needs_feeding(level=False)
+    assert not following.follower.lost
+    assert following._handover.read().position.applied is None
+
+
+def test_a_script_that_takes_nothing_for_long_does_not_fill_the_memory(members, follow, monkeypatch):
+    monkeypatch.setattr(module, "ARRIVED_BYTES", 20)  # one step's results have 12
+    handover = follow(members[:1])._handover
+    members[0].asked()
+    members[0].send_state(5)
+    for step in range(5, 9):
+        members[0].send_results(step)
+    until(lambda: handover._stepper._expected == 7)
+    assert handover.read().position.applied == 6, "step 7 waits outside"
+    install(handover, 5)
+    for step in range(5, 9):
+        apply(handover, step)

@@ -1,0 +1,172 @@
+"""A member's end of following: real sockets, and a script that is this test."""
+
+import socket
+import threading
+import time
+
+import pytest
+import torch
+
+from orch_core.contracts.cluster_state import Training
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.ids import Step, WorkerId
+from orch_core.dataplane.step.barrier import BarrierPart
+from orch_core.dataplane.step.step_results import Results
+from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.tcp import HEADER_BYTES, Header, Kind
+from orch_core.protocol.worker import catch_up
+from orch_core.worker.state.history import History
+from orch_core.worker.state.snapshot import Snapshot
+from orch_core.worker.view import state_sender as module
+from orch_core.worker.view.state_sender import Feeds
+
+HANG_S = 60.0
+FOLLOWER = WorkerId("w2.2")
+
+
+def results(step):
+    return Results(Step(step), 4, (BarrierPart(0, (0, 1, 2, 3)),), 1, (), {(0, 0): torch.ones(3)})
+
+
+def snapshot(step, size=4):
+    state, nothing = Blob({}, [torch.full((size,), float(step))]), Blob({"kinds": []})
+    return Snapshot(
+        step=Step(step),
+        history=History(Cursor(4), ((0, 4),), Training(1, 8, 8)),
+        cut_order=0,
+        saves=0,
+        decision=results(step - 1),
+        over="",
+        inexact="",
+        totals={},
+        heads=(),
+        state=state,
+        strategy=nothing,
+    )
+
+
+def begin(feeds, step, kept=None):
+    feeds.begin(Step(step), lambda: snapshot(step), kept)
+
+
+@pytest.fixture
+def feeds():
+    made = Feeds()
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def dial(feeds):
+    """One that follows."""
+    dialled = []
+
+    def make(worker=FOLLOWER, had=None):
+        ours, theirs = socket.socketpair()
+        theirs.settimeout(HANG_S)
+        feeds.accept(worker, ours, had)
+        dialled.append(theirs)
+        return theirs
+
+    yield make
+    for sock in dialled:
+        sock.close()
+
+
+def hears(sock):
+    """The next message, without its tensors."""
+    header = Header.unpack(sock.recv(HEADER_BYTES, socket.MSG_WAITALL))
+    sock.recv(header.length, socket.MSG_WAITALL)
+    return header
+
+
+def test_a_follower_gets_the_state_and_the_results_of_every_step_from_then_on(feeds, dial):
+    sock = dial()
+    feeds.push(results(4))  # too early: it has no state yet
+    begin(feeds, 5)
+    feeds.push(results(5))
+    header = hears(sock)
+    assert (header.kind, header.step) == (Kind.FOLLOWED_STATE, 5)
+    state = sock.recv(4 * 4, socket.MSG_WAITALL)
+    assert torch.frombuffer(bytearray(state), dtype=torch.float32).tolist() == [5.0] * 4
+    header = hears(sock)
+    assert (header.kind, header.step) == (Kind.FOLLOWED_RESULTS, 5)
+
+
+def test_the_state_is_copied_before_the_script_goes_on(feeds, dial, monkeypatch):
+    went_on, send = threading.Event(), module._Feed._send
+    monkeypatch.setattr(module._Feed, "_send", lambda self, item: went_on.wait(HANG_S) and send(self, item))
+    sock, seen = dial(), snapshot(5)
+    feeds.begin(Step(5), lambda: seen, None)
+    seen.state.tensors[0].zero_()  # the optimizer's next step
+    went_on.set()
+    hears(sock)
+    assert torch.frombuffer(bytearray(sock.recv(16, socket.MSG_WAITALL)), dtype=torch.float32).tolist() == [5.0] * 4
+
+
+def test_a_large_state_is_copied_when_the_memory_for_it_is_ready(feeds, dial, monkeypatch):
+    monkeypatch.setattr(module, "AT_ONCE", 0)
+    sock, deadline = dial(), time.monotonic() + HANG_S
+    begin(feeds, 5)
+    (feed,) = feeds._feeds.values()
+    assert feed._backlog.waits
+    while not feed.waits:
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+    begin(feeds, 9)
+    assert hears(sock).step == 9
+
+
+def test_one_that_lacks_only_the_last_results_goes_on_with_those(feeds, dial):
+    sock = dial(had=Step(3))
+    assert feeds.wants_results
+    begin(feeds, 5, results(4))
+    header = hears(sock)
+    assert (header.kind, header.step) == (Kind.FOLLOWED_RESULTS, 4)
+
+
+@pytest.mark.parametrize(("had", "kept"), [(2, results(4)), (3, None)])
+def test_one_that_lacks_what_nobody_keeps_is_refused(feeds, dial, had, kept):
+    sock = dial(had=Step(had))
+    begin(feeds, 5, kept)
+    assert sock.recv(1) == b""
+    assert not feeds.wants_results
+
+
+def test_a_follower_that_dials_again_ends_its_earlier_connection(feeds, dial):
+    old, new = dial(), dial()
+    assert old.recv(1) == b"", "so it learns which of the two counts"
+    begin(feeds, 5)
+    assert hears(new).step == 5
+
+
+class TestWhoCannotKeepUp:
+    """Whatever waits behind the state is too much."""
+
+    @pytest.fixture(autouse=True)
+    def kept(self, monkeypatch):
+        monkeypatch.setattr(catch_up, "KEPT_RESULTS", 0)
+        monkeypatch.setattr(catch_up, "KEPT_LEAST", 0)
+
+    def drop(self, feeds, dial, worker):
+        """It reads nothing until it is too late."""
+        sock = dial(worker)
+        begin(feeds, 5)
+        feeds.push(results(5))
+        while sock.recv(1 << 20):
+            pass
+
+    def test_is_told_to_join_as_it_is_when_its_place_was_dropped_twice(self, feeds, dial):
+        self.drop(feeds, dial, FOLLOWER)
+        self.drop(feeds, dial, WorkerId("w2.3"))
+        sock = dial(WorkerId("w2.4"))
+        assert hears(sock).kind is Kind.OUTPACED
+        feeds.begin(Step(7), lambda: pytest.fail("nobody copies a state for it"), None)
+
+    def test_may_follow_again_when_its_place_has_been_a_member(self, feeds, dial):
+        self.drop(feeds, dial, FOLLOWER)
+        self.drop(feeds, dial, WorkerId("w2.3"))
+        feeds.joined([WorkerId("w0.1"), WorkerId("w2.4")])
+        sock = dial(WorkerId("w2.5"))
+        begin(feeds, 7)
+        assert hears(sock).kind is Kind.FOLLOWED_STATE
