@@ -30,8 +30,8 @@ import torch.distributed as dist
 
 from orch_core.contracts.address import joined
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.device.transport import Transport, Wishes
-from orch_core.dataplane.reduce.rounds import Call, Carriers, Operation
+from orch_core.dataplane.device.transport import Transport, TransportOptions
+from orch_core.dataplane.reduce.rounds import Call, Operation, RoundContext
 from orch_core.dataplane.wire.group import Group, Link
 from orch_core.local.peer_memory import Window, reach
 from orch_core.protocol.sharding.summation_tree import leaf
@@ -95,7 +95,7 @@ def _member(me: int, members: int, host: netns.Host | None, folder: Path, option
     backend = "cpu:gloo,cuda:nccl" if options.gpus else "gloo"
     dist.init_process_group(backend, f"file://{folder}/store", timedelta(seconds=120), members, me)
     group, addresses = _connect(me, "127.0.0.1" if host is None else host.address)
-    transport = Transport(group, device, Wishes(), addresses)
+    transport = Transport(group, device, TransportOptions(), addresses)
     transport.hear([])
     while any(said := _of_all(transport.say())):
         transport.hear(said)
@@ -112,7 +112,7 @@ def _compare(transport: Transport, value: torch.Tensor, seconds: float) -> dict[
     call = Call("benchmark", 0, 0, Operation("mean", value.dtype, (len(value),)), {leaf(group.me): value})
 
     def orch(hosts: Any = transport.hosts) -> object:
-        carriers = Carriers(0, deal, group.me, group, group.members, hosts=hosts)
+        carriers = RoundContext(0, deal, group.me, group, group.members, hosts=hosts)
         transport.begin(carriers, [0])
         (one := transport.round(call, carriers, ended=lambda result: None)).start()
         group.run(to_come=lambda key: True)

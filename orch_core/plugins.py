@@ -272,7 +272,7 @@ def installed() -> Plugins:
     return Plugins.installed()
 
 
-def checkpoint_place(given: str) -> str:
+def checkpoint_location(given: str) -> str:
     """What a person has named for checkpoints: a URL as it is, or a path as an absolute one. Raises
     ConfigurationError."""
     if scheme_of(given):

@@ -10,7 +10,7 @@ import pytest
 from orch_consensus_raft.wal import WriteAheadLog
 from orch_core.cli.main import main
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.testing.live import LiveJob
 from orch_dashboard_panel.history import History
@@ -63,7 +63,7 @@ def test_a_coordinator_goes_on_with_its_log(folder: Path) -> None:
     log = WriteAheadLog(folder / "coordinator-c0", CoordinatorId("c0"))
     saved = log.open()
     log.close()
-    newest = codec.decode(Document, saved.entries[-1].document)
+    newest = codec.decode(ClusterState, saved.entries[-1].cluster_state)
     assert newest.finished is not None
     assert (newest.finished.steps, newest.finished.weights_sha256) == (15, SHA256)
 

@@ -27,12 +27,12 @@ from orch_core.adapters.outcomes import Outcome, Piece
 from orch_core.adapters.training import MicroBatchLoader, Training, undoable
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.worker.internals import frames, loop_body
-from orch_core.worker.loops.iterations import Trips, TripStage, _Trip
+from orch_core.worker.loops.iterations import Iterations, IterationStage, _Iteration
 
-Place = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
+Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
 
 
-class OwnLoop(Trips):
+class OwnLoop(Iterations):
     """The iterator of one loop over `loader`.
 
     Args:
@@ -51,7 +51,7 @@ class OwnLoop(Trips):
         self._before: Snapshot | None = None  # when the present run of the body began
         self._observed = Outcome()  # at its backward pass
         self._loss: Tensor | None = None
-        self._places: dict[str, Place] = {}  # of the variables that the script reads after its own backward pass
+        self._places: dict[str, Slot] = {}  # of the variables that the script reads after its own backward pass
         self._calls: dict[str, Callable[[Any], None]] = {}
         self._deferred: dict[str, Any] = {}
         self._merged = Outcome()
@@ -64,7 +64,7 @@ class OwnLoop(Trips):
             self._act(self._begin, frame)
         data = self._act(self._next)
         self._data, self._loss, self._deferred, self._places = data, None, {}, {}
-        if self._stage is TripStage.LATE:
+        if self._stage is IterationStage.LATE:
             self._before = Snapshot(self._training.objects)
         else:
             self._before = self._training.open_step(self._micro_batches)
@@ -105,12 +105,14 @@ class OwnLoop(Trips):
     @property
     def is_repeated(self) -> bool:
         """Whether the script gets the present batch a second time, because it skipped its part and others did not."""
-        return self._stage is TripStage.LATE
+        return self._stage is IterationStage.LATE
 
     def defer(self, name: str, value: Any, call: Callable[[Any], None]) -> None:
         """Call `call(value)` with the value for the whole batch: now, or after the backward pass if it is divided."""
-        is_divided = self._stage in (TripStage.PASS, TripStage.LATE) and self._training.division is not Division.NONE
-        if not (is_divided or self._stage is TripStage.AGAIN):
+        is_divided = (
+            self._stage in (IterationStage.PASS, IterationStage.LATE) and self._training.division is not Division.NONE
+        )
+        if not (is_divided or self._stage is IterationStage.AGAIN):
             call(value)
             return
         name = f"the argument of {name} (call {len(self._deferred) + 1})"
@@ -120,14 +122,14 @@ class OwnLoop(Trips):
 
     def backward(self, loss: Tensor | Sequence[Tensor], run: Callable[[], None]) -> None:
         stage = self._stage
-        if stage in (TripStage.OVER, TripStage.OUTER):
+        if stage in (IterationStage.OVER, IterationStage.OUTER):
             run()
             return
         self._loss = loss if isinstance(loss, Tensor) and loss.numel() == 1 else None
-        if stage is TripStage.AGAIN or self._training.division is not Division.NONE:
-            self._observe(sys._getframe(1), is_replay=stage is TripStage.AGAIN)
+        if stage is IterationStage.AGAIN or self._training.division is not Division.NONE:
+            self._observe(sys._getframe(1), is_replay=stage is IterationStage.AGAIN)
         super().backward(loss, run)
-        if stage is TripStage.LATE:
+        if stage is IterationStage.LATE:
             self._undo()
             self._set_variables()
 
@@ -155,7 +157,7 @@ class OwnLoop(Trips):
         changed = changes.sendable(self._before.changes(scopes), SENT_BYTES)
         self._observed = Outcome(loss, changes.detached(results), changed)
 
-    def _read_later(self, loop: FrameType, helpers: Sequence[FrameType]) -> Iterator[tuple[str, Place]]:
+    def _read_later(self, loop: FrameType, helpers: Sequence[FrameType]) -> Iterator[tuple[str, Slot]]:
         """Yield the values that the pass has computed and that the script reads after its backward pass."""
         assert self._body is not None
         assert self._before is not None
@@ -179,15 +181,15 @@ class OwnLoop(Trips):
         if before is not None:
             before.restore(self._observed.changes if completely else undoable(self._observed.changes))
 
-    def _compute(self, trip: _Trip, run: Callable[[], None]) -> None:
+    def _compute(self, trip: _Iteration, run: Callable[[], None]) -> None:
         self._loops.enter(trip.batch)
         if self._training.division is Division.NONE:
             self._compute_whole(trip, run)
         else:
             self._compute_parts(trip, run)
-        self._samples, self._data, self._loss, self._stage = (), None, None, TripStage.OUTER
+        self._samples, self._data, self._loss, self._stage = (), None, None, IterationStage.OUTER
 
-    def _compute_whole(self, trip: _Trip, run: Callable[[], None]) -> None:
+    def _compute_whole(self, trip: _Iteration, run: Callable[[], None]) -> None:
         """Run the backward pass of the script's own forward pass, if the only shard with samples is dealt here."""
         passes, training, has_run = trip.passes, self._training, False
         if self._loss is not None:
@@ -201,7 +203,7 @@ class OwnLoop(Trips):
                 run()
                 has_run = True
             elif self._loss is not None:
-                self._stage = TripStage.OUTER
+                self._stage = IterationStage.OUTER
                 self._loss.backward(retain_graph=True)
             trip.watch(None)
             passes.end()
@@ -218,12 +220,12 @@ class OwnLoop(Trips):
             training.run_trial(self._samples, self._try)
             after.restore(after.changes())
 
-    def _compute_parts(self, trip: _Trip, run: Callable[[], None]) -> None:
+    def _compute_parts(self, trip: _Iteration, run: Callable[[], None]) -> None:
         """Compute the shard of the script's own run of the body, then this worker's other ones, and merge them all."""
         passes, training, has_loss = (
             trip.passes,
             self._training,
-            self._stage is TripStage.PASS and self._loss is not None,
+            self._stage is IterationStage.PASS and self._loss is not None,
         )
         if not has_loss:
             self._observe(None, is_replay=False)
@@ -271,7 +273,7 @@ class OwnLoop(Trips):
         """Run the body up to its backward pass for other samples, and undo its changes."""
         assert self._body is not None
         self._before, self._loss, self._deferred = Snapshot(self._training.objects), None, {}
-        self._stage, self._observed = TripStage.AGAIN, Outcome()
+        self._stage, self._observed = IterationStage.AGAIN, Outcome()
         try:
             with suppress(loop_body.Done):
                 self._body.run(piece.inputs, {})
@@ -279,7 +281,7 @@ class OwnLoop(Trips):
             if self._loss is None:  # the script has skipped the batch, or has failed
                 self._observe(None, is_replay=True)
             self._undo(completely=is_trial)
-            self._stage = TripStage.OUTER
+            self._stage = IterationStage.OUTER
         if self._computed:
             self._steps.gradients.put(self._computed)
             self._computed = []
@@ -297,7 +299,7 @@ class OwnLoop(Trips):
         self._places, self._merged = {}, Outcome()
 
 
-def _places(where: str, frame: FrameType, accesses: Sequence[liveness.Access]) -> Iterator[tuple[str, Place]]:
+def _places(where: str, frame: FrameType, accesses: Sequence[liveness.Access]) -> Iterator[tuple[str, Slot]]:
     """Yield the places in the variables of `frame` that these accesses read. A mapping counts item by item."""
     known = frames.seen(frame, {access[0] for access in accesses}) if accesses else {}
     is_module = frame.f_code.co_name == "<module>"

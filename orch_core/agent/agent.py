@@ -23,24 +23,24 @@ from orch_core.agent.coordinators import Program as CoordinatorProgram
 from orch_core.agent.fleet import Engine, Fleet
 from orch_core.agent.folder import JobFolder
 from orch_core.agent.leader_connection import Connect, Uplink
-from orch_core.agent.report.event_reporter import Chronicle
-from orch_core.agent.report.job_display import Audience, Picture
+from orch_core.agent.report.event_reporter import EventReporter
+from orch_core.agent.report.job_display import JobDisplay, Picture
 from orch_core.agent.report.remote_logs import Outputs
 from orch_core.agent.report.status import EventLog, Reporter, first_failure, stamped
 from orch_core.agent.spawn.environment import (
     COLD_START,
     environment,
-    nursery_environment,
-    nursery_program,
+    fork_server_environment,
+    fork_server_program,
     worker_program,
 )
-from orch_core.agent.spawn.fork_client import Nursery
+from orch_core.agent.spawn.fork_client import ForkServer
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Spawner
 from orch_core.agent.workers import WorkerProgram, Workers
-from orch_core.contracts.cluster_state import Document, Failure
+from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import AgentId, Made
+from orch_core.contracts.ids import AgentId, GlobalStep
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.status import Offer, Progress
 from orch_core.contracts.summary import Summary
@@ -66,7 +66,7 @@ class Part:
     host: str  # its name, for people
     offer: Offer
     address: str  # where its workers listen, as the others reach it
-    document: Document  # from before it has offered anything
+    cluster_state: ClusterState  # from before it has offered anything
     is_watched: bool = False  # by a dashboard on the host that has launched it, which tells that the job's events
 
 
@@ -93,7 +93,7 @@ class Agent:
         self,
         folder: JobFolder,
         job: JobFile,
-        audience: Audience,
+        display: JobDisplay,
         *,
         worker: WorkerProgram = worker_program,
         coordinator: CoordinatorProgram = coordinator_program,
@@ -102,33 +102,33 @@ class Agent:
         engine: Engine | None = None,
     ) -> None:
         """`engine`: starts agents elsewhere, and this one runs no workers."""
-        self._folder, self._job, self._audience, self._part, self._connect = folder, job, audience, part, connect
+        self._folder, self._job, self._display, self._part, self._connect = folder, job, display, part, connect
         shared = environment(os.environ, job, folder)
         if part is not None:
             shared["ORCH_WORKER_HOST"] = part.address
         leaders = {c.address: str(c.id) for c in job.coordinators}
         ids = [c.id for c in job.coordinators] if part is None else []
         self._spawner = Spawner(folder.path)
-        self._pump = LogPump(audience.output, audience.say)
+        self._pump = LogPump(display.output, display.say)
         if part is not None:
             self._reporter = Reporter(part.host, part.agent, part.offer)
         else:
             self._reporter = Reporter(offer=None if engine is None else Offer(0))
         self._id = None if part is None and engine is None else self._reporter.agent  # None: there are no others
         self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, shared, self.changed)
-        self._nursery: Nursery | None = None
+        self._fork_server: ForkServer | None = None
         if (
             engine is None and worker is worker_program and COLD_START not in shared
         ):  # it can be nothing but orch's own workers
-            self._nursery = Nursery(
+            self._fork_server = ForkServer(
                 self._spawner,
                 self._pump,
                 folder.log_of("nursery"),
-                lambda agent, control: nursery_program(job.spec, agent, control),
-                nursery_environment(shared, job.spec),
+                lambda agent, control: fork_server_program(job.spec, agent, control),
+                fork_server_environment(shared, job.spec),
                 self.changed,
             )
-        self._uplink = Uplink(self._reporter, leaders, None if part is None else part.document)
+        self._uplink = Uplink(self._reporter, leaders, None if part is None else part.cluster_state)
         self._workers = Workers(
             folder,
             job,
@@ -136,19 +136,21 @@ class Agent:
             shared,
             self._spawner,
             self._pump,
-            self._nursery,
+            self._fork_server,
             self._reporter,
             self,
-            () if part is None else inherited(part.document, self._reporter.agent, time.monotonic()),
+            () if part is None else inherited(part.cluster_state, self._reporter.agent, time.monotonic()),
         )
         self._closing = Closing(job.spec.grace_s, leaders.values(), part is not None, time.monotonic())
-        events = EventLog(folder.path / "events.jsonl", audience.say)
+        events = EventLog(folder.path / "events.jsonl", display.say)
         tells = True if engine is not None and engine.is_watched else None
-        self._chronicle = Chronicle(job, events, self._id, False if part is not None and part.is_watched else tells)
+        self._event_reporter = EventReporter(
+            job, events, self._id, False if part is not None and part.is_watched else tells
+        )
         self._fleet: Fleet | None = None
         if engine is not None:
-            outputs = Outputs(folder.outputs, folder.log_of, audience.output)
-            self._fleet = Fleet(engine, outputs, audience.say, self._fleet_fails)
+            outputs = Outputs(folder.outputs, folder.log_of, display.output)
+            self._fleet = Fleet(engine, outputs, display.say, self._fleet_fails)
         self._hinted = asyncio.Event()
         self._refreshed_at = float("-inf")
 
@@ -160,14 +162,14 @@ class Agent:
             loop.add_signal_handler(number, self._interrupt)
         try:
             self._pump.start()
-            self._chronicle.start()
+            self._event_reporter.start()
             self._spawner.start()
             if self._fleet is not None:
                 self._fleet.start()
             telemetry.add_source(self._workers.journals.drain)
             priority = raise_priority(inherit=True)
             logger.info("event=started job=%s pid=%d priority=%s", self._job.job, os.getpid(), priority)
-            self._chronicle.tell_hooks("orch_run_started", job=self._job.spec, folder=self._folder.path)
+            self._event_reporter.tell_hooks("orch_run_started", job=self._job.spec, folder=self._folder.path)
             addresses = [c.address for c in self._job.coordinators]
             who = "agent" if self._part is None else str(self._part.agent)
             job = self._job
@@ -193,7 +195,7 @@ class Agent:
 
     def close(self, summary: Summary) -> None:
         """Call the plugins' last hook."""
-        self._chronicle.end(summary)
+        self._event_reporter.end(summary)
 
     # ---------------------------------------------------------------- what happens
 
@@ -206,20 +208,20 @@ class Agent:
         self._closing.fail(stamped(failure, time.time()), time.monotonic(), own=own)
 
     def say(self, sentence: str) -> None:
-        self._audience.say(sentence)
+        self._display.say(sentence)
 
     def aside(self, task: Callable[..., object], *arguments: object) -> None:
         """In a thread that may wait for a disk."""
-        self._chronicle.chores.do(task, *arguments)
+        self._event_reporter.chores.do(task, *arguments)
 
-    def _hear(self, document: Document | None, progress: Progress | None) -> None:
+    def _hear(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
         """The leader says something new."""
-        if document is not None:
-            self._chronicle.hear(document, self._workers.processes)
+        if cluster_state is not None:
+            self._event_reporter.hear(cluster_state, self._workers.processes)
         if progress is not None:
-            self._chronicle.measure(self._uplink.document, progress)
+            self._event_reporter.measure(self._uplink.cluster_state, progress)
         if self._fleet is not None:
-            self._fleet.hear(self._uplink.document, progress)
+            self._fleet.hear(self._uplink.cluster_state, progress)
         self.changed()
 
     def _fleet_fails(self, failure: Failure) -> None:
@@ -249,7 +251,7 @@ class Agent:
     def _tell_event(self, kind: str, text: str, took_s: float | None) -> None:
         """One that only this agent has seen."""
         self.say(text)
-        self._chronicle.tell(kind, text, self._uplink.step, took_s)
+        self._event_reporter.tell(kind, text, self._uplink.step, took_s)
 
     # ---------------------------------------------------------------- the loop
 
@@ -261,7 +263,7 @@ class Agent:
             now = time.monotonic()
             looks = self._look(now)
             busy = self._workers.busy or (self._fleet is not None and self._fleet.busy)
-            if self._closing.is_over(self._uplink.document, now, busy=busy):
+            if self._closing.is_over(self._uplink.cluster_state, now, busy=busy):
                 self._report(now)
                 return
             try:
@@ -272,7 +274,7 @@ class Agent:
 
     def _look(self, now: float) -> list[float]:
         """Compare and act once. Returns when to look again."""
-        closing, workers, document = self._closing, self._workers, self._uplink.document
+        closing, workers, cluster_state = self._closing, self._workers, self._uplink.cluster_state
         if now - self._refreshed_at >= HEARTBEAT_S:
             self._refreshed_at = now
             workers.refresh(now)
@@ -281,16 +283,16 @@ class Agent:
         self._uplink.look(now, self._tell_event)
         dues = [
             now + HEARTBEAT_S,
-            None if self._nursery is None else self._nursery.reconcile(now),
+            None if self._fork_server is None else self._fork_server.reconcile(now),
             self._coordinators.reconcile(now),
-            workers.observe(document, self._uplink.step or Made(0), now),
+            workers.observe(cluster_state, self._uplink.step or GlobalStep(0), now),
         ]
         self._judge_coordinators(now)
-        intent = closing.intent(document, now)
+        intent = closing.intent(cluster_state, now)
         if self._fleet is not None and intent in (Intent.END, Intent.KILL):
             self._fleet.send_away()
         verdict = reconcile(
-            document,
+            cluster_state,
             self._job.spec,
             workers.processes,
             now,
@@ -303,13 +305,13 @@ class Agent:
             self.failed(verdict.failure, own=True)
         workers.carry_out(verdict.actions, now)
         self._report(now)
-        self._audience.show(self._picture())
+        self._display.show(self._picture())
         return [due for due in (*dues, verdict.next_look) if due is not None]
 
     def _judge_coordinators(self, now: float) -> None:
-        document = self._uplink.document
-        failure = self._coordinators.failure(begun=document is not None)
-        is_news, fails = self._closing.judge_coordinators(failure, document, now)
+        cluster_state = self._uplink.cluster_state
+        failure = self._coordinators.failure(begun=cluster_state is not None)
+        is_news, fails = self._closing.judge_coordinators(failure, cluster_state, now)
         if failure is not None and is_news:
             self.say(f"{failure.message}; training continues, but dead workers cannot be replaced")
         if failure is not None and fails:
@@ -325,13 +327,13 @@ class Agent:
         return Picture(
             spec=self._job.spec,
             started_at=self._job.started_at,
-            document=self._uplink.document,
+            cluster_state=self._uplink.cluster_state,
             progress=self._uplink.progress,
             term=self._uplink.term,
             leader=self._uplink.leader,
             processes=self._workers.processes,
             stopping=self._closing.is_asked,
-            importing=self._nursery is not None and self._nursery.is_warming(time.monotonic()),
+            importing=self._fork_server is not None and self._fork_server.is_warming(time.monotonic()),
         )
 
     # ---------------------------------------------------------------- the end
@@ -352,16 +354,16 @@ class Agent:
         self._workers.close()
         self._spawner.close()
         self._pump.close()
-        self._chronicle.close()
+        self._event_reporter.close()
 
     def _outcome(self) -> Outcome:
-        document, closing = self._uplink.document, self._closing
-        failure = first_failure(document, closing.failures)
-        status = closing.status(document, failure)
-        goes_on = document is not None and not document.status.final
+        cluster_state, closing = self._uplink.cluster_state, self._closing
+        failure = first_failure(cluster_state, closing.failures)
+        status = closing.status(cluster_state, failure)
+        goes_on = cluster_state is not None and not cluster_state.status.final
         summary = summarize(
             self._job.spec,
-            document,
+            cluster_state,
             self._uplink.progress,
             status,
             self._job.started_at,

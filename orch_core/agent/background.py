@@ -16,7 +16,7 @@ Chore = Callable[[], object]
 logger = logging.getLogger(__name__)
 
 
-class Aside:
+class BackgroundExecutor:
     """Does chores one after the other, in order. The thread is a daemon: a chore that hangs does not block the exit."""
 
     def __init__(self, name: str) -> None:

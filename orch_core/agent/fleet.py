@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from orch_core.agent.report.remote_logs import Outputs
-from orch_core.contracts.cluster_state import Document, Failure, LifeState
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.launch import AgentState, Launcher
@@ -47,7 +47,7 @@ class Fleet:
     ) -> None:
         self._engine, self._launcher, self._outputs = engine, engine.launcher, outputs
         self._say, self._fail = say, fail
-        self._document: Document | None = None
+        self._cluster_state: ClusterState | None = None
         self._heard: Mapping[str, AgentProgress] = {}
         self._hired: Mapping[str, Hired] = {}
         self._has_met = False  # some agent has been heard
@@ -63,17 +63,17 @@ class Fleet:
     @property
     def busy(self) -> bool:
         """Whether workers may live that the job's end waits for."""
-        document = self._document
-        if self._sent_away or document is None or document.status.final:
+        cluster_state = self._cluster_state
+        if self._sent_away or cluster_state is None or cluster_state.status.final:
             return False
-        return any(place.state is not LifeState.GONE for place in document.places)
+        return any(place.state is not IncarnationState.GONE for place in cluster_state.places)
 
     def start(self) -> None:
         self._thread.start()
 
-    def hear(self, document: Document | None, progress: Progress | None) -> None:
+    def hear(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
         """What the leader says."""
-        self._document = document
+        self._cluster_state = cluster_state
         if progress is not None:
             self._heard = {agent.host: agent for agent in progress.agents}
 
@@ -97,7 +97,9 @@ class Fleet:
                 self._safely(self._look)
                 look_at = time.monotonic() + LOOK_S
             self._closing.wait(READ_S)
-        hears = self._document is not None or not self._engine.begins_with  # else nobody tells them that it is over
+        hears = (
+            self._cluster_state is not None or not self._engine.begins_with
+        )  # else nobody tells them that it is over
         until = time.monotonic() + (FAREWELL_S if hears else 0.0)
         while self._safely(self._is_awaited) and time.monotonic() < until:
             self._read()
@@ -121,16 +123,19 @@ class Fleet:
         return None
 
     def _look(self) -> None:
-        document, now = self._document, time.monotonic()
-        wanted = self._engine.begins_with if document is None else len(document.seats)
+        cluster_state, now = self._cluster_state, time.monotonic()
+        wanted = self._engine.begins_with if cluster_state is None else len(cluster_state.seats)
         if not wanted:
             return
         if self._sends_away:
             self._dismiss(self._launcher.agents())
             self._sent_away = True
             return
-        ends = document is not None and bool(
-            document.status.final or document.finished is not None or document.stop or document.failure is not None
+        ends = cluster_state is not None and bool(
+            cluster_state.status.final
+            or cluster_state.finished is not None
+            or cluster_state.stop
+            or cluster_state.failure is not None
         )
         try:
             self._take_stock(now)
@@ -139,9 +144,9 @@ class Fleet:
                 raise  # it will answer again, and the workers go on meanwhile
             self._came_to_nothing(self._engine.name, str(error), now)
             return
-        if document is not None:
-            self.dead = self._lost_workers(document, now)
-            self._tell_crowding(document)
+        if cluster_state is not None:
+            self.dead = self._lost_workers(cluster_state, now)
+            self._tell_crowding(cluster_state)
         if ends:
             return
         wish = reconcile(wanted, self._engine.room, tuple(self._hired.values()), now)
@@ -198,10 +203,10 @@ class Fleet:
             self._say(f"{waiting} for a host of {self._engine.name}" + (f": {why}" if why else ""))
         self._queueing = size
 
-    def _tell_crowding(self, document: Document) -> None:
+    def _tell_crowding(self, cluster_state: ClusterState) -> None:
         """Several agents look like several machines."""
-        hosts = document.addresses_of_hosts
-        is_whole = len(document.living_members) >= len(document.seats)
+        hosts = cluster_state.addresses_of_hosts
+        is_whole = len(cluster_state.living_members) >= len(cluster_state.seats)
         if is_whole and len(hosts) > 1 and len(machines := {*hosts.values()}) == 1 and not self._is_crowded:
             self._is_crowded = True
             self._say(
@@ -211,18 +216,18 @@ class Fleet:
 
     def _tell_who_is_left(self) -> None:
         """After the job: a host that is cut off has not heard of its end."""
-        if (document := self._document) is None:
+        if (cluster_state := self._cluster_state) is None:
             return
-        cut_off = {partition.ends for partition in document.partitions}
-        hosts = {p.host for p in document.places if (p.id,) in cut_off and p.state is LifeState.MEMBER}
+        cut_off = {partition.ends for partition in cluster_state.partitions}
+        hosts = {p.host for p in cluster_state.places if (p.id,) in cut_off and p.state is IncarnationState.MEMBER}
         for host in sorted(host for host in hosts if host not in self._heard):
             self._say(f"{host} cannot be reached, and may train on: see that it has ended before you continue this job")
 
-    def _lost_workers(self, document: Document, now: float) -> Sequence[Process]:
+    def _lost_workers(self, cluster_state: ClusterState, now: float) -> Sequence[Process]:
         return [
             Process(place.worker, 0, now, exited_at=now, exit_code=-signal.SIGKILL)
-            for place in document.places
-            if place.state is not LifeState.GONE
+            for place in cluster_state.places
+            if place.state is not IncarnationState.GONE
             and place.host not in self._hired
             and self._launcher.is_dead(place.host)
         ]

@@ -10,9 +10,9 @@ from typing import Protocol
 
 from orch_core.agent.report.status import Reporter
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document, Failure
+from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.contracts.ids import Made, Term
+from orch_core.contracts.ids import GlobalStep, Term
 from orch_core.contracts.status import AgentStatus, Progress
 from orch_core.protocol.agent.children import Process
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
@@ -35,16 +35,16 @@ class Line(Protocol):
 
 
 Connect = Callable[[Sequence[str], str, str, str, str], AbstractAsyncContextManager[Line]]
-News = Callable[[Document | None, Progress | None], None]  # what has just come
+News = Callable[[ClusterState | None, Progress | None], None]  # what has just come
 Tell = Callable[[str, str, float | None], None]  # an event's kind, its text, and how long it took
 
 
 class Uplink:
-    """`leaders`: the coordinators' ids by their addresses. `document`: what is known before a leader is heard."""
+    """`leaders`: the coordinators' ids by their addresses. `cluster_state`: what is known before a leader is heard."""
 
-    def __init__(self, reporter: Reporter, leaders: Mapping[str, str], document: Document | None) -> None:
+    def __init__(self, reporter: Reporter, leaders: Mapping[str, str], cluster_state: ClusterState | None) -> None:
         self.line: Line | None = None  # as soon as there is one, statuses are sent
-        self.document = document
+        self.cluster_state = cluster_state
         self.progress: Progress | None = None
         self.term = Term(0)
         self.heard_at: float | None = None  # when a leader was last heard
@@ -65,24 +65,24 @@ class Uplink:
         return self.line is not None and self.line.leader is not None
 
     @property
-    def step(self) -> Made | None:
+    def step(self) -> GlobalStep | None:
         """How far the job is, as far as this agent knows."""
         return None if self.progress is None else self.progress.step
 
     async def listen(self, news: News) -> None:
         assert self.line is not None
         async for update in self.line.updates():
-            document = progress = None
+            cluster_state = progress = None
             try:
-                if update.document is not None:
-                    document = self.document = codec.decode(Document, update.document)
+                if update.cluster_state is not None:
+                    cluster_state = self.cluster_state = codec.decode(ClusterState, update.cluster_state)
                 if update.progress is not None:
                     progress = self.progress = _remembering(self.progress, codec.decode(Progress, update.progress))
             except MalformedMessage as error:
                 logger.warning("event=leader-unreadable why=%r", str(error))
                 continue
             self.term, self.heard_at = update.term, time.monotonic()
-            news(document, progress)
+            news(cluster_state, progress)
 
     def look(self, now: float, tell: Tell) -> None:
         """Without a quorum no coordinator can commit an event about a partition, so the agent reports it."""
@@ -105,7 +105,7 @@ class Uplink:
         """Send the status, if it has changed or a heartbeat is due."""
         if self.line is None:
             return
-        status = self._reporter.status(processes, self.document, failure, stop)
+        status = self._reporter.status(processes, self.cluster_state, failure, stop)
         if self._sent is None or now - self._sent_at >= HEARTBEAT_S or not _same(status, self._sent):
             self.line.send(status)
             self._sent, self._sent_at = status, now

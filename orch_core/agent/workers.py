@@ -16,14 +16,14 @@ from orch_core.agent.report.status import LastWords, Reporter, read_failure
 from orch_core.agent.spawn import guardian
 from orch_core.agent.spawn.deathwatch import DeathWatch
 from orch_core.agent.spawn.environment import worker_environment
-from orch_core.agent.spawn.fork_client import Birth, Nursery
-from orch_core.agent.spawn.local_indices import Slots
+from orch_core.agent.spawn.fork_client import Birth, ForkServer
+from orch_core.agent.spawn.local_indices import LocalIndices
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Child, Spawner
 from orch_core.agent.stack_dumps import Witness
-from orch_core.contracts.cluster_state import Document, Failure, Stuck
+from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import Made, ViewNumber, WorkerId
+from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Stacks
 from orch_core.local.crash_note import read_note, read_view
@@ -64,19 +64,19 @@ class Workers:
         environment: Mapping[str, str],
         spawner: Spawner,
         pump: LogPump,
-        nursery: Nursery | None,
+        fork_server: ForkServer | None,
         reporter: Reporter,
         supervisor: Supervisor,
         processes: tuple[Process, ...] = (),
     ) -> None:
         self.processes = processes
         self._folder, self._job, self._program, self._environment = folder, job, program, environment
-        self._spawner, self._pump, self._nursery = spawner, pump, nursery
+        self._spawner, self._pump, self._fork_server = spawner, pump, fork_server
         self._reporter, self._supervisor = reporter, supervisor
         self._births: dict[WorkerId, Birth] = {}
         self._children: dict[WorkerId, Child] = {}
         self._watches: dict[WorkerId, DeathWatch] = {}
-        self._slots = Slots()
+        self._slots = LocalIndices()
         self._witness = Witness(folder.path, self._captured)
         self.journals = Journals(job.job, job.started_at)
 
@@ -95,10 +95,10 @@ class Workers:
                 self._change(process, stopped=stopped)
         self.processes = prune(self.processes, now)
 
-    def observe(self, document: Document | None, step: Made, now: float) -> float | None:
+    def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
         """Read a document. Returns when to look again, if a stuck worker is asked for its stacks."""
-        due = self._witness.look(document.stuck if document is not None else (), self._children, now)
-        self.processes = observe(self.processes, document, step, now)
+        due = self._witness.look(cluster_state.stuck if cluster_state is not None else (), self._children, now)
+        self.processes = observe(self.processes, cluster_state, step, now)
         return due
 
     def _change(self, process: Process, **changes: Any) -> None:
@@ -132,8 +132,8 @@ class Workers:
         """Kill them all."""
         for birth in self._births.values():
             birth.cancel()
-        if self._nursery is not None:
-            self._nursery.close()
+        if self._fork_server is not None:
+            self._fork_server.close()
         for child in self._children.values():
             child.kill()
         for watch in self._watches.values():
@@ -143,7 +143,7 @@ class Workers:
     # ---------------------------------------------------------------- a life begins
 
     def _start(self, worker: WorkerId, now: float) -> None:
-        if worker in self._births or (self._nursery is not None and self._nursery.is_warming(now)):
+        if worker in self._births or (self._fork_server is not None and self._fork_server.is_warming(now)):
             return  # `reconcile` asks for it again when that has changed
         program = self._program(self._job.spec)
         env = worker_environment(self._environment, self._job.spec, worker)
@@ -166,7 +166,7 @@ class Workers:
             finally:
                 os.close(output)
 
-        birth = self._nursery.bear(worker, program, env, output, born) if self._nursery is not None else None
+        birth = self._fork_server.bear(worker, program, env, output, born) if self._fork_server is not None else None
         if birth is None:
             born(None)
         else:

@@ -10,7 +10,7 @@ from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.contracts.ids import Made, Step
+from orch_core.contracts.ids import GlobalStep, Step
 from orch_core.contracts.metric import Metric
 
 FORMAT = 1
@@ -150,10 +150,10 @@ def is_beginning(manifest: Mapping[str, Any]) -> bool:
     """Whether a job can go on from there. Where epochs are irregular it can only with one, and may have been stopped in
     the middle: that state is for export."""
     header = manifest["header"]
-    return not header["irregular"] or Cursor.of(header["cursor"]).is_entrance
+    return not header["irregular"] or Cursor.of(header["cursor"]).is_epoch_start
 
 
-def made(manifest: Mapping[str, Any]) -> Made:
+def made(manifest: Mapping[str, Any]) -> GlobalStep:
     """Steps of the script until then."""
     return Cursor.of(manifest["header"]["cursor"]).made(Step(int(manifest["step"])))
 

@@ -10,18 +10,18 @@ from functools import cached_property
 from typing import Literal, TypeVar
 
 from orch_core.contracts.address import host_of
-from orch_core.contracts.cursor import Cursor, Cut, Cuts
+from orch_core.contracts.cursor import Cursor, Resharding, Reshardings
 from orch_core.contracts.ids import (
     AgentId,
     CoordinatorId,
-    Made,
-    PlaceId,
+    GlobalStep,
     Shard,
+    SlotId,
     Step,
     Term,
     ViewNumber,
     WorkerId,
-    place_and_life,
+    slot_and_incarnation,
 )
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec, JobStatus
 
@@ -30,7 +30,7 @@ EVENTS_KEPT = 256
 RECOVERIES_KEPT = 256
 HAS_LEFT = "has left"  # the words for Ending.LEFT
 
-V = TypeVar("V", "Document", "Place", "Assignment")
+V = TypeVar("V", "ClusterState", "Slot", "Assignment")
 
 
 def amended(value: V, **fields: object) -> V:
@@ -40,7 +40,7 @@ def amended(value: V, **fields: object) -> V:
     return replace(value, **fields)  # type: ignore[arg-type]  # checked by replace itself
 
 
-class LifeState(StrEnum):
+class IncarnationState(StrEnum):
     """starting -> ready -> member -> (leaving ->) gone. Nothing comes back from gone."""
 
     STARTING = "starting"
@@ -81,12 +81,12 @@ class Cause(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Slot:
     """A slot of the job and the newest life that fills it."""
 
-    id: PlaceId
+    id: SlotId
     worker: WorkerId
-    state: LifeState
+    state: IncarnationState
     host: str = ""
     pid: int | None = None
     address: str = ""  # where its peers dial it, host:port
@@ -108,7 +108,7 @@ class View:
     members: tuple[ViewMember, ...]
     cause: Cause
     reason: str
-    at_step: Made
+    at_step: GlobalStep
     at_s: float  # seconds since the job started, on the leader's clock
     fresh: bool = False  # nobody is known to hold a state: start from State(0)
     origin: tuple[WorkerId, ...] = ()  # members of the last fresh view: they hold State(0) if they hold nothing newer
@@ -135,7 +135,7 @@ class Failure:
     kind: str  # "script" | "configuration" | "strategy" | "exit" | "poison" | "drift"
     message: str  # one sentence
     traceback: str = ""
-    step: Made | None = None
+    step: GlobalStep | None = None
     shard: Shard | None = None
     samples: tuple[int, ...] = ()
     exit_code: int = 1  # of `orch run`
@@ -174,7 +174,7 @@ class Training:
 class Finished:
     """The end of training, equal on all members."""
 
-    steps: Made
+    steps: GlobalStep
     digest: str  # of State(steps)
     weights_sha256: str
     final: Mapping[str, float | None]  # the last step's logged means; None where not finite
@@ -183,7 +183,7 @@ class Finished:
     inexact: str = ""  # why not
     stopped: bool = False  # by run.stop(), a `break` or `orch stop`, before the last step
     cursor: Cursor | None = None  # where the next step would stand
-    cuts: Cuts = ()  # into how many shards batches were cut, from which steps on
+    cuts: Reshardings = ()  # into how many shards batches were cut, from which steps on
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +191,7 @@ class Recovery:
     """What one failure cost, measured by the lowest member that saw it. Milliseconds."""
 
     view: ViewNumber
-    step: Made
+    step: GlobalStep
     cause: Cause
     detect_ms: float
     agree_ms: float
@@ -209,7 +209,7 @@ class Event:
     text: str
     worker: WorkerId | None = None
     view: ViewNumber | None = None
-    step: Made | None = None
+    step: GlobalStep | None = None
     took_s: float | None = None  # of what has ended with it: how long that lasted
     stacks: str = ""  # of a stuck worker's threads, as Python writes them; in the document only the newest event's
     ends: tuple[str, ...] = ()  # of a partition: a Partition's
@@ -228,7 +228,7 @@ class Death:
     """A life that a signal ended while it computed a shard: three in turn on one shard are poison."""
 
     worker: WorkerId
-    step: Made
+    step: GlobalStep
     shard: Shard
     stuck: bool = False  # its agent has killed it, because it was stuck there
 
@@ -245,28 +245,28 @@ class Stuck:
     replaced: bool = False  # its agent kills it when it has its stacks
     frame: str = ""  # where its script is: the innermost frame of the user's own code, if that is known
     told: bool = False  # there is an event
-    made: Made = Made(0)  # steps of the script until there
+    made: GlobalStep = GlobalStep(0)  # steps of the script until there
 
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
     """Which agent fills a place, and with which life. No other agent may start one there, and this one no other."""
 
-    place: PlaceId
+    place: SlotId
     agent: AgentId
     life: int
 
 
 @dataclass(frozen=True, slots=True)
-class Document:
+class ClusterState:
     job: JobSpec
     started_at: float  # Unix time, seconds
     status: JobStatus = JobStatus.STARTING
     first_step_at: float | None = None  # Unix time, seconds: when step 0 was applied first
     wanted: int = 1  # workers, without the servers
-    drained: tuple[PlaceId, ...] = ()  # places that stay empty although a higher one is filled, and servers for good
+    drained: tuple[SlotId, ...] = ()  # places that stay empty although a higher one is filled, and servers for good
     draining: tuple[WorkerId, ...] = ()  # lives that have to leave, until they are gone
-    places: tuple[Place, ...] = ()
+    places: tuple[Slot, ...] = ()
     views: tuple[View, ...] = ()
     formed: ViewNumber | None = None
     formed_members: tuple[WorkerId, ...] = ()  # kept although the view itself may have left `views`
@@ -280,7 +280,7 @@ class Document:
     ended: tuple[WorkerId, ...] = ()  # exited 0 after the end: nobody is admitted any more
     end_at: int | None = None  # training ends after so many steps: by run.stop(), or it had, and all holders died since
     failure: Failure | None = None
-    resumed_at: Made = Made(0)  # as the script counts: the job has begun with a checkpoint
+    resumed_at: GlobalStep = GlobalStep(0)  # as the script counts: the job has begun with a checkpoint
     lost_steps: int = 0
     reached: Step = Step(0)  # the open step, as far as it was known at `reached_at` or the last view change
     reached_evaluations: int = 0  # of the steps before that one
@@ -299,7 +299,7 @@ class Document:
     save_at: float = 0.0  # Unix time, seconds: when the newest one was given
     save_in: ViewNumber = ViewNumber(0)  # and in which view
     assignments: tuple[Assignment, ...] = ()  # none in a job with one agent
-    cut: Cut | None = None  # the newest order to cut batches anew
+    cut: Resharding | None = None  # the newest order to cut batches anew
     forgotten: tuple[ViewNumber, ViewNumber] | None = None  # there may have been views between these: see `recall`
     lineage: tuple[tuple[str, int], ...] = ()  # of a single coordinator: its starts, and where they ended; see `recall`
     revision: int = 0  # grows by one with each commit
@@ -317,11 +317,11 @@ class Document:
         text: str,
         worker: WorkerId | None = None,
         view: ViewNumber | None = None,
-        step: Made | None = None,
+        step: GlobalStep | None = None,
         took_s: float | None = None,
         stacks: str = "",
         ends: tuple[str, ...] = (),
-    ) -> "Document":
+    ) -> "ClusterState":
         """With one event more. `at`: Unix time, seconds."""
         kept = tuple(replace(e, stacks="") if e.stacks else e for e in self.events) if stacks else self.events
         events = (*kept, Event(at, kind, text, worker, view, step, took_s, stacks, ends))[-EVENTS_KEPT:]
@@ -340,7 +340,7 @@ class Document:
     @property
     def addresses_of_hosts(self) -> Mapping[str, str]:
         """By their names: where the living workers of each listen. An engine may put several agents on one machine."""
-        return {p.host: host_of(p.address) for p in self.places if p.address and p.state is not LifeState.GONE}
+        return {p.host: host_of(p.address) for p in self.places if p.address and p.state is not IncarnationState.GONE}
 
     @property
     def named_checkpoints(self) -> tuple[str, ...]:
@@ -364,23 +364,23 @@ class Document:
         )
 
     @property
-    def filled(self) -> tuple[Place, ...]:
+    def filled(self) -> tuple[Slot, ...]:
         """Places that have a life or will get one: not those that somebody has left for good."""
         seats = self.seats
-        return tuple(place for place in self.places if place.state is not LifeState.GONE or place.id in seats)
+        return tuple(place for place in self.places if place.state is not IncarnationState.GONE or place.id in seats)
 
     @property
-    def seats(self) -> tuple[PlaceId, ...]:
+    def seats(self) -> tuple[SlotId, ...]:
         """The places that should be filled."""
-        servers = (PlaceId(f"s{i}") for i in range(self.job.servers))
+        servers = (SlotId(f"s{i}") for i in range(self.job.servers))
         return (*self.worker_seats, *(place for place in servers if place not in self.drained))
 
     @property
-    def worker_seats(self) -> tuple[PlaceId, ...]:
+    def worker_seats(self) -> tuple[SlotId, ...]:
         """Without the servers: the lowest `wanted` ones that are not drained."""
-        candidates = (PlaceId(f"w{i}") for i in range(self.wanted + len(self.drained)))
+        candidates = (SlotId(f"w{i}") for i in range(self.wanted + len(self.drained)))
         return tuple([place for place in candidates if place not in self.drained][: self.wanted])
 
     def sends_away(self, worker: WorkerId) -> bool:
         """Whether this life is told to leave: by name, or because its place is not wanted."""
-        return worker in self.draining or place_and_life(worker)[0] not in self.seats
+        return worker in self.draining or slot_and_incarnation(worker)[0] not in self.seats

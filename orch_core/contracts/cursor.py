@@ -4,7 +4,7 @@ import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from orch_core.contracts.ids import Made, Step
+from orch_core.contracts.ids import GlobalStep, Step
 
 EVALUATION = -1  # in place of a trip through a batch: an exchange between two steps, which is none itself
 UPDATE = -2  # the same: an optimizer has updated parameters that have owners
@@ -30,9 +30,9 @@ class Cursor:
     offset: int = 0  # samples of the epoch that come before its batch
     size: int = 0  # of its batch, in samples. 0: not known, see :mod:`orch_core.worker.resume.partial_epoch`
 
-    def made(self, step: Step) -> Made:
+    def made(self, step: Step) -> GlobalStep:
         """How many steps the script has made before this one of the protocol, which stands here."""
-        return Made(step - self.evaluations)
+        return GlobalStep(step - self.evaluations)
 
     def step(self, made: int) -> Step:
         """The inverse of :meth:`made`."""
@@ -50,7 +50,7 @@ class Cursor:
         return zlib.crc32(str(self.row).encode())
 
     @property
-    def is_entrance(self) -> bool:
+    def is_epoch_start(self) -> bool:
         """Whoever begins here has seen the epoch's data and all of its batches."""
         return not (self.batch or self.offset or self.trip)
 
@@ -62,7 +62,7 @@ class Cursor:
         """Another place, after the same steps. Each step asks, and `replace` would take three times as long."""
         return Cursor(self.shards, epoch, batch, trip, self.samples, reads, self.evaluations, offset, size)
 
-    def after_trip(self) -> "Cursor":
+    def after_iteration(self) -> "Cursor":
         """When its step is applied."""
         trip, samples = self.trip + 1, self.samples + self.size
         return Cursor(
@@ -88,18 +88,18 @@ class Cursor:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class Resharding:
     """An order to cut each batch into another number of shards. The one with the highest number is the newest."""
 
     number: int = 0
     shards: int = 0
 
 
-NO_CUT = Cut()
-Cuts = tuple[tuple[int, int], ...]  # (step, shards): from this step on each batch is cut into so many
+NO_CUT = Resharding()
+Reshardings = tuple[tuple[int, int], ...]  # (step, shards): from this step on each batch is cut into so many
 
 
-def read_cuts(text: str) -> Cuts:
+def read_cuts(text: str) -> Reshardings:
     """The inverse of :func:`shown`. Raises ValueError."""
     found = []
     for index, part in enumerate(text.split(",")):
@@ -114,6 +114,6 @@ def read_cuts(text: str) -> Cuts:
     return tuple(found)
 
 
-def shown(cuts: Cuts) -> str:
+def shown(cuts: Reshardings) -> str:
     """As ``--shards`` takes it: ``3,5@120``."""
     return ",".join(f"{shards}@{step}" if step else str(shards) for step, shards in cuts)

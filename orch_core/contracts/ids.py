@@ -12,37 +12,37 @@ from typing import NewType
 JobName = NewType("JobName", str)
 AgentId = NewType("AgentId", str)
 CoordinatorId = NewType("CoordinatorId", str)
-PlaceId = NewType("PlaceId", str)
+SlotId = NewType("SlotId", str)
 WorkerId = NewType("WorkerId", str)
 
 Step = NewType("Step", int)  # of the protocol, from 0 on: what all members do together, evaluations and updates, too
-Made = NewType("Made", int)  # steps that the script has made, as people count them: see `Cursor.made`
+GlobalStep = NewType("GlobalStep", int)  # steps that the script has made, as people count them: see `Cursor.made`
 Shard = NewType("Shard", int)  # 0 .. V-1
 ViewNumber = NewType("ViewNumber", int)  # from 1, only grows
 Term = NewType("Term", int)  # Raft's, or whatever fences the writer of another backend
 
-MAIN = PlaceId("w0")  # whose lives are the job's main worker: `run.is_main`
+MAIN = SlotId("w0")  # whose lives are the job's main worker: `run.is_main`
 BEFORE_FIRST_STEP = Step(-1)  # the last applied step of a worker that has State(0)
 
 _WORKER = re.compile(r"([ws]\d+)\.(\d+)")
 _LAST = 1_000_000  # servers come after all other workers
 
 
-def worker_id(place: PlaceId, life: int) -> WorkerId:
+def worker_id(place: SlotId, life: int) -> WorkerId:
     """``worker_id("w2", 3) == "w2.3"``."""
     return WorkerId(f"{place}.{life}")
 
 
 @functools.lru_cache(1024)
-def place_and_life(worker: WorkerId) -> tuple[PlaceId, int]:
+def slot_and_incarnation(worker: WorkerId) -> tuple[SlotId, int]:
     """The inverse of :func:`worker_id`. Raises ValueError for anything else."""
     found = _WORKER.fullmatch(worker)
     if found is None:
         raise ValueError(f"{worker!r} is not a worker id, such as w2.3")
-    return PlaceId(found[1]), int(found[2])
+    return SlotId(found[1]), int(found[2])
 
 
-def is_server(name: PlaceId | WorkerId) -> bool:
+def is_server(name: SlotId | WorkerId) -> bool:
     return name.startswith("s")
 
 
@@ -54,5 +54,11 @@ def workers_in(workers: Iterable[WorkerId]) -> int:
 @functools.lru_cache(1024)
 def worker_order(worker: WorkerId) -> tuple[int, int]:
     """Sort key: by place number, then life, so that w10.1 comes after w2.1. Servers are last."""
-    place, life = place_and_life(worker)
+    place, life = slot_and_incarnation(worker)
     return int(place[1:]) + _LAST * is_server(place), life
+
+
+# Former names, which released plugins import.
+PlaceId = SlotId
+Made = GlobalStep
+place_and_life = slot_and_incarnation

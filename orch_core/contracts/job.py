@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import Literal
 
 from orch_core.contracts.checkpoint import scheme_of
-from orch_core.contracts.cursor import Cuts
+from orch_core.contracts.cursor import Reshardings
 from orch_core.contracts.ids import CoordinatorId, JobName
 
 DEFAULT_SHARDS = 12  # of a spec that says nothing else
@@ -53,7 +53,7 @@ class JobSpec:
     name: JobName
     seed: int = 0
     shards: int = DEFAULT_SHARDS
-    cuts: Cuts = ()  # from which step on batches are cut into how many shards instead
+    cuts: Reshardings = ()  # from which step on batches are cut into how many shards instead
     fixed_shards: bool = True  # `orch scale` does not change their number
     workers: int = 1
     min_workers: int = 1

@@ -11,7 +11,7 @@ from typing import Literal, TypeAlias
 
 from orch_core.contracts.cluster_state import Failure, Finished, Recovery, Training
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.ids import AgentId, Made, PlaceId, Shard, Step, ViewNumber, WorkerId
+from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, ViewNumber, WorkerId
 
 
 class Phase(StrEnum):
@@ -78,14 +78,14 @@ class WorkerStatus:
     recovery: Recovery | None = None
     pass_ms: float = 0.0  # what one of its passes costs; 0: not known
     evaluated: Mapping[str, float | None] = field(default_factory=dict)  # see Progress
-    evaluated_at: Made | None = None
+    evaluated_at: GlobalStep | None = None
     version: Literal[1] = 1
 
     @property
-    def made(self) -> Made:
+    def made(self) -> GlobalStep:
         """Steps of the script before the open or the next one, as far as that is known."""
         step = Step(0 if self.applied is None else self.applied + 1)
-        return Made(step) if self.cursor is None else self.cursor.made(step)
+        return GlobalStep(step) if self.cursor is None else self.cursor.made(step)
 
 
 class ProcessState(StrEnum):
@@ -98,7 +98,7 @@ class ProcessState(StrEnum):
 class Note:
     """What a worker wrote down before a pass, where its agent can read it after a kill."""
 
-    step: Made
+    step: GlobalStep
     shard: Shard
     samples: tuple[int, ...] = ()
 
@@ -136,7 +136,7 @@ class Offer:
     """What an agent of a job on several hosts would run."""
 
     workers: int
-    places: tuple[PlaceId, ...] = ()  # these and no others; none: whatever the leader assigns
+    places: tuple[SlotId, ...] = ()  # these and no others; none: whatever the leader assigns
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +164,7 @@ class WorkerProgress:
     host: str
     state: str
     shards: tuple[Shard, ...]
-    step: Made | None
+    step: GlobalStep | None
     doing: str = ""
     pass_ms: float = 0.0
     unreachable: tuple[WorkerId, ...] = ()  # a member's word: whom of the view it cannot greet
@@ -190,7 +190,7 @@ class AgentProgress:
 class Progress:
     """What the leader knows from statuses. Never committed."""
 
-    step: Made = Made(0)  # steps that have been applied somewhere
+    step: GlobalStep = GlobalStep(0)  # steps that have been applied somewhere
     epoch: int = 0
     means: Mapping[str, float | None] = field(default_factory=dict)
     samples_per_s: float = 0.0
@@ -200,7 +200,7 @@ class Progress:
     training: Training | None = None
     cursor: Cursor | None = None  # of the step that is open
     evaluated: Mapping[str, float | None] = field(default_factory=dict)  # by run.evaluate, or logged between two epochs
-    evaluated_at: Made | None = None  # so many steps were made when the newest of these came
+    evaluated_at: GlobalStep | None = None  # so many steps were made when the newest of these came
     agents: tuple[AgentProgress, ...] = ()  # none in a job with one agent
     unhosted: int = 0  # workers that wait for a host, in a job on several
     version: Literal[1] = 1

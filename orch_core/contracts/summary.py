@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from orch_core.contracts.cluster_state import Failure, Recovery
-from orch_core.contracts.ids import JobName, Made, ViewNumber, WorkerId
+from orch_core.contracts.ids import GlobalStep, JobName, ViewNumber, WorkerId
 from orch_core.contracts.job import JobStatus
 
 
@@ -14,7 +14,7 @@ class ViewSummary:
     number: ViewNumber
     members: tuple[WorkerId, ...]
     reason: str
-    at_step: Made
+    at_step: GlobalStep
     at_s: float
 
 

@@ -27,7 +27,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, Literal, TypeVar
 
-from orch_core.contracts.ids import Made, Shard
+from orch_core.contracts.ids import GlobalStep, Shard
 
 T = TypeVar("T")
 
@@ -67,7 +67,7 @@ class Keeper:
 class Comm(ABC, Generic[T]):
     """What a strategy may do, for one shard, bucket and step."""
 
-    step: Made  # of the script: evaluations are none
+    step: GlobalStep  # of the script: evaluations are none
     shard: Shard
     shards: int  # V
 

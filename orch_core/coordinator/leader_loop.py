@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 from orch_core import failpoints, telemetry
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document, LifeState
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState
 from orch_core.contracts.consensus import Consensus, Leadership
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
@@ -77,7 +77,7 @@ class Leader:
         self._wall = wall
         self._clock = clock
         self._decide = decide
-        self._reign: _Reign | None = None
+        self._leader_term: _LeaderTerm | None = None
         self._resigned = 0  # times in a row
 
     async def run(self) -> None:
@@ -86,49 +86,49 @@ class Leader:
             began_ns = self._elections.began_ns
             logger.info("event=leading term=%d", leadership.term)
             judge = Judge(self._clock, self._decide, alone=self._alone)
-            reign = _Reign(leadership, self._consensus, self._board, judge, self._clock, self._wall)
-            reign.replaces_lost_replicas = self._replaces
-            reign.patience_s = min(FORSAKEN_S * 2.0**self._resigned, FORSAKEN_LIMIT_S)
+            leader_term = _LeaderTerm(leadership, self._consensus, self._board, judge, self._clock, self._wall)
+            leader_term.replaces_lost_replicas = self._replaces
+            leader_term.patience_s = min(FORSAKEN_S * 2.0**self._resigned, FORSAKEN_LIMIT_S)
             try:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(_until_lost(leadership), name="until-lost")
-                    document = await reign.begin(self._spec, self._started_at)
+                    cluster_state = await leader_term.begin(self._spec, self._started_at)
                     telemetry.past_span(
                         telemetry.ELECTION, began_ns, time.time_ns(), attributes={"term": leadership.term}
                     )
-                    self._reign = reign
-                    self._board.open(leadership.term, document)
-                    await reign.go_on()
+                    self._leader_term = leader_term
+                    self._board.open(leadership.term, cluster_state)
+                    await leader_term.go_on()
             except* LeadershipLost as lost:
                 logger.warning("event=leadership-lost term=%d why=%r", leadership.term, str(lost.exceptions[0]))
             finally:
-                self._reign = None
-                self._resigned = self._resigned + 1 if reign.resigned else 0
+                self._leader_term = None
+                self._resigned = self._resigned + 1 if leader_term.resigned else 0
                 self._board.close()
                 self._elections.began_ns = time.time_ns()
-                reign.end()
+                leader_term.end()
 
     def post(self, status: Status) -> None:
         """A status has arrived. Only the newest one of each process counts."""
-        if self._reign is not None:
-            self._reign.post(status)
+        if self._leader_term is not None:
+            self._leader_term.post(status)
 
-    def remind(self, client: str, document: Document) -> None:
+    def remind(self, client: str, cluster_state: ClusterState) -> None:
         """A client has a document that this leader does not know."""
-        if self._reign is not None:
-            self._reign.remind(client, document)
+        if self._leader_term is not None:
+            self._leader_term.remind(client, cluster_state)
 
     async def command(self, name: str, args: Mapping[str, str]) -> int:
         """The revision of the committed document that the command is part of.
 
         Raises LeadershipLost, or ConfigurationError for a command that makes no sense.
         """
-        if self._reign is None:
+        if self._leader_term is None:
             raise LeadershipLost("this replica does not lead")
-        return await self._reign.command(name, args)
+        return await self._leader_term.command(name, args)
 
 
-class _Reign:
+class _LeaderTerm:
     """One leadership, and everything that ends with it."""
 
     def __init__(
@@ -163,8 +163,8 @@ class _Reign:
             logger.warning("event=status-dropped who=%s why=%r", who, f"more than {HEARD_LIMIT} processes report")
         self._wake.set()
 
-    def remind(self, client: str, document: Document) -> None:
-        self._judge.remind(client, document)
+    def remind(self, client: str, cluster_state: ClusterState) -> None:
+        self._judge.remind(client, cluster_state)
         self._wake.set()
 
     async def command(self, name: str, args: Mapping[str, str]) -> int:
@@ -183,13 +183,15 @@ class _Reign:
 
     # ------------------------------------------------------------------------------------------------ the loop
 
-    async def begin(self, spec: JobSpec, started_at: float) -> Document:
+    async def begin(self, spec: JobSpec, started_at: float) -> ClusterState:
         """Take the document over, or create the first one, and commit that."""
         term, known = self._leadership.term, self._leadership.document
-        document = decision.first_document(spec, started_at) if known is None else codec.decode(Document, known)
-        document = decision.next_run(document, spec, started_at) or document
+        cluster_state = (
+            decision.initial_cluster_state(spec, started_at) if known is None else codec.decode(ClusterState, known)
+        )
+        cluster_state = decision.next_run(cluster_state, spec, started_at) or cluster_state
         name = secrets.token_hex(4) if self._judge.alone else ""
-        return await self._commit(decision.took_over(document, term, self._wall(), name))
+        return await self._commit(decision.took_over(cluster_state, term, self._wall(), name))
 
     async def go_on(self) -> None:
         judge = self._judge
@@ -203,8 +205,8 @@ class _Reign:
             if not judge.listens():
                 await self._obey()
                 await self._replace_lost_replicas()
-                while (document := judge.decide(self._wall())) is not None:
-                    await self._publish(document)
+                while (cluster_state := judge.decide(self._wall())) is not None:
+                    await self._publish(cluster_state)
                     self._hear()
             self._show()
             if self._is_forsaken():
@@ -214,8 +216,8 @@ class _Reign:
 
     def _is_forsaken(self) -> bool:
         """No worker that trains can reach this leader. If they are alive, another replica may reach them."""
-        assert self._judge.document is not None
-        trains = self._judge.document.view is not None and self._judge.document.finished is None
+        assert self._judge.cluster_state is not None
+        trains = self._judge.cluster_state.view is not None and self._judge.cluster_state.finished is None
         return trains and not self.resigned and self._judge.now - self._judge.heard_at > self.patience_s
 
     async def _wait(self) -> None:
@@ -235,7 +237,7 @@ class _Reign:
 
     async def _obey(self) -> None:
         """Carry out the commands that wait, one commit each."""
-        assert self._judge.document is not None
+        assert self._judge.cluster_state is not None
         while self._commands:
             command = self._commands[0]
             try:
@@ -250,14 +252,14 @@ class _Reign:
 
     async def _carry_out(self, name: str, args: Mapping[str, str]) -> int:
         """The revision of the document that the command is part of. Raises ConfigurationError."""
-        assert self._judge.document is not None
-        document = decision.command(self._judge.document, name, args, self._wall())
+        assert self._judge.cluster_state is not None
+        cluster_state = decision.command(self._judge.cluster_state, name, args, self._wall())
         if name == "evict" and "coordinator" in args:
             await self._leadership.replace(CoordinatorId(args["coordinator"]))
-        if document.revision != self._judge.document.revision:
-            await self._publish(document)
+        if cluster_state.revision != self._judge.cluster_state.revision:
+            await self._publish(cluster_state)
         logger.info("event=command name=%s args=%r", name, dict(args))
-        return document.revision
+        return cluster_state.revision
 
     async def _replace_lost_replicas(self) -> None:
         """If one agent runs all coordinators, their folders are on the same disk. So an empty folder is really lost,
@@ -270,56 +272,60 @@ class _Reign:
 
     # -------------------------------------------------------------------------------------- commit and publish
 
-    async def _publish(self, document: Document) -> None:
-        self._board.put(await self._commit(document))
+    async def _publish(self, cluster_state: ClusterState) -> None:
+        self._board.put(await self._commit(cluster_state))
         self._news = True
 
-    async def _commit(self, document: Document) -> Document:
-        before = self._judge.document
-        ends = document.finished is not None and before is not None and before.finished is None
+    async def _commit(self, cluster_state: ClusterState) -> ClusterState:
+        before = self._judge.cluster_state
+        ends = cluster_state.finished is not None and before is not None and before.finished is None
         if ends:
             failpoints.reach("before-end-commit")
         began = self._clock()
-        await self._leadership.commit(codec.encode(document))
+        await self._leadership.commit(codec.encode(cluster_state))
         took = self._clock() - began
         if ends:
             failpoints.reach("after-end-commit")
-        self._judge.committed(document)
+        self._judge.committed(cluster_state)
         telemetry.RAFT_COMMIT_DURATION.record(took)
-        _tell(before, document, self._clock() - self._woke_at)
-        return document
+        _tell(before, cluster_state, self._clock() - self._woke_at)
+        return cluster_state
 
     def _show(self) -> None:
         now = self._clock()
         since = now - self._showed_at
         if since < (PROGRESS_S if self._news else SIGN_OF_LIFE_S):
             return
-        assert self._judge.document is not None
+        assert self._judge.cluster_state is not None
         self._showed_at, self._news = now, False
         to_workers = now - self._showed_workers_at >= SIGN_OF_LIFE_S
         if to_workers:
             self._showed_workers_at = now
-        progress = decision.progress(self._judge.document, self._judge.observed, self._judge.now)
+        progress = decision.progress(self._judge.cluster_state, self._judge.observed, self._judge.now)
         self._board.show(progress, to_workers=to_workers)
-        self._measure(self._judge.document, now)
+        self._measure(self._judge.cluster_state, now)
 
-    def _measure(self, document: Document, now: float) -> None:
+    def _measure(self, cluster_state: ClusterState, now: float) -> None:
         if now - self._measured_at >= MEASURED_S:
             self._measured_at = now
             telemetry.hurry()
-        telemetry.PARTITIONS.set(len(document.partitions))
-        if (view := document.view) is not None:
+        telemetry.PARTITIONS.set(len(cluster_state.partitions))
+        if (view := cluster_state.view) is not None:
             telemetry.VIEW.number.set(view.number)
             telemetry.VIEW.members.set(len(view.members))
-            telemetry.VIEW.wanted.set(len(document.seats))
-        gone = {place.worker for place in document.places if place.state is LifeState.GONE}
+            telemetry.VIEW.wanted.set(len(cluster_state.seats))
+        gone = {place.worker for place in cluster_state.places if place.state is IncarnationState.GONE}
         for worker in self._judge.workers.keys() - gone:  # who has left is not silent
             telemetry.HEARTBEAT_AGE.set(self._judge.now - self._judge.workers[worker].at, {"orch.worker": worker})
-        if document.job.checkpoint and document.first_step_at is not None and document.finished is None:
+        if cluster_state.job.checkpoint and cluster_state.first_step_at is not None and cluster_state.finished is None:
             # Before the first one it is what has been trained without any: that is what would be lost.
-            telemetry.CHECKPOINT_AGE.set(max(0.0, self._wall() - (saved_at(document) or document.first_step_at)))
+            telemetry.CHECKPOINT_AGE.set(
+                max(0.0, self._wall() - (saved_at(cluster_state) or cluster_state.first_step_at))
+            )
             speed = max((heard.status.steps_per_s for heard in self._judge.workers.values()), default=0.0)
-            if every_s := document.job.checkpoint_every_s or (speed and document.job.checkpoint_every_steps / speed):
+            if every_s := cluster_state.job.checkpoint_every_s or (
+                speed and cluster_state.job.checkpoint_every_steps / speed
+            ):
                 telemetry.CHECKPOINT_INTERVAL.set(every_s)
 
 
@@ -328,19 +334,19 @@ async def _until_lost(leadership: Leadership) -> None:
     raise LeadershipLost("another replica leads, or a majority cannot be reached")
 
 
-def _tell(before: Document | None, document: Document, took_s: float) -> None:
+def _tell(before: ClusterState | None, cluster_state: ClusterState, took_s: float) -> None:
     """One line per event that is new in the document, and what of it is measured."""
-    new = document.events_total - (before.events_total if before else document.events_total)
-    for event in document.events[-new:] if new > 0 else ():
-        logger.info("event=%s text=%r revision=%d", event.kind, event.text, document.revision)
-    view = document.view
+    new = cluster_state.events_total - (before.events_total if before else cluster_state.events_total)
+    for event in cluster_state.events[-new:] if new > 0 else ():
+        logger.info("event=%s text=%r revision=%d", event.kind, event.text, cluster_state.revision)
+    view = cluster_state.view
     if view is None or (before is not None and before.view is not None and before.view.number == view.number):
         return
     if before is None:
         return  # an earlier leader has told the rest
     end, trace = time.time_ns(), None
     if view.cause.is_failure:
-        trace = telemetry.trace_of(telemetry.RECOVERY, document.job.name, document.started_at, view.number)
+        trace = telemetry.trace_of(telemetry.RECOVERY, cluster_state.job.name, cluster_state.started_at, view.number)
     telemetry.past_span(
         telemetry.VIEW_CHANGE,
         end - int(took_s * 1e9),

@@ -19,7 +19,7 @@ from pathlib import Path
 from orch_core import failpoints, plugins
 from orch_core.contracts import codec
 from orch_core.contracts.address import joined, split
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.consensus import Consensus, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import CoordinatorId
@@ -72,7 +72,7 @@ def read_job(path: Path) -> JobFile:
         raise ConfigurationError(f"the job file {path} cannot be read: {error}") from error
 
 
-async def run_replica(job: JobFile, me: CoordinatorId, folder: Path) -> Document | None:
+async def run_replica(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState | None:
     """As :func:`serve`, but raises the exception of a failed task itself, not an ExceptionGroup."""
     try:
         return await serve(job, me, folder)
@@ -80,7 +80,7 @@ async def run_replica(job: JobFile, me: CoordinatorId, folder: Path) -> Document
         raise _first(group) from group
 
 
-async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> Document | None:
+async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState | None:
     """Run one replica until SIGTERM, or until the agent that started it is gone. What it knows by then."""
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -125,7 +125,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> Document | Non
             logger.info("event=ending")
             for task in tasks:
                 task.cancel()
-        return service.document
+        return service.cluster_state
 
 
 def _listening(address: str) -> str:
@@ -158,8 +158,8 @@ async def _watch_end(agent_pid: int, service: Service, stop: asyncio.Event) -> N
     """For a coordinator that was started by hand: end it when the job has ended and all processes had the time to learn
     that."""
     while not agent_pid:
-        document = service.document
-        if document is not None and document.status.final:
+        cluster_state = service.cluster_state
+        if cluster_state is not None and cluster_state.status.final:
             await asyncio.sleep(FAREWELL_S)
             stop.set()
             return

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import Term
 from orch_core.contracts.status import Progress
 from orch_core.rpc.wire import Update
@@ -20,22 +20,22 @@ class Board:
 
     def __init__(self) -> None:
         self.term: Term | None = None  # None: closed
-        self.document: Document | None = None
+        self.cluster_state: ClusterState | None = None
         self.progress: Progress | None = None
         self._bytes: dict[bool, bytes] = {}  # short form? -> the document
         self._progress_bytes = b""
         self._progress_numbers = {False: 0, True: 0}  # of the newest one for each form
         self._changed = asyncio.Event()
 
-    def open(self, term: Term, document: Document) -> None:
+    def open(self, term: Term, cluster_state: ClusterState) -> None:
         self.term = term
         self.progress, self._progress_bytes = None, b""
-        self.put(document)
+        self.put(cluster_state)
 
-    def put(self, document: Document) -> None:
+    def put(self, cluster_state: ClusterState) -> None:
         """A newer document is committed. Encoded once for all streams."""
-        self.document = document
-        self._bytes = {False: codec.encode(document), True: codec.encode(for_workers(document))}
+        self.cluster_state = cluster_state
+        self._bytes = {False: codec.encode(cluster_state), True: codec.encode(for_workers(cluster_state))}
         self._wake()
 
     def show(self, progress: Progress, *, to_workers: bool = True) -> None:
@@ -56,17 +56,17 @@ class Board:
         term, revision, number = self.term, -1, -1
         while self.term is not None and self.term == term:
             changed = self._changed
-            document = self.document
-            assert document is not None
-            new_document, new_progress = document.revision != revision, self._progress_numbers[short] != number
-            revision, number = document.revision, self._progress_numbers[short]
+            cluster_state = self.cluster_state
+            assert cluster_state is not None
+            new_document, new_progress = cluster_state.revision != revision, self._progress_numbers[short] != number
+            revision, number = cluster_state.revision, self._progress_numbers[short]
             if new_document or new_progress:
                 yield Update(
                     self._bytes[short] if new_document else None,
                     self._progress_bytes if new_progress else None,
                     term,
                     revision if new_document else 0,
-                    document.lineage if new_document else (),
+                    cluster_state.lineage if new_document else (),
                 )
             else:
                 await changed.wait()
@@ -76,6 +76,6 @@ class Board:
         self._changed = asyncio.Event()
 
 
-def for_workers(document: Document) -> Document:
+def for_workers(cluster_state: ClusterState) -> ClusterState:
     """The part that workers need: no history."""
-    return replace(document, views=document.views[-1:], events=(), recoveries=(), deaths=())
+    return replace(cluster_state, views=cluster_state.views[-1:], events=(), recoveries=(), deaths=())

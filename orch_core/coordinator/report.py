@@ -6,12 +6,12 @@ from typing import Any
 
 from orch_core.checkpoints import manifests
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document, Event, LifeState, Place
+from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationState, Slot
 from orch_core.contracts.consensus import ConsensusStatus
-from orch_core.contracts.ids import Made
+from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import CoordinatorAddress, JobFile
 from orch_core.contracts.status import Progress, WorkerProgress
-from orch_core.protocol.leader.decision import first_document
+from orch_core.protocol.leader.decision import initial_cluster_state
 from orch_core.protocol.time_estimate import remaining_s
 
 EVENTS_SHOWN = 10
@@ -21,23 +21,24 @@ def status_json(
     job: JobFile,
     pid: int,
     consensus: ConsensusStatus,
-    document: Document | None,
+    cluster_state: ClusterState | None,
     progress: Progress | None,
     wall: float,
 ) -> dict[str, Any]:
-    """`document` None: no leader has written one yet. `progress` None: this replica does not lead, and what it shows
+    """`cluster_state` None: no leader has written one yet. `progress` None: this replica does not lead, and what it shows
     may be old. `wall`: Unix time, seconds."""
-    document = document or first_document(job.spec, job.started_at)
+    cluster_state = cluster_state or initial_cluster_state(job.spec, job.started_at)
     return {
         "version": 1,
         "job": job.job,
         "by": consensus.id,
-        **_document(document),
-        "checkpoint": _checkpoint(document, wall),
+        **_cluster_state(cluster_state),
+        "checkpoint": _checkpoint(cluster_state, wall),
         **_progress(
-            progress if progress is not None and _is_heard(progress) else unheard(document, progress), document
+            progress if progress is not None and _is_heard(progress) else unheard(cluster_state, progress),
+            cluster_state,
         ),
-        "remaining_s": None if progress is None else remaining_s(document, progress, wall),
+        "remaining_s": None if progress is None else remaining_s(cluster_state, progress, wall),
         "leader": consensus.leader,
         "term": consensus.term,
         "quorum": consensus.quorum,
@@ -55,40 +56,40 @@ def _coordinator(row: CoordinatorAddress, pid: int, consensus: ConsensusStatus) 
     return {"id": row.id, "pid": None, "address": row.address, "role": role}
 
 
-def saved_at(document: Document) -> float | None:
+def saved_at(cluster_state: ClusterState) -> float | None:
     """Unix time at which this job's newest checkpoint was completed. None: there is none, or its event is too old to be
     kept."""
-    return next((event.at for event in reversed(document.events) if event.kind == "checkpoint"), None)
+    return next((event.at for event in reversed(cluster_state.events) if event.kind == "checkpoint"), None)
 
 
-def _checkpoint(document: Document, wall: float) -> dict[str, Any] | None:
+def _checkpoint(cluster_state: ClusterState, wall: float) -> dict[str, Any] | None:
     """The newest one. `age_s` None: it is from the job that this one resumes."""
-    if not document.named_checkpoints:
+    if not cluster_state.named_checkpoints:
         return None
-    name, at = document.named_checkpoints[-1], saved_at(document)
+    name, at = cluster_state.named_checkpoints[-1], saved_at(cluster_state)
     return {"name": name, "step": manifests.step_of(name), "age_s": None if at is None else max(0.0, wall - at)}
 
 
-def _document(document: Document) -> dict[str, Any]:
+def _cluster_state(cluster_state: ClusterState) -> dict[str, Any]:
     return {
-        "status": document.status.value,
-        "view": codec.to_json(document.view),
-        "checkpoints": list(document.named_checkpoints),
-        "revision": document.revision,
-        "started_at": document.started_at,
-        "wanted": document.wanted,
-        "min_workers": document.job.min_workers,
-        "max_workers": document.job.max_workers,
-        "formed": document.formed,
-        "views": document.views_total,
-        "restarts": document.restarts,
-        "leader_changes": document.leader_changes,
-        "lost_steps": document.lost_steps,
-        "stop": document.stop,
-        "finished": codec.to_json(document.finished),
-        "failure": codec.to_json(document.failure),
-        "partitions": codec.to_json(document.partitions),
-        "events": codec.to_json(_latest(document.events)),
+        "status": cluster_state.status.value,
+        "view": codec.to_json(cluster_state.view),
+        "checkpoints": list(cluster_state.named_checkpoints),
+        "revision": cluster_state.revision,
+        "started_at": cluster_state.started_at,
+        "wanted": cluster_state.wanted,
+        "min_workers": cluster_state.job.min_workers,
+        "max_workers": cluster_state.job.max_workers,
+        "formed": cluster_state.formed,
+        "views": cluster_state.views_total,
+        "restarts": cluster_state.restarts,
+        "leader_changes": cluster_state.leader_changes,
+        "lost_steps": cluster_state.lost_steps,
+        "stop": cluster_state.stop,
+        "finished": codec.to_json(cluster_state.finished),
+        "failure": codec.to_json(cluster_state.failure),
+        "partitions": codec.to_json(cluster_state.partitions),
+        "events": codec.to_json(_latest(cluster_state.events)),
     }
 
 
@@ -103,22 +104,22 @@ def _is_heard(progress: Progress) -> bool:
     return bool(progress.step) or progress.cursor is not None
 
 
-def unheard(document: Document, progress: Progress | None = None) -> Progress:
+def unheard(cluster_state: ClusterState, progress: Progress | None = None) -> Progress:
     """As far as the document says. `progress`: of workers that hold no state."""
-    view, checkpoints = document.view, document.named_checkpoints
+    view, checkpoints = cluster_state.view, cluster_state.named_checkpoints
     saved = manifests.step_of(checkpoints[-1]) if checkpoints else None
-    step = document.finished.steps if document.finished else max(view.at_step if view else 0, saved or 0)
-    known = progress or Progress(workers=tuple(_worker(place) for place in document.filled))
+    step = cluster_state.finished.steps if cluster_state.finished else max(view.at_step if view else 0, saved or 0)
+    known = progress or Progress(workers=tuple(_worker(place) for place in cluster_state.filled))
     return Progress(
-        Made(step),
-        first_step_at=document.first_step_at,
+        GlobalStep(step),
+        first_step_at=cluster_state.first_step_at,
         workers=known.workers,
         agents=known.agents,
         unhosted=known.unhosted,
     )
 
 
-def _progress(progress: Progress, document: Document) -> dict[str, Any]:
+def _progress(progress: Progress, cluster_state: ClusterState) -> dict[str, Any]:
     live = {
         name: codec.to_json(getattr(progress, name))
         for name in (
@@ -126,7 +127,7 @@ def _progress(progress: Progress, document: Document) -> dict[str, Any]:
             *("samples_per_s", "steps_per_s", "first_step_at", "training"),
         )
     }
-    addresses = document.addresses_of_hosts
+    addresses = cluster_state.addresses_of_hosts
     hosts = [
         {"name": a.host, "address": addresses.get(a.host), "room": a.room, "workers": a.workers, "free": a.free}
         for a in progress.agents
@@ -135,6 +136,6 @@ def _progress(progress: Progress, document: Document) -> dict[str, Any]:
     return {**live, "workers": workers, "hosts": hosts, "unhosted": progress.unhosted}
 
 
-def _worker(place: Place) -> WorkerProgress:
-    pid = None if place.state is LifeState.GONE else place.pid
+def _worker(place: Slot) -> WorkerProgress:
+    pid = None if place.state is IncarnationState.GONE else place.pid
     return WorkerProgress(place.worker, pid, place.host, place.state.value, shards=(), step=None)

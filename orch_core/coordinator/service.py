@@ -12,10 +12,10 @@ import grpc
 import grpc.aio
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.consensus import Committed, Consensus
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost, MalformedMessage
-from orch_core.contracts.ids import WorkerId, place_and_life, worker_id
+from orch_core.contracts.ids import WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
 from orch_core.coordinator.leader_loop import Leader
@@ -47,7 +47,7 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         self._board = board
         self._leader = leader
         self._newest: Committed | None = None
-        self._read_newest: Document | None = None  # made of it when somebody asks
+        self._read_newest: ClusterState | None = None  # made of it when somebody asks
         self._misfits: set[str] = set()  # who were started with --insecure, if this process was not, or vice versa
 
     async def follow(self) -> None:
@@ -70,9 +70,9 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         await context.write(wire.pack_redirect(self._leader_address()))
 
     @property
-    def document(self) -> Document | None:
+    def cluster_state(self) -> ClusterState | None:
         """The newest that this replica knows to be committed."""
-        return self._board.document if self._board.term is not None else self._committed()
+        return self._board.cluster_state if self._board.term is not None else self._committed()
 
     async def Inspect(self, request: pb.InspectRequest, context: Context) -> pb.InspectReply:  # noqa: N802
         await self._authenticate(context)
@@ -82,7 +82,7 @@ class Service(control_pb2_grpc.CoordinatorServicer):
             self._job,
             os.getpid(),
             self._consensus.status(),
-            self.document,
+            self.cluster_state,
             board.progress if leads else None,
             time.time(),
         )
@@ -104,8 +104,8 @@ class Service(control_pb2_grpc.CoordinatorServicer):
             async for message in requests:
                 try:
                     match wire.unpack_status(message):
-                        case Document() as document:
-                            self._leader.remind(who, document)
+                        case ClusterState() as cluster_state:
+                            self._leader.remind(who, cluster_state)
                         case status:
                             self._leader.post(_checked(status))
                 except MalformedMessage as error:
@@ -142,15 +142,15 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         status = self._consensus.status()
         return "" if status.leader in (None, status.id) else self._addresses.get(status.leader, "")
 
-    def _committed(self) -> Document | None:
+    def _committed(self) -> ClusterState | None:
         if self._read_newest is None and self._newest is not None:
-            self._read_newest = codec.decode(Document, self._newest.document)
+            self._read_newest = codec.decode(ClusterState, self._newest.document)
         return self._read_newest
 
 
 def _is_worker(who: str) -> bool:
     try:
-        place_and_life(WorkerId(who))
+        slot_and_incarnation(WorkerId(who))
     except ValueError:
         return False
     return True

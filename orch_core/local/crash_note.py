@@ -15,7 +15,7 @@ from typing import Self
 
 from orch_core.contracts.codec import decode, encode
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.contracts.ids import Made
+from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.status import Note
 
 SLOT_BYTES = 16 * 1024  # room for the sample indices of about 2,000 samples; more are cut off
@@ -61,7 +61,7 @@ def read_note(path: Path) -> Note | None:
     return next(_notes(path), None)
 
 
-def last_step(path: Path) -> Made | None:
+def last_step(path: Path) -> GlobalStep | None:
     """Of the last pass of which there is a note, also if it was over."""
     return next((note.step for note in _notes(path) if note is not None), None)
 

@@ -3,7 +3,7 @@
 import json
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document, Failure
+from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.cursor import Cursor, shown
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
@@ -14,7 +14,7 @@ INTERRUPTED = 130  # also the exit code of a process that was told to end before
 
 def summarize(
     spec: JobSpec,
-    document: Document | None,
+    cluster_state: ClusterState | None,
     progress: Progress | None,
     status: JobStatus,
     started_at: float,
@@ -24,14 +24,14 @@ def summarize(
     left: bool = False,
 ) -> Summary:
     """The job as `--summary` shows it, however it ended. Times are Unix seconds."""
-    document = document or Document(job=spec, started_at=started_at)
+    cluster_state = cluster_state or ClusterState(job=spec, started_at=started_at)
     progress = progress or Progress()
-    finished = document.finished
+    finished = cluster_state.finished
     steps = finished.steps if finished else int(progress.step)
-    here = steps - document.resumed_at
+    here = steps - cluster_state.resumed_at
     cursor = (finished.cursor if finished else progress.cursor) or Cursor(spec.shards)
-    first_at = document.first_step_at
-    last_at = next((e.at for e in reversed(document.events) if e.kind == "finished"), ended_at)
+    first_at = cluster_state.first_step_at
+    last_at = next((e.at for e in reversed(cluster_state.events) if e.kind == "finished"), ended_at)
     trained_s = last_at - first_at if first_at is not None else 0.0
     return Summary(
         job=spec.name,
@@ -50,14 +50,14 @@ def summarize(
         wall_s=round(ended_at - started_at, 3),
         first_step_s=round(first_at - started_at, 3) if first_at is not None else None,
         steps_per_s=round((here - 1) / trained_s, 3) if here > 1 and trained_s > 0 else 0.0,
-        resumed_at=document.resumed_at,
-        lost_steps=document.lost_steps,
+        resumed_at=cluster_state.resumed_at,
+        lost_steps=cluster_state.lost_steps,
         views=tuple(
-            ViewSummary(view.number, view.workers, view.reason, view.at_step, view.at_s) for view in document.views
+            ViewSummary(view.number, view.workers, view.reason, view.at_step, view.at_s) for view in cluster_state.views
         ),
-        recoveries=document.recoveries,
-        restarts=document.restarts,
-        leader_changes=document.leader_changes,
+        recoveries=cluster_state.recoveries,
+        restarts=cluster_state.restarts,
+        leader_changes=cluster_state.leader_changes,
         evaluated=progress.evaluated,
         evaluated_at=progress.evaluated_at,
         failure=failure,

@@ -245,14 +245,14 @@ class LeaderStream:
                 self._status_changed.clear()
                 if self._reminds and self._newest is not None:
                     self._reminds = False
-                    await call.write(wire.pack_document(self._newest))
+                    await call.write(wire.pack_cluster_state(self._newest))
                 if self._status is not None:
                     await call.write(wire.pack_status(self._status))
         except (grpc.RpcError, asyncio.InvalidStateError) as error:
             logger.debug("event=status-unsent who=%s cause=%r", self._who, _cause(error))  # the reader hears of it, too
 
     def _take(self, update: Update) -> None:
-        if update.document is not None:
+        if update.cluster_state is not None:
             new = mark(update)
             self.has_forgotten = self._reminds = not knows(new, self._mark)
             if self.has_forgotten:
@@ -260,19 +260,19 @@ class LeaderStream:
                 logger.info("event=stale-document who=%s revision=%d newest=%d", self._who, update.revision, newest)
                 self._status_changed.set()
             if self.has_forgotten or new == self._mark:
-                update = replace(update, document=None)
+                update = replace(update, cluster_state=None)
             else:
-                self._newest, self._mark = update.document, new
+                self._newest, self._mark = update.cluster_state, new
         waiting = self._news
         if waiting is not None:
             update = Update(
-                update.document or waiting.document,
+                update.cluster_state or waiting.cluster_state,
                 update.progress or waiting.progress,
                 update.term,
-                update.revision if update.document else waiting.revision,
-                update.lineage if update.document else waiting.lineage,
+                update.revision if update.cluster_state else waiting.revision,
+                update.lineage if update.cluster_state else waiting.lineage,
             )
-        if update.document or update.progress:
+        if update.cluster_state or update.progress:
             self._news = update
             self._news_came.set()
 

@@ -4,7 +4,7 @@ import hmac
 from dataclasses import dataclass
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Term
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
@@ -19,10 +19,10 @@ MISFIT_KEY = "orch-misfit"  # the caller has come to say that it cannot take par
 class Update:
     """News from the leader. Bytes, so that only readers that need the document's content decode it."""
 
-    document: bytes | None  # contracts.document.Document, committed
+    cluster_state: bytes | None  # contracts.document.Document, committed
     progress: bytes | None  # contracts.status.Progress
     term: Term
-    revision: int = 0  # of `document`
+    revision: int = 0  # of `cluster_state`
     lineage: tuple[tuple[str, int], ...] = ()  # the same
 
 
@@ -50,12 +50,12 @@ def pack_status(status: Status) -> pb.StatusUp:
             return pb.StatusUp(version=VERSION, agent=codec.encode(status))
 
 
-def pack_document(document: bytes) -> pb.StatusUp:
+def pack_cluster_state(cluster_state: bytes) -> pb.StatusUp:
     """The newest one that came, for a leader that does not know it."""
-    return pb.StatusUp(version=VERSION, document=document)
+    return pb.StatusUp(version=VERSION, document=cluster_state)
 
 
-def unpack_status(message: pb.StatusUp) -> Status | Document:
+def unpack_status(message: pb.StatusUp) -> Status | ClusterState:
     """Raises MalformedMessage."""
     _check(message.version)
     match message.WhichOneof("status"):
@@ -64,14 +64,14 @@ def unpack_status(message: pb.StatusUp) -> Status | Document:
         case "agent":
             return codec.decode(AgentStatus, message.agent)
         case "document":
-            return codec.decode(Document, message.document)
+            return codec.decode(ClusterState, message.document)
     raise MalformedMessage("a status is neither a worker's nor an agent's")
 
 
 def pack_update(update: Update) -> pb.Update:
     return pb.Update(
         version=VERSION,
-        document=update.document or b"",
+        document=update.cluster_state or b"",
         revision=update.revision,
         progress=update.progress or b"",
         term=update.term,

@@ -26,7 +26,7 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.sync import Bucket, Comm, GradientSync
-from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.strategy.comm import Request
 from orch_core.dataplane.tensors.layout import Layout
@@ -132,7 +132,7 @@ def observe(
     """Run some steps on one worker. `flags` replace what the strategy's class says about itself."""
     seen = Observation()
     strategy = _Observed(make(), seen, flags)
-    engine = Engine(strategy, "tested", Layout.of(parameters, bucket_bytes), seed=7, shards=shards)
+    engine = GradientReducer(strategy, "tested", Layout.of(parameters, bucket_bytes), seed=7, shards=shards)
     try:
         for step in range(steps):
             engine.open(Step(step))

@@ -27,7 +27,7 @@ from torch import Tensor
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.sync import Bucket, Comm, GradientSync
-from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.layout import Layout
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
@@ -164,8 +164,10 @@ class Cluster:
             group.close()
         self.engines.append(joiner)
 
-    def _engine(self) -> Engine:
-        return Engine(self._make(), "tested", self._layout, BufferLayout(), seed=self._seed, shards=self.shards)
+    def _engine(self) -> GradientReducer:
+        return GradientReducer(
+            self._make(), "tested", self._layout, BufferLayout(), seed=self._seed, shards=self.shards
+        )
 
     def _begin(self, deal: Sequence[Collection[int]]) -> None:
         self._move_state(deal)

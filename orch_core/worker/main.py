@@ -32,9 +32,9 @@ from orch_core.worker import accelerator, script_errors
 from orch_core.worker.internals import import_hooks, missing_init
 from orch_core.worker.run import attach as attach_run
 from orch_core.worker.session import Session
-from orch_core.worker.settings import Setting, read_setting
-from orch_core.worker.view.control_thread import Keeper, ignore_signal
-from orch_core.worker.view.thread_bridge import Handover
+from orch_core.worker.settings import WorkerSettings, read_setting
+from orch_core.worker.view.control_thread import ControlThread, ignore_signal
+from orch_core.worker.view.thread_bridge import ControlBridge
 
 LINGER_S = 5.0  # for threads and exporters that still run when the script has ended
 FLUSH_S = 0.2
@@ -59,10 +59,10 @@ def main(argv: Sequence[str]) -> int:
     _show_stacks_on_signal(setting)
     environ.make_safe()
     with plugins.exporting_if_possible(setting.spec, setting.worker, "worker") as flush:
-        handover = Handover.of(setting.spec)
-        keeper = Keeper(setting, handover, lambda code, reason: leave(setting, code, reason, flush))
+        bridge = ControlBridge.of(setting.spec)
+        keeper = ControlThread(setting, bridge, lambda code, reason: leave(setting, code, reason, flush))
         keeper.start(_signals())
-        session = Session(setting, handover)
+        session = Session(setting, bridge)
         _name_its_rank(setting)
         attach_run(session)
         if setting.spec.integrations:
@@ -84,7 +84,7 @@ def _log_apart() -> None:
         ours.setLevel(level)
 
 
-def _name_its_rank(setting: Setting) -> None:
+def _name_its_rank(setting: WorkerSettings) -> None:
     """Set RANK and LOCAL_RANK, by which some scripts decide which process writes files and which device to use.
     WORLD_SIZE is not set, because the script does not split any work, and libraries that find it would look for a
     process group."""
@@ -115,7 +115,7 @@ def _share_journal() -> None:
         logger.warning("event=no-journal why=%r", str(error))  # its steps are in no chart
 
 
-def _show_stacks_on_signal(setting: Setting) -> None:
+def _show_stacks_on_signal(setting: WorkerSettings) -> None:
     if setting.folder is None:
         return
     try:
@@ -124,7 +124,7 @@ def _show_stacks_on_signal(setting: Setting) -> None:
         logger.warning("event=no-stacks why=%r", str(error))  # the agent sees that there is no handler
 
 
-def leave(setting: Setting, code: int, reason: str, flush: Callable[[], None]) -> None:
+def leave(setting: WorkerSettings, code: int, reason: str, flush: Callable[[], None]) -> None:
     """End the process from the keeper's thread, as soon as its telemetry is sent. The script does not go on."""
     if is_failure(code) and setting.folder is not None:
         failure = Failure(
@@ -136,7 +136,7 @@ def leave(setting: Setting, code: int, reason: str, flush: Callable[[], None]) -
     os._exit(code)
 
 
-def _execute(setting: Setting, keeper: Keeper, session: Session, argv: Sequence[str]) -> int:
+def _execute(setting: WorkerSettings, keeper: ControlThread, session: Session, argv: Sequence[str]) -> int:
     try:
         run = program(argv)
         with missing_init.refused(session):
@@ -155,7 +155,7 @@ def _execute(setting: Setting, keeper: Keeper, session: Session, argv: Sequence[
     return 0
 
 
-def _fail(setting: Setting, keeper: Keeper, session: Session, error: BaseException) -> int:
+def _fail(setting: WorkerSettings, keeper: ControlThread, session: Session, error: BaseException) -> int:
     if accelerator.has_failed(error):
         _die(error)
     at = time.time()

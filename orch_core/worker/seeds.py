@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from orch_core.contracts.ids import Made, Shard
+from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.worker import accelerator
 
 VERSION = 1
@@ -28,11 +28,11 @@ def seed_of(*parts: object) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
 
 
-def pass_seed(seed: int, step: Made, shard: Shard) -> int:
+def pass_seed(seed: int, step: GlobalStep, shard: Shard) -> int:
     return seed_of("pass", seed, step, shard)
 
 
-def step_seed(seed: int, step: Made) -> int:
+def step_seed(seed: int, step: GlobalStep) -> int:
     """Of the outer body of a step."""
     return seed_of("step", seed, step)
 

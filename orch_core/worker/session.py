@@ -16,12 +16,12 @@ from orch_core.checkpoints import manifests
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.errors import ConfigurationError, OrchError, PluginError
-from orch_core.contracts.ids import Made, Shard
+from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.metric import Metric
 from orch_core.contracts.status import Note
-from orch_core.dataplane.device.transport import Wishes
-from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.device.transport import TransportOptions
+from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.tensors.layout import Layout
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
 from orch_core.local.crash_note import NoteWriter
@@ -32,13 +32,13 @@ from orch_core.worker.checkpoint.writer import Checkpoints, Policy
 from orch_core.worker.loops.collectives import Gathering
 from orch_core.worker.loops.loops import ONE_TRAINING, Loops
 from orch_core.worker.seeds import fingerprint, seed_all
-from orch_core.worker.settings import Setting
-from orch_core.worker.standalone import SummaryFile, handover_alone
+from orch_core.worker.settings import WorkerSettings
+from orch_core.worker.standalone import SummaryFile, standalone_bridge
 from orch_core.worker.state.carried import Carried, CarriedValues, Values
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.state.variables import LoopVariables, check_names
-from orch_core.worker.step.driver import Steps
-from orch_core.worker.view.thread_bridge import Announcement, Handover
+from orch_core.worker.step.driver import StepDriver
+from orch_core.worker.view.thread_bridge import Announcement, ControlBridge
 
 FAILING_S = 10.0  # for checkpoints that are written when the script fails
 
@@ -46,7 +46,7 @@ logger = logging.getLogger(__name__)
 
 
 class Session:
-    def __init__(self, setting: Setting, handover: Handover) -> None:
+    def __init__(self, setting: WorkerSettings, bridge: ControlBridge) -> None:
         self.setting = setting
         self.seed = setting.spec.seed
         self.generator = torch.Generator()
@@ -73,15 +73,15 @@ class Session:
                 every_steps=spec.checkpoint_every_steps,
                 every_s=spec.checkpoint_every_s if setting.alone else 0.0,
             ),
-            handover.tell_now,
-            lambda: handover.news,
+            bridge.tell_now,
+            lambda: bridge.news,
         )
         self.carried = CarriedValues(lambda: self.device)
         self.variables = LoopVariables()
-        self.steps = Steps(spec, handover, self.prepared, self._make_engine, self._checkpoints, self.carried)
+        self.steps = StepDriver(spec, bridge, self.prepared, self._make_engine, self._checkpoints, self.carried)
         self.loops = Loops(self)
         self.gathering = Gathering(self.loops, setting.worker, is_main=setting.place == 0)
-        self._handover = handover
+        self._bridge = bridge
         self._saver = FileSaver(setting.folder)
         self._notes = NoteWriter(setting.folder / "notes" / setting.worker) if setting.folder is not None else None
         self._summary = SummaryFile(setting)
@@ -90,9 +90,9 @@ class Session:
         self.at_script_end: list[Callable[[], None]] = []  # called if the script ends without an exception
 
     @classmethod
-    def alone(cls, setting: Setting) -> "Session":
+    def alone(cls, setting: WorkerSettings) -> "Session":
         """Plain Python."""
-        session = cls(setting, handover_alone(setting))
+        session = cls(setting, standalone_bridge(setting))
         session._summary.check()
         previous = sys.excepthook
 
@@ -117,7 +117,7 @@ class Session:
             torch.set_num_threads(self.setting.spec.threads)
             if seeds:
                 self.seed_all()
-            self._handover.tell(doing="building the model")
+            self._bridge.tell(doing="building the model")
 
     def seed_all(self) -> None:
         """As each worker begins."""
@@ -132,19 +132,19 @@ class Session:
         return accelerator.own(self.setting.slot)
 
     @property
-    def step(self) -> Made:
+    def step(self) -> GlobalStep:
         step = self.loops.where[0]
         if step is None and self.steps.applied is None and not self.loops.in_epochs:
             return self._begins_with()
         return self.steps.made if step is None else step
 
-    def _begins_with(self) -> Made:
+    def _begins_with(self) -> GlobalStep:
         """No state is here yet. A progress bar that the script makes now should begin where the job stands."""
-        if not self._handover.job_runs():
-            return Made(0)
-        with self._handover as stepper:
+        if not self._bridge.job_runs():
+            return GlobalStep(0)
+        with self._bridge as stepper:
             names = stepper.restore
-        return self._checkpoints.first_step(names) if names else self._handover.stands_at
+        return self._checkpoints.first_step(names) if names else self._bridge.stands_at
 
     @property
     def is_main(self) -> bool:
@@ -206,11 +206,11 @@ class Session:
     @property
     def job_runs(self) -> bool:
         """Whether other workers have begun to train."""
-        return self._handover.job_runs()
+        return self._bridge.job_runs()
 
     def joins(self) -> bool:
         """Whether this worker joins a running job. Then it announces itself, to follow from here on."""
-        if not self._handover.job_runs():
+        if not self._bridge.job_runs():
             return False
         self._announce(None)
         return True
@@ -227,20 +227,20 @@ class Session:
             numbers = f"loops {training.epochs} epochs, {training.samples} samples, batch size {training.batch_size}"
             model = (numbers, *self.prepared.describe())
         announcement = Announcement(fingerprint(self.device), model, training, self._checkpoints.open())
-        self._handover.tell_now(announcement=announcement, training=training, doing="")
+        self._bridge.tell_now(announcement=announcement, training=training, doing="")
         failpoints.reach("before-first-view", 0)
 
-    def note(self, step: Made | None, shard: Shard = Shard(0), samples: Sequence[int] = ()) -> None:
+    def note(self, step: GlobalStep | None, shard: Shard = Shard(0), samples: Sequence[int] = ()) -> None:
         """Write down what is being computed, for the agent to read if this process is killed."""
         if self._notes is not None:
             self._notes.write(None if step is None else Note(step, shard, tuple(samples)))
 
     def tell_epoch(self, epoch: int) -> None:
-        self._handover.tell(epoch=epoch)
+        self._bridge.tell(epoch=epoch)
 
     def finished(self) -> None:
         """The end of training is committed."""
-        told = self._handover.read().told
+        told = self._bridge.read().told
         if told.done is not None:
             self._write_summary(JobStatus.FINISHED)  # "stopped" is what `orch stop` does
 
@@ -249,13 +249,13 @@ class Session:
         home = "" if folder is None else str(folder.parent)  # plain Python has been given a whole path
         return plugins.installed().make_checkpoint_store(self.setting.spec.checkpoint_url(home))
 
-    def _make_engine(self) -> Engine:
+    def _make_engine(self) -> GradientReducer:
         spec = self.setting.spec
         strategy = plugins.installed().make_sync(spec.sync, spec.sync_options)
         parameters = zip(self.prepared.names, self.prepared.parameters, strict=True)
         layout = Layout.of(parameters, spec.bucket_bytes, aligned=strategy.is_mean)
         buffers = BufferLayout.of((buffer.name, buffer.tensor) for buffer in self.prepared.buffers)
-        return Engine(
+        return GradientReducer(
             strategy,
             spec.sync,
             layout,
@@ -263,7 +263,7 @@ class Session:
             seed=spec.seed,
             shards=spec.shards,
             carries=bool(self.carried.names),
-            wishes=Wishes(spec.transport, spec.overlap, self.setting.insecure),
+            options=TransportOptions(spec.transport, spec.overlap, self.setting.insecure),
         )
 
     # ---------------------------------------------------------------- the end of the process
@@ -271,12 +271,12 @@ class Session:
     def save_before_failing(self, report: Callable[[], None] = lambda: None) -> None:
         """An exception ends the script. Nothing that goes wrong here may hide it, nor a store that hangs or is slow. So
         the leader gets the `report` at once: it ends the job when the state is saved."""
-        self._handover.tell(is_saving=True)
+        self._bridge.tell(is_saving=True)
         report()
         thread = threading.Thread(target=self._try_to_save, name="orch-saves-before-failing", daemon=True)
         thread.start()
         thread.join(FAILING_S)
-        self._handover.tell_now(is_saving=False)
+        self._bridge.tell_now(is_saving=False)
 
     def _try_to_save(self) -> None:
         try:
@@ -302,7 +302,7 @@ class Session:
         self._write_summary(JobStatus.FAILED if self.failed else JobStatus.INTERRUPTED)
 
     def _write_summary(self, status: JobStatus) -> None:
-        told = self._handover.read().told
+        told = self._bridge.read().told
         try:
             self._summary.write(status, told, self.steps.resumed_at)
         except OSError as error:

@@ -8,19 +8,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from orch_core.contracts import codec
-from orch_core.contracts.cursor import Cuts, read_cuts
+from orch_core.contracts.cursor import Reshardings, read_cuts
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_core.contracts.ids import JobName, PlaceId, WorkerId, is_server, place_and_life, worker_id
+from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, slot_and_incarnation, worker_id
 from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
-from orch_core.plugins import checkpoint_place
+from orch_core.plugins import checkpoint_location
 
 SOLO_NAME = JobName("solo")
-SOLO_WORKER = worker_id(PlaceId("w0"), 1)
+SOLO_WORKER = worker_id(SlotId("w0"), 1)
 LOOPBACK = "127.0.0.1"
 
 
 @dataclass(frozen=True, slots=True)
-class Setting:
+class WorkerSettings:
     spec: JobSpec
     worker: WorkerId = SOLO_WORKER
     folder: Path | None = None  # the job's; None: plain Python
@@ -50,17 +50,17 @@ class Setting:
     @property
     def place(self) -> int:
         """0 is the main worker. Servers come after all workers that the job has begun with."""
-        place = place_and_life(self.worker)[0]
+        place = slot_and_incarnation(self.worker)[0]
         return int(place[1:]) + self.spec.workers * is_server(place)
 
 
-def read_setting(environment: Mapping[str, str] = os.environ) -> Setting:
+def read_setting(environment: Mapping[str, str] = os.environ) -> WorkerSettings:
     """Raises ConfigurationError."""
     if "ORCH_WORKER" not in environment:
         return _alone(environment)
     try:
         worker = WorkerId(environment["ORCH_WORKER"])
-        place_and_life(worker)
+        slot_and_incarnation(worker)
         folder = Path(environment["ORCH_JOB_FOLDER"])
         job = codec.decode(JobFile, (folder / "job.json").read_bytes())
     except (KeyError, ValueError, OSError, MalformedMessage) as error:
@@ -69,7 +69,7 @@ def read_setting(environment: Mapping[str, str] = os.environ) -> Setting:
             f"for plain Python unset ORCH_WORKER"
         ) from error
     told = [address for address in environment.get("ORCH_COORDINATORS", "").split(",") if address]
-    return Setting(
+    return WorkerSettings(
         spec=job.spec,
         worker=worker,
         folder=folder,
@@ -83,7 +83,7 @@ def read_setting(environment: Mapping[str, str] = os.environ) -> Setting:
     )
 
 
-def _alone(environment: Mapping[str, str]) -> Setting:
+def _alone(environment: Mapping[str, str]) -> WorkerSettings:
     summary = environment.get("ORCH_SUMMARY")
     cuts = _cuts(environment)
     place = environment.get("ORCH_CHECKPOINT", "")
@@ -98,7 +98,7 @@ def _alone(environment: Mapping[str, str]) -> Setting:
         seed=_integer(environment, "ORCH_SEED", 0),
         shards=cuts[0][1],
         cuts=cuts[1:],
-        checkpoint=checkpoint_place(place) if place else "",
+        checkpoint=checkpoint_location(place) if place else "",
         checkpoint_every_steps=steps,
         checkpoint_every_s=seconds,
         resume=(NEWEST,) if resumes else (),
@@ -106,7 +106,7 @@ def _alone(environment: Mapping[str, str]) -> Setting:
         script=sys.argv[0],
         args=tuple(sys.argv[1:]),
     )
-    return Setting(spec=spec, summary=Path(summary) if summary else None)
+    return WorkerSettings(spec=spec, summary=Path(summary) if summary else None)
 
 
 def _interval(text: str) -> tuple[int, float]:
@@ -117,7 +117,7 @@ def _interval(text: str) -> tuple[int, float]:
         raise ConfigurationError(f"ORCH_CHECKPOINT_EVERY is {text!r}: {error}") from error
 
 
-def _cuts(environment: Mapping[str, str]) -> Cuts:
+def _cuts(environment: Mapping[str, str]) -> Reshardings:
     text = environment.get("ORCH_SHARDS") or "1"
     try:
         return read_cuts(text)

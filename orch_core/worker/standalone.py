@@ -3,9 +3,9 @@
 import sys
 import time
 
-from orch_core.contracts.cluster_state import Cause, Document, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, ClusterState, View, ViewMember
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import Made, ViewNumber
+from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Progress
 from orch_core.local.atomic import write_atomically
@@ -13,36 +13,36 @@ from orch_core.protocol.job_summary import summarize, summary_json
 from orch_core.protocol.sharding.shard_assignment import Position
 from orch_core.protocol.worker.member import make_plan
 from orch_core.protocol.worker.stepper import Instructions
-from orch_core.worker.settings import Setting
-from orch_core.worker.view.thread_bridge import Handover, Told
+from orch_core.worker.settings import WorkerSettings
+from orch_core.worker.view.thread_bridge import ControlBridge, Told
 
 REASON = "a job of one"
 
 
-def handover_alone(setting: Setting) -> Handover:
+def standalone_bridge(setting: WorkerSettings) -> ControlBridge:
     """A plan that is never replaced, and an end that no coordinator has to commit. If the job resumes another one, the
     plan comes when a checkpoint is read."""
     view, me, spec = _view(setting), setting.worker, setting.spec
-    handover = Handover.of(spec)
+    bridge = ControlBridge.of(spec)
     resuming = bool(spec.resume)
     said: tuple[str, ...] = ()
 
     def begin(position: Position) -> None:
         plan = make_plan(view, me, {me: position}, spec.shards)
         assert plan is not None
-        handover.offer(plan)
+        bridge.offer(plan)
 
     def decide() -> None:
         nonlocal resuming, said
-        reading = handover.read()
+        reading = bridge.read()
         for warning in reading.told.warnings:
             if warning not in said:
                 print(f"orch: {warning}", file=sys.stderr, flush=True)
         said = reading.told.warnings
         if reading.told.done is not None:
-            handover.end()
+            bridge.end()
         elif reading.told.stops is not None:
-            handover.hear(Instructions(end_at=reading.told.stops + 1), job_runs=False)
+            bridge.hear(Instructions(end_at=reading.told.stops + 1), job_runs=False)
         elif resuming and reading.told.starts_anew:
             resuming = False
             if why := reading.told.unread:
@@ -55,25 +55,25 @@ def handover_alone(setting: Setting) -> Handover:
             begin(Position())
         elif resuming and reading.position.applied is not None:
             resuming = False
-            begin(handover.close())
+            begin(bridge.close())
 
-    handover.wake = decide
-    handover.hear(Instructions(restore=spec.resume), job_runs=resuming)
+    bridge.wake = decide
+    bridge.hear(Instructions(restore=spec.resume), job_runs=resuming)
     if not resuming:
         begin(Position())
-    return handover
+    return bridge
 
 
-def _view(setting: Setting) -> View:
+def _view(setting: WorkerSettings) -> View:
     me = setting.worker
     members = (ViewMember(me, ""),)
-    return View(ViewNumber(1), members, Cause.START, REASON, at_step=Made(0), at_s=0.0, fresh=True, origin=(me,))
+    return View(ViewNumber(1), members, Cause.START, REASON, at_step=GlobalStep(0), at_s=0.0, fresh=True, origin=(me,))
 
 
 class SummaryFile:
     """Written when training ends, or when the process does."""
 
-    def __init__(self, setting: Setting) -> None:
+    def __init__(self, setting: WorkerSettings) -> None:
         self._setting = setting
         self._began = time.time()
         self._written = False
@@ -84,13 +84,13 @@ class SummaryFile:
         if path is not None and not path.absolute().parent.is_dir():
             raise ConfigurationError(f"ORCH_SUMMARY is {path}: there is no folder {path.absolute().parent}")
 
-    def write(self, status: JobStatus, told: Told, resumed_at: Made = Made(0)) -> None:
+    def write(self, status: JobStatus, told: Told, resumed_at: GlobalStep = GlobalStep(0)) -> None:
         path, spec = self._setting.summary, self._setting.spec
         if path is None or self._written:
             return
         self._written = True
         views = (_view(self._setting),)
-        document = Document(
+        cluster_state = ClusterState(
             spec,
             self._began,
             first_step_at=told.first_step_at,
@@ -99,5 +99,5 @@ class SummaryFile:
             resumed_at=resumed_at,
         )
         progress = Progress(evaluated=told.evaluated, evaluated_at=told.evaluated_at)
-        summary = summarize(spec, document, progress, status, self._began, time.time())
+        summary = summarize(spec, cluster_state, progress, status, self._began, time.time())
         write_atomically(path, summary_json(summary))

@@ -23,15 +23,15 @@ from orch_core.agent.spawn.environment import worker_program
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import (
     Cause,
-    Document,
+    ClusterState,
     Finished,
-    LifeState,
-    Place,
+    IncarnationState,
+    Slot,
     Training,
     View,
     ViewMember,
 )
-from orch_core.contracts.ids import place_and_life
+from orch_core.contracts.ids import slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import ProcessState
 from orch_core.rpc.wire import Update
@@ -51,7 +51,7 @@ class FakeLeader:
         self.leader = None if kind == "none" else addresses[0]
         self.has_forgotten = False
         self.kind, self.spec = kind, spec
-        self.document = Document(job=spec, started_at=time.time(), wanted=spec.workers)
+        self.cluster_state = ClusterState(job=spec, started_at=time.time(), wanted=spec.workers)
         self.news = asyncio.Event()
         self.status = None
 
@@ -73,31 +73,31 @@ class FakeLeader:
             except TimeoutError:
                 pass
             self.news.clear()
-            if self.kind != "none" and self.status is not None and not self.document.status.final:
+            if self.kind != "none" and self.status is not None and not self.cluster_state.status.final:
                 self.decide()
-                yield Update(codec.encode(self.document), None, 1, self.document.revision)
+                yield Update(codec.encode(self.cluster_state), None, 1, self.cluster_state.revision)
 
     def decide(self):
-        document, reports = self.document, self.status.processes
+        cluster_state, reports = self.cluster_state, self.status.processes
         living = [r for r in reports if r.state is not ProcessState.EXITED]
         failures = [r.failure for r in reports if r.failure] + ([self.status.failure] if self.status.failure else [])
-        changes = {"stop": self.status.stop or document.stop, "revision": document.revision + 1}
+        changes = {"stop": self.status.stop or cluster_state.stop, "revision": cluster_state.revision + 1}
         changes["places"] = tuple(self.place(r) for r in sorted(reports, key=lambda r: r.worker))
-        if self.kind == "trains" and not document.views and len(living) == self.spec.workers:
+        if self.kind == "trains" and not cluster_state.views and len(living) == self.spec.workers:
             members = tuple(ViewMember(r.worker, "") for r in living)
             changes["views"] = (View(1, members, Cause.START, "all are ready", 0, 0.1),)
         finish = os.path.exists(os.path.join(os.environ["SCENARIO_FOLDER"], "finish"))
-        if document.views and (finish or changes["stop"]):
+        if cluster_state.views and (finish or changes["stop"]):
             changes["finished"] = FINISHED
         if failures:
             changes |= {"failure": min(failures, key=lambda f: f.at), "status": JobStatus.FAILED}
-        elif document.finished and not living:
-            changes["status"] = JobStatus(document.stop or "finished")
-        self.document = dataclasses.replace(document, **changes)
+        elif cluster_state.finished and not living:
+            changes["status"] = JobStatus(cluster_state.stop or "finished")
+        self.cluster_state = dataclasses.replace(cluster_state, **changes)
 
     def place(self, report):
-        state = LifeState.GONE if report.state is ProcessState.EXITED else LifeState.MEMBER
-        return Place(place_and_life(report.worker)[0], report.worker, state, pid=report.pid)
+        state = IncarnationState.GONE if report.state is ProcessState.EXITED else IncarnationState.MEMBER
+        return Slot(slot_and_incarnation(report.worker)[0], report.worker, state, pid=report.pid)
 
 
 class Printer:

@@ -10,9 +10,18 @@ import pytest
 from orch_core.agent import fleet as module
 from orch_core.agent.fleet import Engine, Fleet
 from orch_core.agent.report.remote_logs import Outputs
-from orch_core.contracts.cluster_state import Cause, Document, Failure, LifeState, Partition, Place, View, ViewMember
+from orch_core.contracts.cluster_state import (
+    Cause,
+    ClusterState,
+    Failure,
+    IncarnationState,
+    Partition,
+    Slot,
+    View,
+    ViewMember,
+)
 from orch_core.contracts.errors import ConfigurationError, Unreachable
-from orch_core.contracts.ids import JobName, Made, PlaceId, ViewNumber, WorkerId
+from orch_core.contracts.ids import GlobalStep, JobName, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
@@ -68,12 +77,12 @@ class Job:
         self.fleet = Fleet(
             Engine("here", self.hosts, 1, begins_with=begins_with), outputs, self.said.append, self.failures.append
         )
-        self.document = Document(JobSpec(JobName("job"), workers=2), 0.0, wanted=2)
+        self.cluster_state = ClusterState(JobSpec(JobName("job"), workers=2), 0.0, wanted=2)
 
     def hear(self, *agents: str, idle: tuple[str, ...] = ()) -> None:
         """These run workers, or have none."""
         rows = [AgentProgress(name, 1, int(name not in idle)) for name in (*agents, *idle)]
-        self.fleet.hear(self.document, Progress(agents=tuple(rows)))
+        self.fleet.hear(self.cluster_state, Progress(agents=tuple(rows)))
 
     def until(self, truth: Callable[[], object]) -> None:
         deadline = time.monotonic() + 20
@@ -104,11 +113,11 @@ def test_as_many_agents_as_the_job_wants_come_and_go(job: Job) -> None:
     job.hear()
     job.until(lambda: [*job.hosts.running] == ["a0", "a1"])
     job.hear("a0", "a1")
-    job.document = replace(job.document, wanted=3)
+    job.cluster_state = replace(job.cluster_state, wanted=3)
     job.hear("a0", "a1")
     job.until(lambda: "a2" in job.hosts.running)
     job.hear("a0", "a1", "a2")
-    job.document = replace(job.document, wanted=2)
+    job.cluster_state = replace(job.cluster_state, wanted=2)
     job.hear("a0", "a1", idle=("a2",))
     job.until(lambda: [*job.hosts.running] == ["a0", "a1"])
     assert job.said == ["a2 is not needed any more, and is handed back"]
@@ -147,7 +156,7 @@ def test_a_job_fails_if_no_agent_ever_starts_and_says_why(job: Job) -> None:
 
 def test_a_job_begins_on_another_host_if_the_first_one_is_lost(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job.hosts, "attempts", lambda: 3)
-    job.document = replace(job.document, wanted=1)
+    job.cluster_state = replace(job.cluster_state, wanted=1)
     job.hear()
     for name in ("a0", "a1"):
         job.until(lambda name=name: name in job.fleet._hired)  # type: ignore[misc]
@@ -185,35 +194,37 @@ def test_people_hear_why_agents_wait(job: Job, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_workers_die_with_an_agent_that_has_ended_for_certain(job: Job) -> None:
-    places = [Place(PlaceId(f"w{i}"), WorkerId(f"w{i}.1"), LifeState.MEMBER, host) for i, host in enumerate("axb")]
-    job.document = replace(job.document, places=tuple(places))
+    places = [Slot(SlotId(f"w{i}"), WorkerId(f"w{i}.1"), IncarnationState.MEMBER, host) for i, host in enumerate("axb")]
+    job.cluster_state = replace(job.cluster_state, places=tuple(places))
     job.hear("x")
     job.until(lambda: job.fleet.dead)
     assert [process.worker for process in job.fleet.dead] == ["w0.1"]
 
 
 def test_an_ended_job_starts_nothing(job: Job) -> None:
-    job.document = replace(job.document, status=JobStatus.FINISHED)
+    job.cluster_state = replace(job.cluster_state, status=JobStatus.FINISHED)
     job.hear()
     time.sleep(0.1)
     assert not job.hosts.started
     assert not job.fleet.busy
 
 
-def training_at(document: Document, *addresses: str) -> Document:
+def training_at(cluster_state: ClusterState, *addresses: str) -> ClusterState:
     """With a member at each."""
     places = [
-        Place(PlaceId(f"w{i}"), WorkerId(f"w{i}.1"), LifeState.MEMBER, f"x{i}", address=address)
+        Slot(SlotId(f"w{i}"), WorkerId(f"w{i}.1"), IncarnationState.MEMBER, f"x{i}", address=address)
         for i, address in enumerate(addresses)
     ]
     members = tuple(ViewMember(place.worker, place.address) for place in places)
-    return replace(document, places=tuple(places), views=(View(ViewNumber(1), members, Cause.START, "", Made(0), 0.0),))
+    return replace(
+        cluster_state, places=tuple(places), views=(View(ViewNumber(1), members, Cause.START, "", GlobalStep(0), 0.0),)
+    )
 
 
 @pytest.mark.parametrize(("other", "said"), [("10.0.0.7:2", 1), ("10.0.0.8:2", 0)])
 def test_people_hear_once_that_all_agents_share_a_machine(tmp_path: Path, other: str, said: int) -> None:
     job = Job(tmp_path)
-    job.document = training_at(job.document, "10.0.0.7:1", other)
+    job.cluster_state = training_at(job.cluster_state, "10.0.0.7:1", other)
     job.hear("x0", "x1")
     for _ in range(3):
         job.fleet._look()
@@ -221,7 +232,7 @@ def test_people_hear_once_that_all_agents_share_a_machine(tmp_path: Path, other:
 
 
 def test_people_hear_of_a_host_that_does_not_know_that_the_job_has_ended(job: Job) -> None:
-    job.document = replace(training_at(job.document, "a:1", "b:1"), partitions=(Partition(("w1",), 0.0),))
+    job.cluster_state = replace(training_at(job.cluster_state, "a:1", "b:1"), partitions=(Partition(("w1",), 0.0),))
     job.hear("x0", "y0")
     job.fleet.close()
     assert job.said == ["x1 cannot be reached, and may train on: see that it has ended before you continue this job"]

@@ -15,8 +15,13 @@ from pathlib import Path
 import pytest
 
 from orch_core.agent.spawn import fork_client as nurseries
-from orch_core.agent.spawn.environment import nursery_environment, nursery_program, worker_environment, worker_program
-from orch_core.agent.spawn.fork_client import Nursery
+from orch_core.agent.spawn.environment import (
+    fork_server_environment,
+    fork_server_program,
+    worker_environment,
+    worker_program,
+)
+from orch_core.agent.spawn.fork_client import ForkServer
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Spawner
 from orch_core.contracts import codec
@@ -54,19 +59,19 @@ class Bench:
         self.pump = LogPump(lambda *_: None, lambda *_: None)
         self.pump.start()
         self.spawner = Spawner(self.folder)
-        self.nursery = Nursery(
+        self.fork_server = ForkServer(
             self.spawner,
             self.pump,
             self.log,
-            lambda agent, control: nursery_program(self.spec, agent, control),
-            nursery_environment(self.shared, self.spec),
+            lambda agent, control: fork_server_program(self.spec, agent, control),
+            fork_server_environment(self.shared, self.spec),
             self.changed.set,
         )
-        self.nursery.reconcile(time.monotonic())
+        self.fork_server.reconcile(time.monotonic())
 
     async def _close(self):
-        self.nursery.close()
-        await self.until(lambda: self.nursery._child is None)
+        self.fork_server.close()
+        await self.until(lambda: self.fork_server._child is None)
         self.spawner.close()
         self.pump.close()
 
@@ -76,7 +81,7 @@ class Bench:
                 await asyncio.sleep(0.005)
 
     async def decided(self):
-        await self.until(lambda: not self.nursery.is_warming(time.monotonic()))
+        await self.until(lambda: not self.fork_server.is_warming(time.monotonic()))
 
     async def begin(self, worker, warm, code="", output=None):
         """(child or None, its output's path)"""
@@ -88,7 +93,7 @@ class Bench:
         born = asyncio.get_running_loop().create_future()
         try:
             if warm:
-                birth = self.nursery.bear(worker, worker_program(self.spec), env, fd, born.set_result)
+                birth = self.fork_server.bear(worker, worker_program(self.spec), env, fd, born.set_result)
                 child = None if birth is None else await born
             else:
                 child = self.spawner.spawn(worker, worker_program(self.spec), env, fd)
@@ -217,7 +222,7 @@ def test_nothing_that_the_nursery_or_the_agent_has_open_is_inherited(bench):
         child, _ = await bench.begin("w2.5", True, f"os.chdir({str(bench.folder)!r})\n{code}")
         await bench.until(lambda: (bench.folder / "ready").exists())
         own = open_files(child.pid) - {os.readlink(f"/proc/{child.pid}/fd/1")}  # the agent reads that
-        assert own & (open_files(bench.nursery._child.pid) | open_files(os.getpid())) == {"/dev/null"}
+        assert own & (open_files(bench.fork_server._child.pid) | open_files(os.getpid())) == {"/dev/null"}
         files = {"/dev/null", f"{bench.folder}/notes/w2.5", f"{bench.folder}/stacks/w2.5"}
         assert {name for name in own if name.startswith("/")} == files
         child.kill()
@@ -325,12 +330,12 @@ class Adopter:
 def test_a_frozen_nursery_costs_half_a_second_and_leaves_no_process(bench):
     async def run():
         await bench.decided()
-        os.kill(bench.nursery._child.pid, signal.SIGSTOP)
+        os.kill(bench.fork_server._child.pid, signal.SIGSTOP)
         began = time.monotonic()
         child, _ = await bench.begin("w0.1", True)
         assert child is None
         assert time.monotonic() - began < 5 * nurseries.SLOW_S
-        os.kill(bench.nursery._child.pid, signal.SIGCONT)
+        os.kill(bench.fork_server._child.pid, signal.SIGCONT)
         child, path = await bench.begin("w1.1", True, "print('later')")
         assert await bench.end(child) == 0
         await bench.until(lambda: path.read_text() == "later\n")
@@ -354,17 +359,17 @@ os._exit(21)
             await bench.decided()
             child, _ = await bench.begin("w0.1", True)
             await bench.until(lambda: (tmp_path / "w0.1.up").exists())
-            first = bench.nursery._child.pid
+            first = bench.fork_server._child.pid
             os.kill(first, signal.SIGKILL)
             began = time.monotonic()
             nothing, _ = await bench.begin("w1.1", True)
             assert nothing is None
             assert time.monotonic() - began < 2 * nurseries.SLOW_S
-            await bench.until(lambda: bench.nursery._child is None)
-            bench.nursery._due_at = 0.0
-            bench.nursery.reconcile(time.monotonic())
-            await bench.until(lambda: bench.nursery._ready_at is not None)
-            assert bench.nursery._child.pid != first
+            await bench.until(lambda: bench.fork_server._child is None)
+            bench.fork_server._due_at = 0.0
+            bench.fork_server.reconcile(time.monotonic())
+            await bench.until(lambda: bench.fork_server._ready_at is not None)
+            assert bench.fork_server._child.pid != first
             other, _ = await bench.begin("w1.2", True)
             await bench.until(lambda: (tmp_path / "w1.2.up").exists())
             assert child.alive
@@ -395,7 +400,7 @@ def test_imports_that_start_threads_are_left_to_the_workers(tmp_path, names, for
             child, path = await bench.begin("w0.1", True)
             if not forked:
                 assert child is None
-                assert bench.nursery.reconcile(time.monotonic()) is None, "it should not be tried again"
+                assert bench.fork_server.reconcile(time.monotonic()) is None, "it should not be tried again"
                 return
             assert await bench.end(child) == 0
             await bench.until(lambda: path.read_text().endswith("through\n"))

@@ -15,9 +15,9 @@ from orch_core.agent.report.status import (
     write_summary,
 )
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document, Event, Failure, LifeState, Place
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure, IncarnationState, Slot
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import AgentId, ViewNumber, place_and_life
+from orch_core.contracts.ids import AgentId, ViewNumber, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Note, ProcessState
 from orch_core.protocol.agent.children import Process
@@ -26,9 +26,9 @@ from orch_core.protocol.job_summary import summarize
 SPEC = JobSpec(name="job", workers=2, seed=7, shards=6)
 
 
-def document(*places, **more):
-    rows = tuple(Place(place_and_life(worker)[0], worker, state) for worker, state in places)
-    return Document(job=SPEC, started_at=100.0, places=rows, **more)
+def cluster_state(*places, **more):
+    rows = tuple(Slot(slot_and_incarnation(worker)[0], worker, state) for worker, state in places)
+    return ClusterState(job=SPEC, started_at=100.0, places=rows, **more)
 
 
 def dead(worker):
@@ -38,14 +38,14 @@ def dead(worker):
 def test_a_death_is_repeated_until_the_document_shows_it():
     lives = (dead("w0.1"), Process("w0.2", 11, 2.0))
     assert unburied(lives, None) == lives
-    assert unburied(lives, document(("w0.1", LifeState.MEMBER))) == lives
-    assert unburied(lives, document(("w0.1", LifeState.GONE))) == lives[1:]
-    assert unburied(lives, document(("w0.2", LifeState.STARTING))) == lives[1:]
+    assert unburied(lives, cluster_state(("w0.1", IncarnationState.MEMBER))) == lives
+    assert unburied(lives, cluster_state(("w0.1", IncarnationState.GONE))) == lives[1:]
+    assert unburied(lives, cluster_state(("w0.2", IncarnationState.STARTING))) == lives[1:]
 
 
 def test_the_newest_life_of_a_place_is_always_told():
     """The leader reads the end of the job off it."""
-    assert unburied((dead("w0.1"),), document(("w0.1", LifeState.GONE))) == (dead("w0.1"),)
+    assert unburied((dead("w0.1"),), cluster_state(("w0.1", IncarnationState.GONE))) == (dead("w0.1"),)
 
 
 def test_a_status_says_what_the_dead_have_left_behind():
@@ -86,10 +86,10 @@ def events(first, last):
 def test_each_event_is_written_once_and_a_gap_is_said(tmp_path):
     path, warned = tmp_path / "events.jsonl", []
     log = EventLog(path, warned.append)
-    log.append(document(events=events(0, 3), events_total=3))
-    log.append(document(events=events(0, 3), events_total=3))
-    log.append(document(events=events(1, 5), events_total=5))
-    log.append(document(events=events(8, 10), events_total=10))
+    log.append(cluster_state(events=events(0, 3), events_total=3))
+    log.append(cluster_state(events=events(0, 3), events_total=3))
+    log.append(cluster_state(events=events(1, 5), events_total=5))
+    log.append(cluster_state(events=events(8, 10), events_total=10))
     texts = [json.loads(line)["text"] for line in path.read_text().splitlines()]
     assert texts == [*(f"event {n} ü" for n in range(5)), "3 events are missing here", "event 8 ü", "event 9 ü"]
     assert warned == []
@@ -97,10 +97,10 @@ def test_each_event_is_written_once_and_a_gap_is_said(tmp_path):
 
 def test_an_agent_that_takes_up_a_job_writes_only_what_is_missing(tmp_path):
     path = tmp_path / "events.jsonl"
-    EventLog(path, print).append(document(events=events(0, 3), events_total=3))
+    EventLog(path, print).append(cluster_state(events=events(0, 3), events_total=3))
     log = EventLog(path, print)
-    log.append(document(events=events(0, 5), events_total=5))
-    log.append(document(events=events(0, 6), events_total=6))
+    log.append(cluster_state(events=events(0, 5), events_total=5))
+    log.append(cluster_state(events=events(0, 6), events_total=6))
     assert [json.loads(line)["at"] for line in path.read_text().splitlines()] == [0, 1, 2, 3, 4, 5]
 
 
@@ -109,7 +109,7 @@ def test_one_agent_of_a_job_tells_telemetry_of_its_events_and_each_of_its_own(tm
     monkeypatch.setattr(telemetry, "event", lambda kind, text, **facts: told.append((kind, text, facts)))
     for tells in (True, False):
         log = EventLog(tmp_path / "events.jsonl", print)
-        log.append(document(events=(Event(1.0, "died", "w1.1 died", "w1.1"),), events_total=7), tells=tells)
+        log.append(cluster_state(events=(Event(1.0, "died", "w1.1 died", "w1.1"),), events_total=7), tells=tells)
         log.add(Event(2.0, "healed", "a leader again", took_s=3.5))
     died = ("died", "w1.1 died", {"at_s": 1.0, "number": 6, "worker": "w1.1"})
     healed = ("healed", "a leader again", {"at_s": 2.0, "number": None, "took_s": 3.5})
@@ -119,8 +119,8 @@ def test_one_agent_of_a_job_tells_telemetry_of_its_events_and_each_of_its_own(tm
 def test_a_full_disk_is_said_once(tmp_path):
     warned = []
     log = EventLog(tmp_path / "missing" / "events.jsonl", warned.append)
-    log.append(document(events=events(0, 1), events_total=1))
-    log.append(document(events=events(0, 2), events_total=2))
+    log.append(cluster_state(events=events(0, 1), events_total=1))
+    log.append(cluster_state(events=events(0, 2), events_total=2))
     assert len(warned) == 1
     assert "training continues" in warned[0]
 
@@ -136,8 +136,8 @@ def test_an_unwritable_summary_is_one_sentence_with_the_path(tmp_path):
 def test_the_first_failure_is_the_one_that_counts():
     early, late = Failure("w1.1", "script", "first", at=1.0), Failure("w0.1", "script", "second", at=2.0)
     assert first_failure(None, [late, early]) == early
-    assert first_failure(document(failure=late), [early]) == late
-    assert first_failure(document(), []) is None
+    assert first_failure(cluster_state(failure=late), [early]) == late
+    assert first_failure(cluster_state(), []) is None
 
 
 def test_a_dying_process_is_told_as_dead_before_it_is_reaped():

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from orch_core.contracts.ids import WorkerId, place_and_life
+from orch_core.contracts.ids import WorkerId, slot_and_incarnation
 from orch_core.testing.live import Ended, LiveJob, Refused, members, plain_weights
 
 Row = dict[str, Any]  # of `orch status`
@@ -153,7 +153,7 @@ class Chaos:
         """The main worker is replaced, and the one with the highest number goes instead."""
         if row["id"].startswith("w0."):
             rows = [one for one in self.job.wait_members(1)["workers"] if one["state"] != "gone"]
-            self.sent |= set(_beyond(max(int(place_and_life(one["id"])[0][1:]) for one in rows), rows))
+            self.sent |= set(_beyond(max(int(slot_and_incarnation(one["id"])[0][1:]) for one in rows), rows))
         self._order("drain", row["id"])
 
     def _freeze(self, row: Row, for_s: float) -> None:
@@ -175,7 +175,7 @@ def _beyond(number: int, rows: Iterable[Row]) -> list[str]:
     """Lives whose place is not among the lowest `number` ones, and those that may follow them unseen."""
     found = []
     for row in rows:
-        place, life = place_and_life(WorkerId(row["id"]))
+        place, life = slot_and_incarnation(WorkerId(row["id"]))
         if int(place[1:]) >= number:
             found += [f"{place}.{life}", f"{place}.{life + 1}"]
     return found

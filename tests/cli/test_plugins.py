@@ -51,7 +51,7 @@ def python(*argv: str, **more: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-class Made:
+class GlobalStep:
     """A package as `orch plugins new` writes it, installed as the page says, but into a folder of its own."""
 
     def __init__(self, folder: Path, site: Path) -> None:
@@ -64,7 +64,7 @@ class Made:
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
+def made(tmp_path_factory: pytest.TempPathFactory) -> GlobalStep:
     home = tmp_path_factory.mktemp("author")
     done = python("-m", "orch_core.cli.main", "plugins", "new", "sync", "mine", "--dir", str(home / "mine"))
     assert done.returncode == 0, done.stderr
@@ -72,18 +72,18 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
     offline = ["--no-build-isolation", "--no-deps", "--target", str(home / "site"), "-q"]
     done = python("-m", "pip", *install.split(), *offline)
     assert done.returncode == 0, done.stderr
-    return Made(home / "mine", home / "site")
+    return GlobalStep(home / "mine", home / "site")
 
 
 @pytest.fixture
-def broken(made: Made) -> object:
+def broken(made: GlobalStep) -> object:
     """`broken(source)`: in place of the strategy, until the test ends."""
     good = made.strategy.read_text()
     yield made.strategy.write_text
     made.strategy.write_text(good)
 
 
-def test_a_new_plugin_keeps_all_rules(made: Made) -> None:
+def test_a_new_plugin_keeps_all_rules(made: GlobalStep) -> None:
     done = made.orch("plugins", "check", "sync:mine", "--sync-opt", "ratio=0.05")
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.startswith("sync plugin 'mine' (orch-sync-mine 0.1.0)\n")
@@ -91,7 +91,7 @@ def test_a_new_plugin_keeps_all_rules(made: Made) -> None:
     assert "broken" not in done.stdout
 
 
-def test_a_new_plugins_own_tests_pass(made: Made) -> None:
+def test_a_new_plugins_own_tests_pass(made: GlobalStep) -> None:
     done = python("-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", str(made.folder), **made.env)
     assert done.returncode == 0, done.stdout
     assert "11 passed" in done.stdout
@@ -110,13 +110,13 @@ def test_a_new_plugin_is_in_our_own_style(tmp_path: Path, orch: Run) -> None:
 
 
 @pytest.mark.slow
-def test_a_new_plugin_has_types(made: Made) -> None:
+def test_a_new_plugin_has_types(made: GlobalStep) -> None:
     package = str(made.folder / "orch_sync_mine")
     done = python("-m", "mypy", "--config-file", str(TREE / "pyproject.toml"), package, **made.env)
     assert done.returncode == 0, done.stdout
 
 
-def test_what_is_broken_is_shown_with_its_line(made: Made, broken: Callable[[str], int]) -> None:
+def test_what_is_broken_is_shown_with_its_line(made: GlobalStep, broken: Callable[[str], int]) -> None:
     broken(BROKEN)
     done = made.orch("plugins", "check", "sync:mine")
     assert done.returncode == 1
@@ -129,7 +129,7 @@ def test_what_is_broken_is_shown_with_its_line(made: Made, broken: Callable[[str
     assert "to standard output" in done.stderr
 
 
-def test_other_rounds_are_shown_with_their_line_as_json(made: Made, broken: Callable[[str], int]) -> None:
+def test_other_rounds_are_shown_with_their_line_as_json(made: GlobalStep, broken: Callable[[str], int]) -> None:
     broken(FEWER_ROUNDS)
     done = made.orch("plugins", "check", "sync:mine", "--json")
     assert done.returncode == 1
@@ -151,7 +151,7 @@ def test_other_rounds_are_shown_with_their_line_as_json(made: Made, broken: Call
     ("act", "how"), [("os.kill(os.getpid(), 9)", "killed by signal 9 (SIGKILL)"), ("os._exit(0)", "exit code 0")]
 )
 def test_a_strategy_that_ends_its_process_is_not_fine(
-    made: Made, broken: Callable[[str], int], act: str, how: str
+    made: GlobalStep, broken: Callable[[str], int], act: str, how: str
 ) -> None:
     broken(BROKEN.replace("self.calls += 1", f"import os; {act}"))
     done = made.orch("plugins", "check", "sync:mine")
@@ -159,7 +159,7 @@ def test_a_strategy_that_ends_its_process_is_not_fine(
     assert f"the process with the strategy has ended: {how}" in done.stdout
 
 
-def test_a_strategy_that_cannot_be_made_is_one_sentence(made: Made, broken: Callable[[str], int]) -> None:
+def test_a_strategy_that_cannot_be_made_is_one_sentence(made: GlobalStep, broken: Callable[[str], int]) -> None:
     broken("import nonsense")
     done = made.orch("plugins", "check", "sync:mine")
     assert done.returncode == 2

@@ -11,7 +11,7 @@ from orch_core.cli.output import display
 from orch_core.cli.output.display import Display, Story, failure_text, summary_text
 from orch_core.contracts.cluster_state import (
     Cause,
-    Document,
+    ClusterState,
     Event,
     Failure,
     Finished,
@@ -30,7 +30,7 @@ from orch_core.protocol.job_summary import summarize
 SPEC = JobSpec(name="job", workers=2)
 VIEW = View(1, (ViewMember("w0.1", ""), ViewMember("w1.1", "")), Cause.START, "all are ready", 0, 0.5)
 RECOVERY = Recovery(2, 7, Cause.DEATH, 12.0, 3.0, 10.0, 20.0, 45.2)
-DOCUMENT = Document(
+DOCUMENT = ClusterState(
     job=SPEC,
     started_at=1.0,
     status=JobStatus.RUNNING,
@@ -46,7 +46,7 @@ def picture(**more):
     values = {
         "spec": SPEC,
         "started_at": 1.0,
-        "document": DOCUMENT,
+        "cluster_state": DOCUMENT,
         "progress": PROGRESS,
         "term": 1,
         "leader": "c1",
@@ -192,7 +192,7 @@ def test_of_a_job_that_goes_on_only_what_is_new_is_told():
     assert story.tell(picture()) == []
     events = (*DOCUMENT.events, Event(3.0, "died", "w1.1 died"))
     newer = replace(DOCUMENT, events=events, events_total=3, recoveries=(RECOVERY, RECOVERY))
-    assert [line.split()[0] for line in story.tell(picture(document=newer))] == ["w1.1", "recovered"]
+    assert [line.split()[0] for line in story.tell(picture(cluster_state=newer))] == ["w1.1", "recovered"]
 
 
 def test_the_line_says_what_it_waits_for_and_how_long():
@@ -231,7 +231,7 @@ def test_the_line_has_what_was_evaluated_and_the_time_that_is_left():
 
 
 def test_before_the_first_view_the_line_says_that_torch_is_imported():
-    begun = picture(document=None, progress=None, processes=(), importing=True)
+    begun = picture(cluster_state=None, progress=None, processes=(), importing=True)
     assert Story().line(begun, 0.0) == "workers are importing torch  leader c1"
     assert "import" not in Story().line(picture(importing=True), 0.0)
 
@@ -253,9 +253,9 @@ def test_the_line_says_where_a_stuck_worker_is():
     hangs = WorkerProgress("w0.1", 10, "h", "member", (0,), 12, doing="in shard 5 of step 12")
     story, told = Story(), Progress(step=12, workers=(hangs,))
     stuck = Stuck("w0.1", 12, 5, 1.0, 10.0, frame="train.py:33 in loss")
-    document = replace(picture().document, stuck=(stuck,))
+    cluster_state = replace(picture().cluster_state, stuck=(stuck,))
     story.line(picture(progress=told), 100.0)
-    line = story.line(picture(progress=told, document=document), 114.0)
+    line = story.line(picture(progress=told, cluster_state=cluster_state), 114.0)
     assert "w0: in shard 5 of step 12, 14 s: train.py:33 in loss" in line
 
 
@@ -302,8 +302,8 @@ def test_the_summary_fits_any_width_and_is_ascii(tmp_path, width):
     finished = Finished(
         20, "d", "a" * 64, {"loss": 0.5, "bad": None}, Training(2, 239, 24), cursor=Cursor(12, 2, samples=480)
     )
-    document = Document(job=SPEC, started_at=1.0, views=(VIEW,), recoveries=(RECOVERY,), finished=finished)
-    summary = summarize(SPEC, document, PROGRESS, JobStatus.FINISHED, 1.0, 11.0)
+    cluster_state = ClusterState(job=SPEC, started_at=1.0, views=(VIEW,), recoveries=(RECOVERY,), finished=finished)
+    summary = summarize(SPEC, cluster_state, PROGRESS, JobStatus.FINISHED, 1.0, 11.0)
     assert summary.fill == 0
     assert summary.samples == 480
     text = summary_text(summary, tmp_path, width)
@@ -317,14 +317,14 @@ def test_the_summary_fits_any_width_and_is_ascii(tmp_path, width):
 
 def test_numbers_that_were_skipped_are_not_counted_as_views(tmp_path):
     views = tuple(replace(VIEW, number=number) for number in (3, 4, 1059))
-    document = Document(job=SPEC, started_at=1.0, views=views)
-    summary = summarize(SPEC, document, PROGRESS, JobStatus.STOPPED, 1.0, 11.0)
+    cluster_state = ClusterState(job=SPEC, started_at=1.0, views=views)
+    summary = summarize(SPEC, cluster_state, PROGRESS, JobStatus.STOPPED, 1.0, 11.0)
     assert "views       5, the last with" in summary_text(summary, tmp_path, 110)
 
 
 def test_of_the_checkpoints_after_short_epochs_two_a_minute_are_told():
     events = tuple(Event(float(at), "checkpoint", f"at {at}") for at in range(1, 70))
-    document = replace(DOCUMENT, events=events, events_total=len(events), recoveries=())
-    assert Story().tell(picture(document=document)) == ["at 1", "at 31", "at 61"]
-    by_steps = replace(document, job=replace(SPEC, checkpoint_every_steps=5))
-    assert len(Story().tell(picture(document=by_steps))) == len(events)
+    cluster_state = replace(DOCUMENT, events=events, events_total=len(events), recoveries=())
+    assert Story().tell(picture(cluster_state=cluster_state)) == ["at 1", "at 31", "at 61"]
+    by_steps = replace(cluster_state, job=replace(SPEC, checkpoint_every_steps=5))
+    assert len(Story().tell(picture(cluster_state=by_steps))) == len(events)

@@ -92,15 +92,15 @@ def test_every_command_finds_a_folder_by_the_name_that_it_was_given(
 def test_what_a_person_names_is_a_url_or_an_absolute_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", "/home/me")
-    assert plugins.checkpoint_place("s3://bucket/a/../b") == "s3://bucket/a/../b"
-    assert plugins.checkpoint_place("runs") == str(tmp_path / "runs")
-    assert plugins.checkpoint_place("../runs") == str(tmp_path.parent / "runs")
-    assert plugins.checkpoint_place("~/runs") == "/home/me/runs"
+    assert plugins.checkpoint_location("s3://bucket/a/../b") == "s3://bucket/a/../b"
+    assert plugins.checkpoint_location("runs") == str(tmp_path / "runs")
+    assert plugins.checkpoint_location("../runs") == str(tmp_path.parent / "runs")
+    assert plugins.checkpoint_location("~/runs") == "/home/me/runs"
     (tmp_path / "~" / "runs").mkdir(parents=True)
-    assert plugins.checkpoint_place("~/runs") == str(tmp_path / "~" / "runs"), "an earlier release has made it"
+    assert plugins.checkpoint_location("~/runs") == str(tmp_path / "~" / "runs"), "an earlier release has made it"
     with pytest.raises(ConfigurationError, match="one slash .*: write s3://bucket/a, or ./s3:/bucket/a if"):
-        plugins.checkpoint_place("s3:/bucket/a")
-    assert plugins.checkpoint_place("./s3:/bucket/a") == str(tmp_path / "s3:" / "bucket" / "a")
+        plugins.checkpoint_location("s3:/bucket/a")
+    assert plugins.checkpoint_location("./s3:/bucket/a") == str(tmp_path / "s3:" / "bucket" / "a")
 
 
 def test_what_is_not_whole_is_passed_over(tmp_path: Path) -> None:

@@ -14,15 +14,15 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from orch_core.contracts.cluster_state import Cause, Document, LifeState, Place, View
+from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View
 from orch_core.contracts.codec import MESSAGE_LIMIT, decode, encode, from_json, to_json
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.contracts.ids import JobName, PlaceId, WorkerId
+from orch_core.contracts.ids import JobName, SlotId, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import AgentStatus, Progress, WorkerStatus
 from orch_core.contracts.summary import Summary
 
-KINDS = [Document, WorkerStatus, AgentStatus, Progress, Summary, JobSpec]
+KINDS = [ClusterState, WorkerStatus, AgentStatus, Progress, Summary, JobSpec]
 TEXT = st.text(max_size=8)
 
 
@@ -122,15 +122,15 @@ def test_the_error_names_the_field(raw: Any, sentence: str) -> None:
 
 
 def test_nested_errors_name_the_whole_path() -> None:
-    place = to_json(Place(PlaceId("w0"), WorkerId("w0.1"), LifeState.STARTING)) | {"state": "asleep"}
+    place = to_json(Slot(SlotId("w0"), WorkerId("w0.1"), IncarnationState.STARTING)) | {"state": "asleep"}
     raw = {"job": {"name": "a"}, "started_at": 1, "places": [place]}
-    with pytest.raises(MalformedMessage, match=r"Document.places\[0\].state: invalid enum value 'asleep'"):
-        from_json(Document, raw)
+    with pytest.raises(MalformedMessage, match=r"ClusterState.places\[0\].state: invalid enum value 'asleep'"):
+        from_json(ClusterState, raw)
 
 
 def test_a_place_that_an_earlier_release_has_stored_is_read() -> None:
     stored = {"id": "w1", "worker": "w1.1", "state": "gone", "host": "h", "pid": 7, "address": "h:1", "why": "has left"}
-    [place] = from_json(Document, {"job": {"name": "a"}, "started_at": 1, "places": [stored]}).places
+    [place] = from_json(ClusterState, {"job": {"name": "a"}, "started_at": 1, "places": [stored]}).places
     assert (place.why, place.ended) == ("has left", None)
 
 
@@ -159,9 +159,9 @@ def test_names_that_are_not_utf_8_arrive_as_they_are_and_the_rest_is_strict_as_e
 
 
 def test_an_integer_where_a_float_belongs_is_a_float() -> None:
-    document = from_json(Document, {"job": {"name": "a"}, "started_at": 3})
-    assert document.started_at == 3.0
-    assert type(document.started_at) is float
+    cluster_state = from_json(ClusterState, {"job": {"name": "a"}, "started_at": 3})
+    assert cluster_state.started_at == 3.0
+    assert type(cluster_state.started_at) is float
 
 
 def test_enums_travel_by_value() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from orch_core import telemetry
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document, LifeState
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import AgentId, CoordinatorId, JobName, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
@@ -60,19 +60,19 @@ class Stage:
             decide=self._decide,
         )
 
-    def _decide(self, document: Document, observed: Observed, now: float, wall: float) -> NextDocument:
+    def _decide(self, cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextDocument:
         self.seen.append(replace(observed, workers=dict(observed.workers), agents=dict(observed.agents)))
         self.judged.append(now)
-        decision: NextDocument = self.rule(document, observed, now, wall)
+        decision: NextDocument = self.rule(cluster_state, observed, now, wall)
         return decision
 
     @property
-    def document(self) -> Document:
-        assert self.board.document is not None
-        return self.board.document
+    def cluster_state(self) -> ClusterState:
+        assert self.board.cluster_state is not None
+        return self.board.cluster_state
 
-    def committed(self) -> list[Document]:
-        return [codec.decode(Document, c.document) for c in self.consensus.history]
+    def committed(self) -> list[ClusterState]:
+        return [codec.decode(ClusterState, c.document) for c in self.consensus.history]
 
 
 @contextlib.asynccontextmanager
@@ -96,9 +96,9 @@ def test_the_first_leader_creates_the_document() -> None:
     async def scenario() -> None:
         async with on(Stage()) as stage:
             await elected(stage)
-            (document,) = stage.committed()
-            assert (document.job, document.started_at, document.revision) == (SPEC, 1000.0, 1)
-            assert stage.document == document
+            (cluster_state,) = stage.committed()
+            assert (cluster_state.job, cluster_state.started_at, cluster_state.revision) == (SPEC, 1000.0, 1)
+            assert stage.cluster_state == cluster_state
 
     asyncio.run(scenario())
 
@@ -110,8 +110,8 @@ def test_the_next_leader_goes_on_with_it_and_is_counted() -> None:
             await stage.consensus.elect(C1)
             await until(lambda: stage.board.term is None)
             await elected(stage)
-            assert stage.document.leader_changes == 1
-            assert stage.document.term == stage.consensus.term
+            assert stage.cluster_state.leader_changes == 1
+            assert stage.cluster_state.term == stage.consensus.term
             assert [d.revision for d in stage.committed()] == [1, 2]
 
     asyncio.run(scenario())
@@ -126,7 +126,7 @@ def test_a_leader_that_hears_of_nobody_while_a_job_trains_gives_way_and_waits_lo
         async with on(Stage()) as stage:
             await elected(stage)
             stage.leader.post(worker_status("w0.1", phase=Phase.READY))
-            await until(lambda: stage.document.view is not None)
+            await until(lambda: stage.cluster_state.view is not None)
             first = await patience(stage)
             await elected(stage)
             assert 0.3 < first < 0.6 < await patience(stage)
@@ -148,12 +148,12 @@ def test_the_only_coordinator_goes_on_from_what_a_worker_has_sent_if_its_log_is_
         async with on(Stage()) as before:
             await elected(before)
             before.leader.post(worker_status("w0.1", phase=Phase.READY))
-            await until(lambda: before.document.view is not None)
-            known = replace(before.document, lineage=(("the lost one", 0),))
+            await until(lambda: before.cluster_state.view is not None)
+            known = replace(before.cluster_state, lineage=(("the lost one", 0),))
         async with on(Stage(alone=True)) as stage:
             await elected(stage)
             stage.leader.remind("w0.1", known)
-            while stage.document.view is None:
+            while stage.cluster_state.view is None:
                 stage.now += 0.1
                 await asyncio.sleep(0.002)
             begun, recalled = stage.committed()[:2]
@@ -179,11 +179,11 @@ def test_nothing_is_published_before_its_commit() -> None:
             stage.leader.post(worker_status("w0.1", phase=Phase.READY))
             await until(lambda: stage.consensus.waiting == 1)
             shown = [update async for update in _some(stage.board, 1)]
-            assert codec.decode(Document, shown[0].document or b"").view is None
-            assert stage.document.view is None
+            assert codec.decode(ClusterState, shown[0].cluster_state or b"").view is None
+            assert stage.cluster_state.view is None
             stage.consensus.commits_pass.set()
-            await until(lambda: stage.document.view is not None)
-            assert stage.document == stage.committed()[-1]
+            await until(lambda: stage.cluster_state.view is not None)
+            assert stage.cluster_state == stage.committed()[-1]
 
     asyncio.run(scenario())
 
@@ -238,7 +238,7 @@ def test_a_lost_commit_ends_the_leadership_and_publishes_nothing(caplog: pytest.
             stage.consensus.commits_pass.set()
             await until(lambda: stage.board.term is None)
             assert [d.view for d in stage.committed()] == [None]
-            assert stage.document.view is None
+            assert stage.cluster_state.view is None
 
     with caplog.at_level(logging.WARNING):
         asyncio.run(scenario())
@@ -252,15 +252,15 @@ def test_a_resumed_leader_accuses_nobody() -> None:
         async with on(Stage()) as stage:
             await elected(stage)
             stage.leader.post(worker_status("w0.1", 1, Phase.READY))
-            await until(lambda: stage.document.view is not None)
+            await until(lambda: stage.cluster_state.view is not None)
             stage.now += 3600.0
             judged = len(stage.judged)
             await until(lambda: len(stage.judged) > judged)
             stage.leader.post(worker_status("w0.1", 2, Phase.TRAINING))
             await until(lambda: stage.seen[-1].workers[WorkerId("w0.1")].status.sequence == 2)
             assert stage.judged[-1] <= stage.judged[judged - 1] + 2 * judge.JUDGE_LIMIT_S
-            assert stage.document.view is not None
-            assert stage.document.view.number == 1
+            assert stage.cluster_state.view is not None
+            assert stage.cluster_state.view.number == 1
 
     asyncio.run(scenario())
 
@@ -268,7 +268,7 @@ def test_a_resumed_leader_accuses_nobody() -> None:
 def test_the_leader_looks_again_when_decide_wants_it_even_if_nobody_speaks() -> None:
     looked: list[float] = []
 
-    def rule(document: Document, observed: Observed, now: float, wall: float) -> NextDocument:
+    def rule(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextDocument:
         looked.append(now)
         return NextDocument(None, look_again_at=now + 5.0)
 
@@ -287,7 +287,7 @@ def test_the_leader_looks_again_when_decide_wants_it_even_if_nobody_speaks() -> 
 def test_a_deadline_in_the_past_does_not_make_the_loop_spin() -> None:
     looked: list[float] = []
 
-    def rule(document: Document, observed: Observed, now: float, wall: float) -> NextDocument:
+    def rule(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextDocument:
         looked.append(now)
         return NextDocument(None, look_again_at=now - 1.0)
 
@@ -310,9 +310,9 @@ def test_a_command_is_committed_before_it_is_answered() -> None:
             assert not answer.done()
             stage.consensus.commits_pass.set()
             revision = await answer
-            (document,) = [d for d in stage.committed() if d.revision == revision]
-            assert document.stop == "stopped"
-            await until(lambda: stage.document.status is JobStatus.STOPPED)  # nobody trains yet, so that is all
+            (cluster_state,) = [d for d in stage.committed() if d.revision == revision]
+            assert cluster_state.stop == "stopped"
+            await until(lambda: stage.cluster_state.status is JobStatus.STOPPED)  # nobody trains yet, so that is all
 
     asyncio.run(scenario())
 
@@ -351,10 +351,10 @@ def test_a_coordinator_that_lost_its_log_is_replaced_by_command_and_the_document
             with pytest.raises(ConfigurationError, match="c1 answers"):
                 await stage.leader.command("evict", {"coordinator": C1})
             stage.consensus.refused = (C1,)
-            await until(lambda: stage.document.refused == (C1,))
+            await until(lambda: stage.cluster_state.refused == (C1,))
             await stage.leader.command("evict", {"coordinator": C1})
             assert stage.consensus.refused == ()
-            assert [event.kind for event in stage.document.events] == ["refused", "evict"]
+            assert [event.kind for event in stage.cluster_state.events] == ["refused", "evict"]
 
     asyncio.run(scenario())
 
@@ -364,8 +364,8 @@ def test_on_one_host_a_coordinator_that_lost_its_log_is_replaced_at_once() -> No
         async with on(Stage(one_host=True)) as stage:
             await elected(stage)
             stage.consensus.refused = (C1,)
-            await until(lambda: bool(stage.document.events))
-            assert (stage.consensus.refused, [event.kind for event in stage.document.events]) == ((), ["evict"])
+            await until(lambda: bool(stage.cluster_state.events))
+            assert (stage.consensus.refused, [event.kind for event in stage.cluster_state.events]) == ((), ["evict"])
 
     asyncio.run(scenario())
 
@@ -390,12 +390,12 @@ def test_the_word_of_an_agent_reaches_decide_and_a_gone_life_is_forgotten() -> N
         async with on(Stage()) as stage:
             await elected(stage)
             stage.leader.post(worker_status("w0.1", 1, Phase.STARTING))
-            await until(lambda: bool(stage.document.places))
+            await until(lambda: bool(stage.cluster_state.places))
             report = ProcessReport(WorkerId("w0.1"), 1, ProcessState.EXITED, exit_code=-9)
             stage.leader.post(AgentStatus(AgentId("a0"), 1, "here", (report,)))
-            await until(lambda: "w0.1" in stage.document.dead)
+            await until(lambda: "w0.1" in stage.cluster_state.dead)
             stage.leader.post(worker_status("w0.2", 1, Phase.STARTING))
-            await until(lambda: stage.document.places[0].worker == "w0.2")
+            await until(lambda: stage.cluster_state.places[0].worker == "w0.2")
             stage.leader.post(worker_status("w0.2", 2, Phase.STARTING))
             await until(lambda: stage.seen[-1].workers[WorkerId("w0.2")].status.sequence == 2)
             assert set(stage.seen[-1].workers) == {"w0.2"}
@@ -416,14 +416,14 @@ def test_a_worker_that_has_left_is_not_called_silent(monkeypatch: pytest.MonkeyP
             assert set(told) == {"w0.1"}
             report = ProcessReport(WorkerId("w0.1"), 1, ProcessState.EXITED, exit_code=0)
             stage.leader.post(AgentStatus(AgentId("a0"), 1, "here", (report,)))
-            await until(lambda: stage.document.places[0].state is LifeState.GONE)
+            await until(lambda: stage.cluster_state.places[0].state is IncarnationState.GONE)
             told.clear()
             await measured(stage)
             assert told == []
 
     async def measured(stage: Stage) -> None:
         """Until the leader has looked at everybody again."""
-        await until(lambda: bool(stage.document.places))
+        await until(lambda: bool(stage.cluster_state.places))
         shown = stage.board.progress
         stage.now += leader_loop.SIGN_OF_LIFE_S
         await until(lambda: stage.board.progress is not shown)

@@ -145,7 +145,7 @@ def test_a_worker_follows_when_the_leading_process_is_killed(job: Job) -> None:
             term = update.term
             while (update := await anext(updates)).term == term:
                 pass
-            assert update.document is not None or update.progress is not None
+            assert update.cluster_state is not None or update.progress is not None
 
     job.start()
     asyncio.run(scenario())

@@ -3,25 +3,25 @@
 import asyncio
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document, Event
+from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.ids import JobName, Step, Term
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Progress
 from orch_core.coordinator.publish import Board, for_workers
 
 
-def document(revision: int) -> Document:
-    return Document(JobSpec(JobName("test")), 0.0, revision=revision, events=(Event(0.0, "view", "text"),))
+def cluster_state(revision: int) -> ClusterState:
+    return ClusterState(JobSpec(JobName("test")), 0.0, revision=revision, events=(Event(0.0, "view", "text"),))
 
 
 def test_a_slow_reader_gets_the_newest_document_and_the_newest_progress_only() -> None:
     async def scenario() -> None:
         board = Board()
-        board.open(Term(1), document(1))
+        board.open(Term(1), cluster_state(1))
         stream = board.read(short=False)
         assert (await anext(stream)).revision == 1
         for number in range(2, 1000):
-            board.put(document(number))
+            board.put(cluster_state(number))
             board.show(Progress(step=Step(number)))
         update = await anext(stream)
         assert update.revision == 999
@@ -30,7 +30,7 @@ def test_a_slow_reader_gets_the_newest_document_and_the_newest_progress_only() -
         await asyncio.sleep(0)
         assert not waits.done()  # nothing is sent twice
         board.show(Progress())
-        assert (await waits).document is None
+        assert (await waits).cluster_state is None
         await stream.aclose()
 
     asyncio.run(scenario())
@@ -39,7 +39,7 @@ def test_a_slow_reader_gets_the_newest_document_and_the_newest_progress_only() -
 def test_progress_is_for_people_and_to_workers_a_sign_of_life() -> None:
     async def scenario() -> None:
         board = Board()
-        board.open(Term(1), document(1))
+        board.open(Term(1), cluster_state(1))
         agent, worker = board.read(short=False), board.read(short=True)
         for stream in (agent, worker):
             await anext(stream)
@@ -59,14 +59,14 @@ def test_progress_is_for_people_and_to_workers_a_sign_of_life() -> None:
 def test_all_streams_end_with_the_leadership_even_if_the_next_one_begins_at_once() -> None:
     async def scenario() -> None:
         board = Board()
-        board.open(Term(1), document(1))
+        board.open(Term(1), cluster_state(1))
         streams = [board.read(short=short) for short in (True, False)]
         for stream in streams:
             await anext(stream)
         waiting = [asyncio.ensure_future(anext(stream, None)) for stream in streams]
         await asyncio.sleep(0)
         board.close()
-        board.open(Term(2), document(2))
+        board.open(Term(2), cluster_state(2))
         assert await asyncio.gather(*waiting) == [None, None]
 
     asyncio.run(scenario())
@@ -75,9 +75,9 @@ def test_all_streams_end_with_the_leadership_even_if_the_next_one_begins_at_once
 def test_each_document_is_encoded_once_for_all_streams() -> None:
     async def scenario() -> None:
         board = Board()
-        board.open(Term(1), document(1))
+        board.open(Term(1), cluster_state(1))
         one, two = board.read(short=True), board.read(short=True)
-        assert (await anext(one)).document is (await anext(two)).document
+        assert (await anext(one)).cluster_state is (await anext(two)).cluster_state
         await one.aclose()
         await two.aclose()
 
@@ -85,5 +85,5 @@ def test_each_document_is_encoded_once_for_all_streams() -> None:
 
 
 def test_workers_need_no_history() -> None:
-    short = for_workers(document(3))
+    short = for_workers(cluster_state(3))
     assert (short.events, short.revision) == ((), 3)

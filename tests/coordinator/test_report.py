@@ -4,9 +4,9 @@ import json
 from dataclasses import replace
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Cause, Document, Event, LifeState, Place, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, ClusterState, Event, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.consensus import ConsensusStatus
-from orch_core.contracts.ids import CoordinatorId, JobName, PlaceId, Shard, Step, Term, ViewNumber, WorkerId
+from orch_core.contracts.ids import CoordinatorId, JobName, Shard, SlotId, Step, Term, ViewNumber, WorkerId
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec, JobStatus
 from orch_core.contracts.status import AgentProgress, Progress, WorkerProgress
 from orch_core.coordinator.report import EVENTS_SHOWN, status_json
@@ -18,11 +18,11 @@ ROWS = tuple(CoordinatorAddress(CoordinatorId(f"c{i}"), f"127.0.0.1:{i}") for i 
 JOB = JobFile(JobName("digits"), 1, ROWS, "secret", SPEC, 0.0)
 LEADER = ConsensusStatus(CoordinatorId("c0"), "leader", Term(3), CoordinatorId("c0"), quorum=True)
 VIEW = View(ViewNumber(2), (ViewMember(W0, "127.0.0.1:9"),), Cause.DEATH, "w1.1 died", Step(40), 1.5)
-DOCUMENT = Document(
+DOCUMENT = ClusterState(
     SPEC,
     0.0,
     JobStatus.RUNNING,
-    places=(Place(PlaceId("w0"), W0, LifeState.MEMBER, "here", 42),),
+    places=(Slot(SlotId("w0"), W0, IncarnationState.MEMBER, "here", 42),),
     views=(VIEW,),
     views_total=2,
     events=tuple(Event(float(i), "view", "text") for i in range(40)),
@@ -95,8 +95,8 @@ def test_every_answer_has_every_name_from_the_first_moment_on() -> None:
 
 
 def test_a_host_has_the_address_of_its_workers() -> None:
-    document = replace(DOCUMENT, places=(replace(DOCUMENT.places[0], address="[fd00::7]:4711"),))
-    status = status_json(JOB, 7, LEADER, document, Progress(agents=(AgentProgress("here", 1, 1),)), NOW)
+    cluster_state = replace(DOCUMENT, places=(replace(DOCUMENT.places[0], address="[fd00::7]:4711"),))
+    status = status_json(JOB, 7, LEADER, cluster_state, Progress(agents=(AgentProgress("here", 1, 1),)), NOW)
     assert status["hosts"][0]["address"] == "fd00::7"
 
 

@@ -50,8 +50,8 @@ def test_malformed_statuses_are_dropped_in_one_line_each_and_the_stream_goes_on(
                 await call.write(message)
             await call.write(wire.pack_status(worker_status("w0.1", phase=Phase.READY)))
             board = plane.coordinators["c0"].board
-            await until(lambda: bool(board.document and board.document.places))
-            assert [p.worker for p in board.document.places] == ["w0.1"]  # type: ignore[union-attr]
+            await until(lambda: bool(board.cluster_state and board.cluster_state.places))
+            assert [p.worker for p in board.cluster_state.places] == ["w0.1"]  # type: ignore[union-attr]
             call.cancel()
 
     with caplog.at_level(logging.WARNING):
@@ -78,9 +78,9 @@ def test_no_call_is_answered_without_the_token(method: str, metadata: Any, caplo
             with pytest.raises(grpc.aio.AioRpcError) as refused:
                 await call(opened)
             assert refused.value.code() is grpc.StatusCode.UNAUTHENTICATED
-            document = plane.coordinators["c0"].board.document
-            assert document is not None
-            assert not document.stop
+            cluster_state = plane.coordinators["c0"].board.cluster_state
+            assert cluster_state is not None
+            assert not cluster_state.stop
 
     with caplog.at_level(logging.WARNING):
         asyncio.run(scenario())
@@ -113,7 +113,7 @@ def test_who_asks_during_an_election_is_served_by_its_winner_without_asking_agai
             await plane.elect("c1")
             update = wire.unpack_update(await answer)
             assert isinstance(update, wire.Update)
-            assert update.document is not None
+            assert update.cluster_state is not None
             call.cancel()
 
     asyncio.run(scenario())
@@ -153,8 +153,8 @@ def test_a_receiver_that_does_not_read_is_sent_the_newest_when_it_does() -> None
             call = stub(opened).Report(metadata=wire.metadata(plane.token, "a0"))
             await call.read()
             board = plane.coordinators["c0"].board
-            assert board.document is not None
-            big = replace(board.document, events=(Event(0.0, "view", "x" * 400_000),))
+            assert board.cluster_state is not None
+            big = replace(board.cluster_state, events=(Event(0.0, "view", "x" * 400_000),))
             for revision in range(2, 301):
                 board.put(replace(big, revision=revision))
                 await asyncio.sleep(0)

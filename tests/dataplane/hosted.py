@@ -6,8 +6,8 @@ from functools import partial
 import torch
 
 from orch_core.contracts.cursor import Cursor
-from orch_core.dataplane.device.transport import Wishes
-from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.device.transport import TransportOptions
+from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.tensors.layout import Layout
 from orch_core.testing.sync import connect, side_by_side
 from orch_sync_allreduce.strategy import AllReduce
@@ -19,7 +19,7 @@ BUCKETS = 5
 class Hosted:
     """`hosts`: a digit for each member."""
 
-    def __init__(self, hosts, deal, device="cpu", *, narrow=False, **wishes):
+    def __init__(self, hosts, deal, device="cpu", *, narrow=False, **options):
         self.deal, self.device, self.step = deal, device, 0
         self.shards, self.narrow = sum(map(len, deal)), narrow
         strategy = AllReduce()
@@ -28,7 +28,8 @@ class Hosted:
         layout = Layout.of(((str(at), one) for at, one in enumerate(self.models[0])), 68_000, aligned=True)
         assert len(layout.buckets) == BUCKETS
         self.engines = [
-            Engine(strategy, "", layout, seed=0, shards=self.shards, wishes=Wishes(**wishes)) for _ in hosts
+            GradientReducer(strategy, "", layout, seed=0, shards=self.shards, options=TransportOptions(**options))
+            for _ in hosts
         ]
         self.hosts, self.groups = hosts, []
         self.enter_view()

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_core.contracts.cursor import Cursor, Cut
+from orch_core.contracts.cursor import Cursor, Resharding
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.step import barrier
@@ -50,7 +50,7 @@ def test_only_shards_that_logged_a_name_count() -> None:
         shares=st.dictionaries(st.integers(0, 15).map(Shard), st.floats(allow_nan=False)),
         presence=st.integers(0, 2**2000),
         cursor=st.none() | st.builds(Cursor, st.integers(1, 9), offset=st.integers(0, 2**70)),
-        cut=st.builds(Cut, st.integers(0, 9), st.integers(0, 9)),
+        cut=st.builds(Resharding, st.integers(0, 9), st.integers(0, 9)),
         said=st.sampled_from(["", "{}", "größer", "file-\udcff"]),
         stop=st.booleans(),
         digests=st.none() | st.lists(st.integers(0, 2**32 - 1)).map(tuple),

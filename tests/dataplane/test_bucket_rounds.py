@@ -10,8 +10,8 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane import Comm
-from orch_core.dataplane.device.transport import Transport, Wishes
-from orch_core.dataplane.reduce.rounds import Carriers
+from orch_core.dataplane.device.transport import Transport, TransportOptions
+from orch_core.dataplane.reduce.rounds import RoundContext
 from orch_core.dataplane.step.open_step import OpenStep
 from orch_core.dataplane.strategy.bucket_rounds import BucketRounds
 from orch_core.dataplane.strategy.comm import ShardComm
@@ -19,7 +19,7 @@ from orch_core.testing.sync import connect, side_by_side
 
 Reduce = Callable[[Comm], Coroutine[Any, Any, Tensor]]
 
-LINKS = Transport(None, torch.device("cpu"), Wishes())
+LINKS = Transport(None, torch.device("cpu"), TransportOptions())
 
 
 def bucket(index: int, shards: int) -> BucketRounds:
@@ -45,7 +45,7 @@ def counting(rounds: int, then: Callable[[], object] = lambda: None) -> Reduce:
 def test_alone_thousands_of_rounds_run_at_once() -> None:
     one = bucket(0, 1)
     one.contribute(Shard(0), counting(2000))
-    OpenStep(Step(0), buckets=[one]).run(Carriers(0, [[Shard(0)]], 0, None, 1), LINKS)
+    OpenStep(Step(0), buckets=[one]).run(RoundContext(0, [[Shard(0)]], 0, None, 1), LINKS)
     assert len(one.results) == 2000
 
 
@@ -54,7 +54,7 @@ def test_a_bucket_may_begin_when_another_is_through() -> None:
     groups, deal = connect(3), [[Shard(0)], [Shard(1)], [Shard(2)]]
 
     def member(me: int) -> list[BucketRounds]:
-        carriers = Carriers(0, deal, me, groups[me], 3)
+        carriers = RoundContext(0, deal, me, groups[me], 3)
         first, second = bucket(0, 3), bucket(1, 3)
         ended: list[BucketRounds] = []
 
@@ -85,12 +85,12 @@ def test_what_may_still_be_expected() -> None:
     one = bucket(0, 2)
     one.contribute(Shard(0), counting(1))
     assert one.may_expect(0), "it has not begun"
-    one.begin(Carriers(0, [[Shard(0)], [Shard(1)]], 0, groups[0], 2), lambda bucket: None)
+    one.begin(RoundContext(0, [[Shard(0)], [Shard(1)]], 0, groups[0], 2), lambda bucket: None)
     assert [one.may_expect(index) for index in range(3)] == [False, True, True]
     for group in groups:
         group.close()
     one.contribute(Shard(1), counting(1))
-    one.begin(Carriers(0, [[Shard(0), Shard(1)]], 0, None, 2), lambda bucket: None)
+    one.begin(RoundContext(0, [[Shard(0), Shard(1)]], 0, None, 2), lambda bucket: None)
     one.take_result()
     one.start_round()
     assert not one.may_expect(2), "it is through"
@@ -101,4 +101,4 @@ def test_a_round_that_only_some_shards_ask_for_is_an_error() -> None:
     for shard in range(2):
         one.contribute(Shard(shard), counting(1 + shard))
     with pytest.raises(StrategyError, match="shard 0, step 0: it returned after 1 round, but shard 1 goes on"):
-        OpenStep(Step(0), buckets=[one]).run(Carriers(0, [[Shard(0), Shard(1)]], 0, None, 2), LINKS)
+        OpenStep(Step(0), buckets=[one]).run(RoundContext(0, [[Shard(0), Shard(1)]], 0, None, 2), LINKS)

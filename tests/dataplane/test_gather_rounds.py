@@ -10,7 +10,7 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane import Bucket, Comm, GradientSync
-from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.layout import Layout
 from orch_core.testing.sync import SyncSuite, connect, side_by_side
@@ -55,7 +55,7 @@ def gather_all(reduces: Sequence[Reduce], deal: Sequence[Sequence[int]], size: i
 
     def finish(me: int) -> Results:
         layout = Layout.of([("w", torch.zeros(size))], 1 << 20)
-        one = Engine(Custom(reduces[me]), "tested", layout, seed=7, shards=sum(map(len, deal)))
+        one = GradientReducer(Custom(reduces[me]), "tested", layout, seed=7, shards=sum(map(len, deal)))
         one.open(Step(0))
         try:
             for shard in deal[me]:
@@ -167,6 +167,6 @@ def test_who_is_fed_computes_the_gradient_from_the_rounds() -> None:
     [results, _] = gather_all([reduce] * 2, [[0], [1]])
     blob = results.encode()
     assert sum(tensor.numel() for tensor in blob.tensors) == 2
-    joiner = Engine(Custom(reduce), "tested", Layout.of([("w", torch.zeros(8))], 1 << 20), seed=7, shards=2)
+    joiner = GradientReducer(Custom(reduce), "tested", Layout.of([("w", torch.zeros(8))], 1 << 20), seed=7, shards=2)
     joiner.open(Step(0))
     assert joiner.finish_from(Results.decode(blob)).gradients[0].tolist() == [1.0] * 8

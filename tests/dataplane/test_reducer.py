@@ -17,7 +17,7 @@ from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.sync import GradientSync
 from orch_core.dataplane import Bucket, Comm
 from orch_core.dataplane.reduce import rounds
-from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.dataplane.strategy.comm import generator
 from orch_core.dataplane.tensors import layout as layouts
@@ -28,7 +28,7 @@ from orch_core.dataplane.wire.group import Group
 from orch_core.dataplane.wire.tcp import Header, Kind
 from orch_core.testing.sync import Cluster, connect, even, random_gradients, same_bits, side_by_side
 
-Deal = Sequence[Collection[int]]
+ShardAssignment = Sequence[Collection[int]]
 
 
 class Mean(GradientSync[Tensor]):
@@ -90,23 +90,23 @@ class Custom(GradientSync[Tensor]):
         return await self._reduce(bucket, comm)  # type: ignore[no-any-return]
 
 
-def shards_of(deal: Deal) -> list[list[Shard]]:
+def shards_of(deal: ShardAssignment) -> list[list[Shard]]:
     return [[Shard(shard) for shard in carried] for carried in deal]
 
 
-def engine(sync: GradientSync[Tensor], shards: int, shape: tuple[int, ...] = (40,), **rest: Any) -> Engine:
+def engine(sync: GradientSync[Tensor], shards: int, shape: tuple[int, ...] = (40,), **rest: Any) -> GradientReducer:
     layout = Layout.of([("w", torch.zeros(shape))], 1 << 20, aligned=sync.is_mean)
-    return Engine(sync, "tested", layout, seed=7, shards=shards, **rest)
+    return GradientReducer(sync, "tested", layout, seed=7, shards=shards, **rest)
 
 
-def contribute(one: Engine, step: int, grads: dict[int, Tensor | None]) -> None:
+def contribute(one: GradientReducer, step: int, grads: dict[int, Tensor | None]) -> None:
     if one.step != step:
         one.open(Step(step))
     for shard, grad in grads.items():
         one.contribute(Shard(shard), [grad])
 
 
-def finish_all(engines: Sequence[Engine], deal: Deal, **rest: Any) -> list[Any]:
+def finish_all(engines: Sequence[GradientReducer], deal: ShardAssignment, **rest: Any) -> list[Any]:
     groups = connect(len(engines))
 
     def finish(me: int) -> Results:
@@ -168,7 +168,7 @@ def test_every_deal_gives_the_bits_of_the_reference(chunks: bool, sync: type[Mea
             source = torch.Generator().manual_seed(shards)
             grads = [(torch.randn(40, generator=source) * 10 ** (shard % 3 * 2)).to(dtype) for shard in range(shards)]
             layout = Layout.of([("w", torch.zeros(40, dtype=dtype))], 1 << 20, aligned=sync.is_mean)
-            engines = [Engine(sync(), "tested", layout, seed=7, shards=shards) for _ in deal]
+            engines = [GradientReducer(sync(), "tested", layout, seed=7, shards=shards) for _ in deal]
             for one, carried in zip(engines, deal, strict=True):
                 contribute(one, 0, {shard: grads[shard].clone() for shard in reversed(carried)})
             added_in = np.float64 if dtype == torch.float64 else np.float32
@@ -191,7 +191,9 @@ def test_special_values_pass_through(way: str) -> None:
         assert mean[5] == float("inf"), "summed in float32, as written"
 
 
-def _finish_with(grads: Sequence[Tensor], deal: Deal, sync: Callable[[], GradientSync[Tensor]] = Mean) -> list[Results]:
+def _finish_with(
+    grads: Sequence[Tensor], deal: ShardAssignment, sync: Callable[[], GradientSync[Tensor]] = Mean
+) -> list[Results]:
     engines = [engine(sync(), len(grads), tuple(grads[0].shape)) for _ in deal]
     for one, carried in zip(engines, deal, strict=True):
         contribute(one, 0, {shard: grads[shard] for shard in carried})
@@ -235,7 +237,7 @@ def test_a_bucket_goes_through_its_rounds_while_another_waits() -> None:
 
     groups[1].send = send_later  # type: ignore[method-assign]
     layout = Layout.of([("a", torch.zeros(4)), ("b", torch.zeros(4))], bucket_bytes=1)
-    engines = [Engine(Custom(reduce), "tested", layout, seed=7, shards=2) for _ in range(2)]
+    engines = [GradientReducer(Custom(reduce), "tested", layout, seed=7, shards=2) for _ in range(2)]
     for shard, one in enumerate(engines):
         one.open(Step(0))
         one.contribute(Shard(shard), [torch.full((4,), float(shard))] * 2)
@@ -262,7 +264,7 @@ def test_members_without_shards_get_everything(way: str) -> None:
 
 def test_many_tiny_parameters_travel_in_one_bucket_and_one_round() -> None:
     parameters = [(str(i), torch.tensor(float(i))) for i in range(2000)]
-    one = Engine(Mean(), "tested", Layout.of(parameters, 1 << 20), seed=0, shards=1)
+    one = GradientReducer(Mean(), "tested", Layout.of(parameters, 1 << 20), seed=0, shards=1)
     one.open(Step(0))
     one.contribute(Shard(0), [tensor for _, tensor in parameters])
     results = one.finish(shards_of([[0]]), 0)
@@ -273,7 +275,7 @@ def test_many_tiny_parameters_travel_in_one_bucket_and_one_round() -> None:
 
 
 def test_a_model_without_parameters_has_steps(way: str) -> None:
-    engines = [Engine(Mean(), "tested", Layout.of([], 1), seed=0, shards=2) for _ in range(2)]
+    engines = [GradientReducer(Mean(), "tested", Layout.of([], 1), seed=0, shards=2) for _ in range(2)]
     for shard, one in enumerate(engines):
         one.open(Step(0))
         one.contribute(Shard(shard), [], logged={"loss": float(shard)})
@@ -321,7 +323,7 @@ def test_sums_keep_shape_and_dtype(dtype: torch.dtype, total: complex, way: str)
 class TestBreakingTheRules:
     """A clear error that names the strategy, bucket and shard, and never a hang."""
 
-    def raises(self, reduce: Callable[[Bucket, Comm], Any], match: str, deal: Deal = ((0, 1),)) -> None:
+    def raises(self, reduce: Callable[[Bucket, Comm], Any], match: str, deal: ShardAssignment = ((0, 1),)) -> None:
         shards = sum(len(carried) for carried in deal)
         with pytest.raises(StrategyError, match=match):
             _finish_with([torch.ones(2)] * shards, deal, lambda: Custom(reduce))
@@ -473,12 +475,12 @@ class TestDeaths:
         told = ("the decision", "everything")[instant % 2]  # to whom the barrier did not end
         expected = self.undisturbed(Mean if sync is PlainMean else sync, 2)
         engines = [engine(sync(), self.shards, self.shape) for _ in range(3)]
-        deal: Deal = [[0, 1, 5], [2], [3, 4]]
+        deal: ShardAssignment = [[0, 1, 5], [2], [3, 4]]
         for one, carried in zip(engines, deal, strict=True):
             contribute(one, 0, {shard: self.grads(0)[shard] for shard in carried})
         outcomes = self.die_at(engines, deal, victim=1, instant=instant)
         survivors, done = [engines[0], engines[2]], [outcomes[0], outcomes[2]]
-        later: Deal = [[0, 1, 5, 2], [3, 4]]
+        later: ShardAssignment = [[0, 1, 5, 2], [3, 4]]
         if not any(isinstance(outcome, Results) for outcome in done):
             contribute(survivors[0], 0, {2: self.grads(0)[2]})
             done = finish_all(survivors, later)
@@ -516,7 +518,7 @@ class TestDeaths:
         contribute(engines[1], 0, {shard: self.grads(0)[shard] for shard in deal[0]})
         assert same_bits(engines[1].finish_by(decision).gradients[0], expected[0].gradients[0])
 
-    def die_at(self, engines: Sequence[Engine], deal: Deal, victim: int, instant: int) -> list[Any]:
+    def die_at(self, engines: Sequence[GradientReducer], deal: ShardAssignment, victim: int, instant: int) -> list[Any]:
         """The victim's sockets end after it has served `instant` ready ends of links."""
         groups = connect(len(engines))
         served, pump = itertools.count(), groups[victim]._pump
@@ -550,7 +552,7 @@ class TestDeaths:
     def test_contributions_are_kept_through_many_views(self) -> None:
         expected = self.undisturbed(TwoRounds, 1)[0]
         engines = [engine(TwoRounds(), self.shards, self.shape) for _ in range(2)]
-        deal: Deal = [[0, 1, 2], [3, 4, 5]]
+        deal: ShardAssignment = [[0, 1, 2], [3, 4, 5]]
         for one, carried in zip(engines, deal, strict=True):
             contribute(one, 0, {shard: self.grads(0)[shard] for shard in carried})
         for instant in range(10):
@@ -594,13 +596,13 @@ class TestALostState:
     """Member 2 dies in step 1, and its shards' state with it. Member 0 has the round's sum by then; member 1 does not,
     and can only get one that is made without that state."""
 
-    deal: Deal = ((0, 1), (2, 3), (4, 5))
-    later: Deal = ((0, 1, 4), (2, 3, 5))
+    deal: ShardAssignment = ((0, 1), (2, 3), (4, 5))
+    later: ShardAssignment = ((0, 1, 4), (2, 3, 5))
 
     def grads(self, step: int, shards: Collection[int]) -> dict[int, Tensor | None]:
         return {shard: random_gradients({"w": (40,)})(step, shard)[0] for shard in shards}
 
-    def survivors(self, sync: type[Feedback], way: str) -> list[Engine]:
+    def survivors(self, sync: type[Feedback], way: str) -> list[GradientReducer]:
         summed = threading.Event()
         engines = [engine(sync(lambda step: step == 1 and summed.set()), 6), engine(sync(), 6), engine(sync(), 6)]
         for step in range(2):
@@ -659,7 +661,7 @@ class TestALostState:
 
 
 class TestTheBarrier:
-    def members(self) -> list[Engine]:
+    def members(self) -> list[GradientReducer]:
         engines = [engine(Mean(), 3, (2,)) for _ in range(2)]
         for one in engines:
             one.open(Step(4))
@@ -707,7 +709,9 @@ class TestTheBarrier:
 
 
 class TestBuffers:
-    def step(self, deal: Deal, passes: Callable[[int, list[Tensor]], None], start: Sequence[Tensor]) -> list[Tensor]:
+    def step(
+        self, deal: ShardAssignment, passes: Callable[[int, list[Tensor]], None], start: Sequence[Tensor]
+    ) -> list[Tensor]:
         """The buffers after a step in which `passes(shard, buffers)` ran for each shard; all members must agree."""
         shards = sum(len(carried) for carried in deal)
         layout = BufferLayout.of([(f"{i}.running_mean", tensor) for i, tensor in enumerate(start)])

@@ -9,7 +9,7 @@ import pytest
 from orch_core.contracts.errors import ViewBroken
 from orch_core.dataplane.device.collective import Collective
 from orch_core.dataplane.reduce import rounds
-from orch_core.dataplane.reduce.rounds import Astray
+from orch_core.dataplane.reduce.rounds import CursorMismatch
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
 
 VIEWS = [
@@ -142,7 +142,7 @@ def test_a_member_that_evaluates_instead_is_found_before_the_collective_is_calle
         job.compute()
         job.engines[1].open(job.step, sums=False)
         job.engines[1].report(1, {}, {})
-        assert any(isinstance(outcome, Astray) for outcome in job.finish())
+        assert any(isinstance(outcome, CursorMismatch) for outcome in job.finish())
 
 
 def test_without_a_collective_training_goes_on_and_says_why(monkeypatch, capsys):

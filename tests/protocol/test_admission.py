@@ -1,11 +1,11 @@
 import pytest
 
-from orch_core.contracts.cluster_state import Cause, Document, View, ViewMember
-from orch_core.contracts.ids import PlaceId, Step, ViewNumber, WorkerId
+from orch_core.contracts.cluster_state import Cause, ClusterState, View, ViewMember
+from orch_core.contracts.ids import SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.protocol.leader.admission import FLAPS_FORGOTTEN_S, LONGEST_HOLD_S, hold_s, times_put_out
 
-PLACE = PlaceId("w1")
+PLACE = SlotId("w1")
 BOTH, ALONE = (WorkerId("w0.1"), WorkerId("w1.1")), (WorkerId("w0.1"),)
 
 
@@ -17,13 +17,13 @@ def history(*causes, every_s=10.0):
             number = len(views) + 1
             rows = tuple(ViewMember(worker, "") for worker in members)
             views.append(View(ViewNumber(number), rows, why, "", Step(0), at_s=every_s * number))
-    return Document(job=JobSpec("job"), started_at=1000.0, views=tuple(views)), 1000.0 + every_s * len(views)
+    return ClusterState(job=JobSpec("job"), started_at=1000.0, views=tuple(views)), 1000.0 + every_s * len(views)
 
 
 @pytest.mark.parametrize(("times", "held"), [(0, 0.0), (1, 0.0), (2, 0.5), (3, 1.0), (4, 2.0), (9, LONGEST_HOLD_S)])
 def test_the_oftener_links_have_put_a_place_out_the_longer_it_waits(times, held):
-    document, wall = history(*[Cause.UNREACHABLE] * times)
-    assert hold_s(PLACE, document, wall) == held
+    cluster_state, wall = history(*[Cause.UNREACHABLE] * times)
+    assert hold_s(PLACE, cluster_state, wall) == held
 
 
 def test_silence_counts_like_a_broken_link():
@@ -36,9 +36,9 @@ def test_deaths_and_departures_are_never_held_against_a_place(cause):
 
 
 def test_who_stayed_is_not_held_up():
-    assert hold_s(PlaceId("w0"), *history(*[Cause.UNREACHABLE] * 8)) == 0.0
+    assert hold_s(SlotId("w0"), *history(*[Cause.UNREACHABLE] * 8)) == 0.0
 
 
 def test_what_was_long_ago_is_forgotten():
-    document, wall = history(*[Cause.UNREACHABLE] * 3)
-    assert hold_s(PLACE, document, wall + FLAPS_FORGOTTEN_S + 1) == 0.0
+    cluster_state, wall = history(*[Cause.UNREACHABLE] * 3)
+    assert hold_s(PLACE, cluster_state, wall + FLAPS_FORGOTTEN_S + 1) == 0.0

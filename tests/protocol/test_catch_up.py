@@ -5,7 +5,7 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_core.protocol.worker import catch_up
-from orch_core.protocol.worker.catch_up import Backlog, Drops, Follower, Item, Need, feeder_for, need
+from orch_core.protocol.worker.catch_up import Backlog, Drops, Item, Joiner, Need, feeder_for, need
 
 ME = WorkerId("w4.1")
 MEMBERS = [WorkerId(name) for name in ("w0.1", "w1.1", "w2.1")]
@@ -26,46 +26,46 @@ def test_several_followers_ask_several_members():
 
 class TestAFollower:
     def test_asks_the_next_one_when_a_link_ends(self):
-        follower, asked = Follower(ME), []
+        joiner, asked = Joiner(ME), []
         for _ in MEMBERS:
-            asked.append(follower.ask(MEMBERS, stateful=False))
-            follower.failed()
+            asked.append(joiner.ask(MEMBERS, stateful=False))
+            joiner.failed()
         assert sorted(asked) == MEMBERS
 
     def test_begins_anew_as_long_as_it_has_no_state(self):
-        follower = Follower(ME)
-        follower.ask(MEMBERS[:1], stateful=False)
-        follower.failed()
-        assert follower.ask(MEMBERS[:1], stateful=False) is None
-        assert not follower.lost
-        assert follower.ask(MEMBERS[:1], stateful=False) == "w0.1"
+        joiner = Joiner(ME)
+        joiner.ask(MEMBERS[:1], stateful=False)
+        joiner.failed()
+        assert joiner.ask(MEMBERS[:1], stateful=False) is None
+        assert not joiner.lost
+        assert joiner.ask(MEMBERS[:1], stateful=False) == "w0.1"
 
     def test_with_a_state_is_lost_when_nobody_is_left(self):
-        follower = Follower(ME, had=Step(5))
-        follower.ask(MEMBERS[:1], stateful=False)
-        follower.failed()
-        assert follower.ask(MEMBERS[:1], stateful=False) is None
-        assert follower.lost
-        assert follower.needs_feeding(level=True)
+        joiner = Joiner(ME, had=Step(5))
+        joiner.ask(MEMBERS[:1], stateful=False)
+        joiner.failed()
+        assert joiner.ask(MEMBERS[:1], stateful=False) is None
+        assert joiner.lost
+        assert joiner.needs_feeding(level=True)
 
     def test_asks_nobody_else_where_strategy_state_is_lost_with_its_feeder(self):
-        follower = Follower(ME)
-        assert follower.ask(MEMBERS, stateful=True) is not None
-        follower.had = Step(5)
-        follower.failed()
-        assert follower.ask(MEMBERS, stateful=True) is None
-        assert follower.lost
+        joiner = Joiner(ME)
+        assert joiner.ask(MEMBERS, stateful=True) is not None
+        joiner.had = Step(5)
+        joiner.failed()
+        assert joiner.ask(MEMBERS, stateful=True) is None
+        assert joiner.lost
 
     def test_that_is_outpaced_joins_as_it_is(self):
-        assert not Follower(ME, outpaced=True).needs_feeding(level=False)
+        assert not Joiner(ME, outpaced=True).needs_feeding(level=False)
 
     def test_gives_way_once_a_view_is_formed_without_its_feeder_or_the_feeder_answers(self):
-        follower = Follower(ME, had=Step(5), feeder=WorkerId("w1.1"))
+        joiner = Joiner(ME, had=Step(5), feeder=WorkerId("w1.1"))
 
         def forsaken(formed, number, *members, reached=()):
             people = tuple(ViewMember(WorkerId(w), "") for w in members)
             view = View(ViewNumber(number), people, Cause.DEATH, "", Step(5), 0.0)
-            return follower.is_forsaken(view, ViewNumber(formed), reached)
+            return joiner.is_forsaken(view, ViewNumber(formed), reached)
 
         assert forsaken(2, 2, "w0.1")
         assert not forsaken(1, 2, "w0.1"), "the feeder may have had the last state, and this one would be the next best"

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.cluster_state import Cause, Document, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, ClusterState, View, ViewMember
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
@@ -22,8 +22,8 @@ def view(number, workers, cause=Cause.START, at_s=0.0):
 
 def job(**changed):
     spec = JobSpec("job", checkpoint="checkpoints", checkpoint_every_s=60.0)
-    document = Document(spec, START, first_step_at=START + 5, views=(view(1, (A,)),), formed=ViewNumber(1))
-    return replace(document, **changed)
+    cluster_state = ClusterState(spec, START, first_step_at=START + 5, views=(view(1, (A,)),), formed=ViewNumber(1))
+    return replace(cluster_state, **changed)
 
 
 def told(*saved):
@@ -32,26 +32,32 @@ def told(*saved):
 
 
 def test_the_first_order_comes_when_training_has_lasted_for_a_while():
-    document, due = checkpoint_schedule.order(job(), START + 64)
-    assert (document.save, due) == (0, START + 65)
-    document, due = checkpoint_schedule.order(job(), START + 65)
-    assert (document.save, document.save_at, due) == (1, START + 65, START + 125)
-    assert checkpoint_schedule.order(document, START + 66)[0] == document
+    cluster_state, due = checkpoint_schedule.order(job(), START + 64)
+    assert (cluster_state.save, due) == (0, START + 65)
+    cluster_state, due = checkpoint_schedule.order(job(), START + 65)
+    assert (cluster_state.save, cluster_state.save_at, due) == (1, START + 65, START + 125)
+    assert checkpoint_schedule.order(cluster_state, START + 66)[0] == cluster_state
 
 
 def test_a_job_without_a_store_or_without_a_view_gets_none():
     by_steps = replace(job().job, checkpoint_every_steps=5)  # members know by themselves
     no_store = JobSpec("job")
-    for document in (job(job=by_steps), job(job=no_store), job(views=()), job(formed=None), job(first_step_at=None)):
-        assert checkpoint_schedule.order(document, START + 1e6) == (document, None)
+    for cluster_state in (
+        job(job=by_steps),
+        job(job=no_store),
+        job(views=()),
+        job(formed=None),
+        job(first_step_at=None),
+    ):
+        assert checkpoint_schedule.order(cluster_state, START + 1e6) == (cluster_state, None)
 
 
 def test_a_checkpoint_counts_when_a_member_has_completed_it():
     ordered = job(save=1, save_at=START + 65, save_in=ViewNumber(1))
-    document = checkpoint_schedule.take_in(ordered, told("step-7", 1), START + 66)
-    assert (document.checkpoints, document.saved) == (("step-7",), 1)
-    assert document.events[-1].kind == "checkpoint"
-    assert checkpoint_schedule.take_in(document, told("step-7", 1), START + 67) == document
+    cluster_state = checkpoint_schedule.take_in(ordered, told("step-7", 1), START + 66)
+    assert (cluster_state.checkpoints, cluster_state.saved) == (("step-7",), 1)
+    assert cluster_state.events[-1].kind == "checkpoint"
+    assert checkpoint_schedule.take_in(cluster_state, told("step-7", 1), START + 67) == cluster_state
 
 
 def test_one_order_is_open_at_a_time_and_that_it_takes_long_is_told_once():
@@ -68,9 +74,11 @@ def test_one_order_is_open_at_a_time_and_that_it_takes_long_is_told_once():
 def test_if_somebody_goes_the_next_one_is_ordered_at_once_but_only_if_one_was_under_way(cause):
     before = view(1, (A, B))
     gone = {"views": (before, view(2, (A,), cause, 70.0)), "formed": ViewNumber(2)}
-    document, _ = checkpoint_schedule.order(job(**gone, save=1, save_at=START + 65, save_in=ViewNumber(1)), START + 70)
-    assert document.save == 2
-    assert checkpoint_schedule.order(document, START + 71)[0].save == 2
+    cluster_state, _ = checkpoint_schedule.order(
+        job(**gone, save=1, save_at=START + 65, save_in=ViewNumber(1)), START + 70
+    )
+    assert cluster_state.save == 2
+    assert checkpoint_schedule.order(cluster_state, START + 71)[0].save == 2
     whole = job(**gone, save=1, saved=1, save_at=START + 65, save_in=ViewNumber(1))
     assert checkpoint_schedule.order(whole, START + 71)[0].save == 1
 

@@ -7,23 +7,23 @@ from hypothesis import strategies as st
 from orch_core.contracts.cluster_state import (
     Assignment,
     Cause,
-    Document,
+    ClusterState,
     Ending,
     Finished,
-    LifeState,
-    Place,
+    IncarnationState,
+    Slot,
     Training,
     View,
     ViewMember,
 )
-from orch_core.contracts.ids import AgentId, PlaceId, Step, ViewNumber, WorkerId, place_and_life
+from orch_core.contracts.ids import AgentId, SlotId, Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.protocol.agent import children
 from orch_core.protocol.agent.children import Intent, Kill, Process, Signal, Start, inherited, observe, prune, reconcile
 from orch_core.protocol.worker.member import EVICTED
 
 SPEC = JobSpec(name="job", workers=2, max_restarts=2)
-DOCUMENT = Document(job=SPEC, started_at=0.0, wanted=2)
+DOCUMENT = ClusterState(job=SPEC, started_at=0.0, wanted=2)
 FINISHED = Finished(3, "d", "w", {}, Training(1, 3, 1))
 LONG = 1000.0  # a life that was long enough to be no failed start
 
@@ -40,13 +40,13 @@ def alive(worker, pid=100):
     return process(worker, pid)
 
 
-def with_place(worker, state, document=DOCUMENT, ended=None):
-    return replace(document, places=(Place(place_and_life(worker)[0], worker, state, ended=ended),))
+def with_place(worker, state, cluster_state=DOCUMENT, ended=None):
+    return replace(cluster_state, places=(Slot(slot_and_incarnation(worker)[0], worker, state, ended=ended),))
 
 
-def with_view(*workers, document=DOCUMENT):
+def with_view(*workers, cluster_state=DOCUMENT):
     view = View(ViewNumber(1), tuple(ViewMember(w, "") for w in workers), Cause.START, "start", Step(0), 0.0)
-    return replace(document, views=(view,), status=JobStatus.RUNNING)
+    return replace(cluster_state, views=(view,), status=JobStatus.RUNNING)
 
 
 OTHER = alive("w1.1", 101)  # fills the second place
@@ -65,8 +65,8 @@ def test_the_first_restart_is_immediate_and_has_the_next_life():
 
 
 def test_a_life_that_the_document_knows_is_never_used_again():
-    document = with_place("w0.7", LifeState.GONE)
-    assert reconcile(document, SPEC, (dead("w0.1", -9), OTHER), LONG).actions == (Start("w0.8"),)
+    cluster_state = with_place("w0.7", IncarnationState.GONE)
+    assert reconcile(cluster_state, SPEC, (dead("w0.1", -9), OTHER), LONG).actions == (Start("w0.8"),)
 
 
 def test_fast_deaths_in_a_row_wait_longer_and_longer_but_not_for_ever():
@@ -128,15 +128,15 @@ def test_a_hundred_steps_as_a_member_forgive_earlier_deaths():
 
 def test_the_progress_of_others_forgives_nothing():
     """A place that dies while importing would loop for ever while the others train."""
-    document = with_place("w0.1", LifeState.STARTING)
-    seen = observe((alive("w0.1"),), document, Step(5000), 1.0)
+    cluster_state = with_place("w0.1", IncarnationState.STARTING)
+    seen = observe((alive("w0.1"),), cluster_state, Step(5000), 1.0)
     assert seen[0].steps == 0
 
 
 def test_steps_count_from_where_a_life_became_a_member():
-    document = with_place("w0.1", LifeState.MEMBER)
-    (one,) = observe((alive("w0.1"),), document, Step(40), 1.0)
-    (one,) = observe((one,), document, Step(141), 2.0)
+    cluster_state = with_place("w0.1", IncarnationState.MEMBER)
+    (one,) = observe((alive("w0.1"),), cluster_state, Step(40), 1.0)
+    (one,) = observe((one,), cluster_state, Step(141), 2.0)
     assert one.steps == 101
 
 
@@ -152,8 +152,8 @@ def test_exit_zero_before_the_end_is_an_error_that_names_the_worker_unless_it_is
     assert early.actions == ()
     failure = reconcile(DOCUMENT, SPEC, lives, early.next_look, heard_at=early.next_look).failure
     assert "w0.1 ended with exit code 0 before training was finished" in failure.message
-    document = replace(with_view("w0.1", "w1.1"), finished=FINISHED)
-    assert reconcile(document, SPEC, lives, 99.0) == children.Verdict()
+    cluster_state = replace(with_view("w0.1", "w1.1"), finished=FINISHED)
+    assert reconcile(cluster_state, SPEC, lives, 99.0) == children.Verdict()
 
 
 def test_an_exit_zero_is_not_judged_while_no_leader_is_heard():
@@ -164,57 +164,57 @@ def test_an_exit_zero_is_not_judged_while_no_leader_is_heard():
 
 
 def test_who_is_on_its_way_out_is_not_killed_while_the_others_may_need_its_state():
-    (leaver,) = observe((alive("w0.1"),), with_place("w0.1", LifeState.LEAVING), Step(3), 1.0)
+    (leaver,) = observe((alive("w0.1"),), with_place("w0.1", IncarnationState.LEAVING), Step(3), 1.0)
     assert leaver.left
     assert leaver.doomed_at is None
-    (leaver,) = observe((leaver,), with_place("w0.1", LifeState.GONE, ended=Ending.LEFT), Step(3), 2.0)
+    (leaver,) = observe((leaver,), with_place("w0.1", IncarnationState.GONE, ended=Ending.LEFT), Step(3), 2.0)
     assert leaver.doomed_at == 2.0
 
 
 def test_a_life_that_has_left_is_followed_by_another_while_its_place_is_wanted():
-    document = with_place("w0.1", LifeState.GONE, ended=Ending.LEFT)
-    (leaver,) = observe((dead("w0.1", 0),), document, Step(3), 1.0)
+    cluster_state = with_place("w0.1", IncarnationState.GONE, ended=Ending.LEFT)
+    (leaver,) = observe((dead("w0.1", 0),), cluster_state, Step(3), 1.0)
     spec = replace(SPEC, max_restarts=0)
-    assert reconcile(document, spec, (leaver, OTHER), LONG).actions == (Start("w0.2"),)
-    drained = replace(document, wanted=1, drained=("w0",))
+    assert reconcile(cluster_state, spec, (leaver, OTHER), LONG).actions == (Start("w0.2"),)
+    drained = replace(cluster_state, wanted=1, drained=("w0",))
     assert reconcile(drained, spec, (leaver, OTHER), LONG) == children.Verdict()
 
 
 def test_nobody_is_started_after_the_end():
-    document = replace(with_view("w0.1", "w1.1"), finished=FINISHED)
-    assert reconcile(document, SPEC, (dead("w0.1", -9), OTHER), LONG).actions == ()
+    cluster_state = replace(with_view("w0.1", "w1.1"), finished=FINISHED)
+    assert reconcile(cluster_state, SPEC, (dead("w0.1", -9), OTHER), LONG).actions == ()
 
 
 def test_when_all_holders_died_behind_the_end_training_starts_again():
-    document = with_view("w0.1", "w1.1")  # the leader has taken "finished" back
-    assert reconcile(document, SPEC, (dead("w0.1", -9), dead("w1.1", -9)), LONG).actions == (
+    cluster_state = with_view("w0.1", "w1.1")  # the leader has taken "finished" back
+    assert reconcile(cluster_state, SPEC, (dead("w0.1", -9), dead("w1.1", -9)), LONG).actions == (
         Start("w0.2"),
         Start("w1.2"),
     )
 
 
 def test_who_came_after_the_end_is_followed_by_another_life_if_all_holders_die_behind_it():
-    document = replace(with_view("w0.1"), end_at=3)
+    cluster_state = replace(with_view("w0.1"), end_at=3)
     lives = (dead("w0.1", -9), dead("w1.2", EVICTED))
-    verdict = reconcile(document, SPEC, lives, LONG + children.EXPLAIN_S, heard_at=LONG + children.EXPLAIN_S)
+    verdict = reconcile(cluster_state, SPEC, lives, LONG + children.EXPLAIN_S, heard_at=LONG + children.EXPLAIN_S)
     assert (verdict.actions, verdict.failure) == ((Start("w0.2"), Start("w1.3")), None)
 
 
 def test_who_is_gone_in_the_document_is_killed_a_second_later():
-    document = with_place("w0.1", LifeState.GONE, ended=Ending.EVICTED)
-    seen = observe((alive("w0.1"), OTHER), document, Step(3), 10.0)
-    seen = observe(seen, document, Step(3), 10.5)
-    early = reconcile(document, SPEC, seen, 10.5)
+    cluster_state = with_place("w0.1", IncarnationState.GONE, ended=Ending.EVICTED)
+    seen = observe((alive("w0.1"), OTHER), cluster_state, Step(3), 10.0)
+    seen = observe(seen, cluster_state, Step(3), 10.5)
+    early = reconcile(cluster_state, SPEC, seen, 10.5)
     assert early.actions == ()
     assert early.next_look == 11.0
-    assert reconcile(document, SPEC, seen, 11.0).actions == (Kill(100),)
+    assert reconcile(cluster_state, SPEC, seen, 11.0).actions == (Kill(100),)
 
 
 def test_a_frozen_process_has_time_to_thaw():
-    document = with_place("w0.2", LifeState.STARTING)
-    seen = observe((process("w0.1", stopped=True), OTHER), document, Step(3), 10.0)
-    assert reconcile(document, SPEC, seen, 15.0).actions == ()
-    assert reconcile(document, SPEC, seen, 10.0 + children.FROZEN_S).actions == (Kill(100),)
+    cluster_state = with_place("w0.2", IncarnationState.STARTING)
+    seen = observe((process("w0.1", stopped=True), OTHER), cluster_state, Step(3), 10.0)
+    assert reconcile(cluster_state, SPEC, seen, 15.0).actions == ()
+    assert reconcile(cluster_state, SPEC, seen, 10.0 + children.FROZEN_S).actions == (Kill(100),)
 
 
 def test_the_death_of_who_was_evicted_is_not_counted():
@@ -224,17 +224,19 @@ def test_the_death_of_who_was_evicted_is_not_counted():
 
 def test_the_end_of_the_job_asks_everybody_and_kills_after_three_seconds():
     for status in (JobStatus.FINISHED, JobStatus.FAILED, JobStatus.STOPPED, JobStatus.INTERRUPTED):
-        document = replace(DOCUMENT, status=status)
-        verdict = reconcile(document, SPEC, (alive("w0.1"),), 10.0)
+        cluster_state = replace(DOCUMENT, status=status)
+        verdict = reconcile(cluster_state, SPEC, (alive("w0.1"),), 10.0)
         assert verdict.actions == (Signal(100, signal.SIGTERM),)
         asked = (process("w0.1", asked_at=10.0),)
-        assert reconcile(document, SPEC, asked, 12.9).actions == ()
-        assert reconcile(document, SPEC, asked, 13.0).actions == (Kill(100),)
+        assert reconcile(cluster_state, SPEC, asked, 12.9).actions == ()
+        assert reconcile(cluster_state, SPEC, asked, 13.0).actions == (Kill(100),)
 
 
 def test_a_stop_before_training_just_ends_everybody():
-    for document in (None, DOCUMENT, replace(with_view("w0.1"), status=JobStatus.WAITING)):
-        assert reconcile(document, SPEC, (alive("w0.1"),), 1.0, Intent.DRAIN).actions == (Signal(100, signal.SIGTERM),)
+    for cluster_state in (None, DOCUMENT, replace(with_view("w0.1"), status=JobStatus.WAITING)):
+        assert reconcile(cluster_state, SPEC, (alive("w0.1"),), 1.0, Intent.DRAIN).actions == (
+            Signal(100, signal.SIGTERM),
+        )
     asked = replace(DOCUMENT, stop="stopped")
     assert reconcile(asked, SPEC, (alive("w0.1"),), 1.0).actions == (Signal(100, signal.SIGTERM),)
 
@@ -249,8 +251,8 @@ def test_members_of_a_job_that_pauses_get_the_time_to_save_their_state():
 
 
 def test_a_stop_while_training_lets_the_step_end_and_starts_nobody():
-    document = with_view("w0.1", "w1.1")
-    assert reconcile(document, SPEC, (alive("w0.1"), dead("w1.1", -9)), LONG, Intent.DRAIN).actions == ()
+    cluster_state = with_view("w0.1", "w1.1")
+    assert reconcile(cluster_state, SPEC, (alive("w0.1"), dead("w1.1", -9)), LONG, Intent.DRAIN).actions == ()
 
 
 def test_an_order_to_kill_needs_no_document():
@@ -258,21 +260,21 @@ def test_an_order_to_kill_needs_no_document():
 
 
 def test_a_life_too_many_that_is_no_member_yet_is_asked_to_leave_once_and_killed_if_it_does_not():
-    document = replace(DOCUMENT, wanted=1)
-    assert reconcile(document, SPEC, (alive("w0.1"), OTHER), 1.0).actions == (Signal(101, signal.SIGTERM),)
+    cluster_state = replace(DOCUMENT, wanted=1)
+    assert reconcile(cluster_state, SPEC, (alive("w0.1"), OTHER), 1.0).actions == (Signal(101, signal.SIGTERM),)
     asked = (alive("w0.1"), process("w1.1", 101, asked_at=1.0))
-    assert reconcile(document, SPEC, asked, 2.0).actions == ()
-    assert reconcile(document, SPEC, asked, 1.0 + children.TERM_S).actions == (Kill(101),)
+    assert reconcile(cluster_state, SPEC, asked, 2.0).actions == ()
+    assert reconcile(cluster_state, SPEC, asked, 1.0 + children.TERM_S).actions == (Kill(101),)
 
 
 def test_a_member_too_many_learns_it_from_the_document():
-    document = replace(with_place("w1.1", LifeState.MEMBER), wanted=1)
-    assert reconcile(document, SPEC, (alive("w0.1"), OTHER), 1.0).actions == ()
+    cluster_state = replace(with_place("w1.1", IncarnationState.MEMBER), wanted=1)
+    assert reconcile(cluster_state, SPEC, (alive("w0.1"), OTHER), 1.0).actions == ()
 
 
 def test_a_drained_place_is_left_empty_and_a_higher_one_filled():
-    document = replace(DOCUMENT, drained=("w0",))
-    assert reconcile(document, SPEC, (), 1.0).actions == (Start("w1.1"), Start("w2.1"))
+    cluster_state = replace(DOCUMENT, drained=("w0",))
+    assert reconcile(cluster_state, SPEC, (), 1.0).actions == (Start("w1.1"), Start("w2.1"))
 
 
 def test_what_no_rule_asks_for_is_forgotten():
@@ -292,15 +294,15 @@ CODES = st.sampled_from([0, 1, 2, 17, 75, -9, -11, -15])
 def test_a_place_is_restarted_as_often_as_allowed_and_never_with_an_old_id(codes, lengths, allowed):
     """Plays the shell: starts what is asked for, lets it die, and looks again when it is told to."""
     spec = replace(SPEC, workers=1, max_restarts=allowed)
-    document = replace(DOCUMENT, job=spec, wanted=1)
+    cluster_state = replace(DOCUMENT, job=spec, wanted=1)
     now, lives = 0.0, ()
     used, ids = 0, set()
     for code, length in zip(codes, lengths, strict=False):
-        verdict = reconcile(document, spec, lives, now, heard_at=now)
+        verdict = reconcile(cluster_state, spec, lives, now, heard_at=now)
         while not verdict.actions and verdict.failure is None and verdict.next_look is not None:
             assert verdict.next_look > now
             now = verdict.next_look
-            verdict = reconcile(document, spec, lives, now, heard_at=now)
+            verdict = reconcile(cluster_state, spec, lives, now, heard_at=now)
         recent = [p for p in lives if p.counts and now - p.exited_at < children.WINDOW_S]
         if verdict.failure is not None:
             assert lives[-1].exit_code == 0 or len(recent) > allowed
@@ -311,7 +313,7 @@ def test_a_place_is_restarted_as_often_as_allowed_and_never_with_an_old_id(codes
         assert start.worker not in ids
         ids.add(start.worker)
         running = process(start.worker, started_at=now)
-        assert reconcile(document, spec, (*lives, running), now).actions == ()
+        assert reconcile(cluster_state, spec, (*lives, running), now).actions == ()
         now += length
         lives = (*lives, replace(running, exited_at=now, exit_code=code))
         used += lives[-1].counts
@@ -347,29 +349,31 @@ DOCUMENTS = st.none() | st.builds(
     st.sampled_from(list(JobStatus)),
     st.integers(0, 4),
     st.sampled_from(["", "stopped", "interrupted"]),
-    st.lists(st.builds(lambda w, s: Place(place_and_life(w)[0], w, s), WORKERS, st.sampled_from(list(LifeState)))),
+    st.lists(
+        st.builds(lambda w, s: Slot(slot_and_incarnation(w)[0], w, s), WORKERS, st.sampled_from(list(IncarnationState)))
+    ),
 )
 
 
 @settings(deadline=None)
 @given(
-    document=DOCUMENTS,
+    cluster_state=DOCUMENTS,
     processes=st.lists(PROCESSES, unique_by=lambda p: p.worker, max_size=8).map(tuple),
     now=st.floats(50, 200),
     order=st.sampled_from(list(Intent)),
 )
-def test_whatever_it_sees_a_plan_is_sound(document, processes, now, order):
-    processes = observe(processes, document, Step(3), now)
-    verdict = reconcile(document, SPEC, processes, now, order)
+def test_whatever_it_sees_a_plan_is_sound(cluster_state, processes, now, order):
+    processes = observe(processes, cluster_state, Step(3), now)
+    verdict = reconcile(cluster_state, SPEC, processes, now, order)
     living = {p.pid for p in processes if p.alive}
-    filled = {place_and_life(p.worker)[0] for p in processes if p.alive}
-    ids = {p.worker for p in processes} | {p.worker for p in (document.places if document else ())}
+    filled = {slot_and_incarnation(p.worker)[0] for p in processes if p.alive}
+    ids = {p.worker for p in processes} | {p.worker for p in (cluster_state.places if cluster_state else ())}
     for action in verdict.actions:
         match action:
             case Start(worker):
                 assert order is Intent.RUN
-                assert document is None or not (document.status.final or document.stop)
-                assert place_and_life(worker)[0] not in filled
+                assert cluster_state is None or not (cluster_state.status.final or cluster_state.stop)
+                assert slot_and_incarnation(worker)[0] not in filled
                 assert worker not in ids
             case Signal(pid, _) | Kill(pid):
                 assert pid in living
@@ -381,7 +385,7 @@ def test_whatever_it_sees_a_plan_is_sound(document, processes, now, order):
 def test_a_place_is_filled_again_only_when_its_dying_process_is_reaped():
     """Its memory and its devices are in use until then."""
     dying = process("w0.1", dying_of=signal.SIGKILL)
-    gone = with_place("w0.1", LifeState.GONE, ended=Ending.DIED)
+    gone = with_place("w0.1", IncarnationState.GONE, ended=Ending.DIED)
     (dying,) = observe((dying,), gone, Step(5), LONG)
     assert reconcile(gone, SPEC, (dying, OTHER), LONG).actions == ()
     reaped = replace(dying, exited_at=LONG, exit_code=-9)
@@ -389,7 +393,7 @@ def test_a_place_is_filled_again_only_when_its_dying_process_is_reaped():
     assert reconcile(gone, SPEC, (reaped, OTHER), LONG).actions == (Start("w0.2"),)
 
 
-ONE_OF_TWO = replace(DOCUMENT, assignments=(Assignment(PlaceId("w1"), AgentId("a"), 3),))
+ONE_OF_TWO = replace(DOCUMENT, assignments=(Assignment(SlotId("w1"), AgentId("a"), 3),))
 
 
 def test_an_agent_of_several_starts_the_lives_that_it_is_assigned_and_no_others():
@@ -401,7 +405,7 @@ def test_an_agent_of_several_starts_the_lives_that_it_is_assigned_and_no_others(
 def test_an_agent_of_several_waits_until_the_leader_knows_of_a_death():
     ended = (dead("w1.3", -9),)
     assert reconcile(ONE_OF_TWO, SPEC, ended, LONG, agent=AgentId("a")).actions == ()
-    after = replace(ONE_OF_TWO, assignments=(Assignment(PlaceId("w1"), AgentId("a"), 4),))
+    after = replace(ONE_OF_TWO, assignments=(Assignment(SlotId("w1"), AgentId("a"), 4),))
     assert reconcile(after, SPEC, ended, LONG, agent=AgentId("a")).actions == (Start("w1.4"),)
 
 
@@ -410,12 +414,12 @@ def test_a_life_whose_number_was_skipped_is_killed_by_its_agent():
 
 
 def test_the_workers_of_an_agent_that_goes_are_asked_once_and_not_replaced():
-    training = with_view("w1.3", document=with_place("w1.3", LifeState.MEMBER, ONE_OF_TWO))
+    training = with_view("w1.3", cluster_state=with_place("w1.3", IncarnationState.MEMBER, ONE_OF_TWO))
     (one,) = (process("w1.3", 7),)
     asked = reconcile(training, SPEC, (one,), 1.0, Intent.LEAVE, agent=AgentId("a"))
     assert asked.actions == (Signal(7, signal.SIGTERM),)
     assert reconcile(training, SPEC, (replace(one, asked_at=1.0),), 9.0, Intent.LEAVE, agent=AgentId("a")).actions == ()
-    after = replace(ONE_OF_TWO, assignments=(Assignment(PlaceId("w1"), AgentId("a"), 4),))
+    after = replace(ONE_OF_TWO, assignments=(Assignment(SlotId("w1"), AgentId("a"), 4),))
     assert reconcile(after, SPEC, (dead("w1.3", 0),), LONG, Intent.LEAVE, agent=AgentId("a")).actions == ()
 
 

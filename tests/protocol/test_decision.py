@@ -3,7 +3,7 @@ from itertools import pairwise
 
 import pytest
 
-from orch_core.contracts.cluster_state import Cause, Failure, Finished, LifeState, Training
+from orch_core.contracts.cluster_state import Cause, Failure, Finished, IncarnationState, Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId, CoordinatorId, Shard, Step, Term, ViewNumber, WorkerId
@@ -15,8 +15,8 @@ from orch_core.protocol.leader.decision import (
     Observed,
     command,
     decide,
-    first_document,
     hear,
+    initial_cluster_state,
     next_run,
     progress,
     took_over,
@@ -35,7 +35,7 @@ class Job:
     """A document, and everything that its leader has heard."""
 
     def __init__(self, workers=2, **spec):
-        self.document = first_document(JobSpec("job", workers=workers, **spec), 1000.0)
+        self.cluster_state = initial_cluster_state(JobSpec("job", workers=workers, **spec), 1000.0)
         self.statuses, self.agents, self.now, self.sequence = {}, {}, 0.0, 0
         self.processes = {}
         self.unheard = self.refused = frozenset()
@@ -78,12 +78,12 @@ class Job:
         self.now += after
         self.again = None
         for _ in range(10):  # as the leader's loop: until there is nothing more to write
-            decision = decide(self.document, self.observed, self.now, 1000.0 + self.now)
+            decision = decide(self.cluster_state, self.observed, self.now, 1000.0 + self.now)
             self.again = decision.look_again_at
-            if decision.document is None:
+            if decision.cluster_state is None:
                 return self
-            assert decision.document.revision == self.document.revision + 1
-            self.document = decision.document
+            assert decision.cluster_state.revision == self.cluster_state.revision + 1
+            self.cluster_state = decision.cluster_state
         raise AssertionError("decide does not come to rest")
 
     def goes_on(self, *workers, applied=3, **more):
@@ -95,14 +95,14 @@ class Job:
 
     @property
     def view(self):
-        return self.document.view
+        return self.cluster_state.view
 
     @property
     def members(self):
-        return self.document.view.workers if self.document.view else ()
+        return self.cluster_state.view.workers if self.cluster_state.view else ()
 
     def places(self):
-        return {p.worker: p.state for p in self.document.places}
+        return {p.worker: p.state for p in self.cluster_state.places}
 
 
 def running(*workers, applied=3, **spec):
@@ -115,8 +115,10 @@ def running(*workers, applied=3, **spec):
 
 def test_the_end_does_not_wait_for_a_host_that_is_lost():
     job = finished(running(A, B), A, B).dies(A, code=0)
-    assert job.decides(STALL_S - 1).document.status is not JobStatus.FINISHED  # the agent was heard at the beginning
-    assert job.decides(2).document.status is JobStatus.FINISHED
+    assert (
+        job.decides(STALL_S - 1).cluster_state.status is not JobStatus.FINISHED
+    )  # the agent was heard at the beginning
+    assert job.decides(2).cluster_state.status is JobStatus.FINISHED
 
 
 def done(steps=10, digest="d"):
@@ -128,7 +130,7 @@ def test_the_first_view_waits_for_all_wanted_workers():
     assert job.view is None
     job.ready(B).decides()
     assert job.members == (A, B)
-    assert (job.view.number, job.view.cause, job.document.formed) == (1, Cause.START, 1)
+    assert (job.view.number, job.view.cause, job.cluster_state.formed) == (1, Cause.START, 1)
 
 
 def test_the_first_view_goes_on_without_the_rest_after_a_while():
@@ -148,10 +150,10 @@ def test_the_first_view_goes_on_without_the_rest_after_a_while():
 def test_a_job_begins_in_place_of_an_earlier_one_only_if_nobody_can_have_anything_of_that(spec, unread, begins, why):
     job = Job(2, resume=(NEWEST,), **spec)
     job.ready(A, B).says(A, Phase.READY, starts_anew=True, unread=unread).decides(after=100.0)
-    assert (job.view, job.document.failure) == (None, None), "the other one may have a checkpoint"
+    assert (job.view, job.cluster_state.failure) == (None, None), "the other one may have a checkpoint"
     job.says(B, Phase.READY, starts_anew=True).decides()
     assert (job.view is not None) is begins
-    assert (job.document.failure.message if job.document.failure else "").startswith(why)
+    assert (job.cluster_state.failure.message if job.cluster_state.failure else "").startswith(why)
 
 
 @pytest.mark.parametrize(
@@ -167,13 +169,16 @@ def test_a_job_begins_in_place_of_an_earlier_one_only_if_nobody_can_have_anythin
 )
 def test_a_job_that_has_ended_goes_on_in_a_new_run_if_somebody_wants_that(status, spec, goes_on):
     job = running(A, B)
-    ended = replace(job.document, status=status).told(2000.0, "ended", "")
+    ended = replace(job.cluster_state, status=status).told(2000.0, "ended", "")
     assert next_run(ended, JobSpec("job", **spec), 1999.0) is None, "this coordinator has seen the end, and goes too"
     new = next_run(ended, JobSpec("job", **spec), 2001.0)
     assert (new is not None) is goes_on
     if new is not None:
         assert (new.status, new.view, new.revision) == (JobStatus.STARTING, None, ended.revision)
-        assert {place.worker: place.state for place in new.places} == {A: LifeState.GONE, B: LifeState.GONE}
+        assert {place.worker: place.state for place in new.places} == {
+            A: IncarnationState.GONE,
+            B: IncarnationState.GONE,
+        }
 
 
 def test_the_first_view_needs_the_least_number_of_workers():
@@ -185,19 +190,19 @@ def test_a_certain_death_evicts_at_once():
     assert job.members == (B,)
     assert job.view.cause is Cause.DEATH
     assert "killed by signal 9" in job.view.reason
-    assert job.places()[A] is LifeState.GONE
+    assert job.places()[A] is IncarnationState.GONE
 
 
 def test_a_death_is_known_under_a_new_leader_before_anybody_else_has_spoken():
     job = running(A, B)
     job.statuses.clear()
-    job.document = took_over(job.document, Term(2), 1001.0)
+    job.cluster_state = took_over(job.cluster_state, Term(2), 1001.0)
     assert job.dies(B).decides().members == (A,)
 
 
 def test_a_new_leader_counts_itself_and_says_so():
-    document = took_over(took_over(first_document(JobSpec("job"), 0.0), Term(1), 0.0), Term(2), 1.0)
-    assert (document.term, document.leader_changes, document.events[-1].kind) == (2, 1, "leader")
+    cluster_state = took_over(took_over(initial_cluster_state(JobSpec("job"), 0.0), Term(1), 0.0), Term(2), 1.0)
+    assert (cluster_state.term, cluster_state.leader_changes, cluster_state.events[-1].kind) == (2, 1, "leader")
 
 
 def test_the_next_life_joins_when_the_view_is_formed():
@@ -205,45 +210,45 @@ def test_the_next_life_joins_when_the_view_is_formed():
     job.ready(B2).decides()
     assert job.members == (A, B2)
     assert job.view.cause is Cause.JOIN
-    assert job.document.formed == 2
+    assert job.cluster_state.formed == 2
     job.says(B2, applied=Step(3), view=ViewNumber(3), opened=ViewNumber(3)).decides()
-    assert job.document.formed == 3
+    assert job.cluster_state.formed == 3
 
 
 def test_nobody_joins_a_view_that_is_not_formed():
     job = running(A, B).dies(B).decides()
     assert job.ready(B2).decides().members == (A,)
     job.goes_on(A)
-    job.document = replace(job.document, wanted=3)
+    job.cluster_state = replace(job.cluster_state, wanted=3)
     job.ready(C).decides()
     assert job.members == (A, B2)
 
 
 def test_a_later_life_proves_the_earlier_one_dead():
     job = running(A, B).ready(B2).decides()
-    assert B in job.document.dead
+    assert B in job.cluster_state.dead
     assert B not in job.members
 
 
 def test_an_earlier_life_that_speaks_late_changes_nothing():
     job = running(A, B).ready(B2).decides()
-    before = job.document
-    assert job.says(B, view=ViewNumber(1)).decides().document == before
+    before = job.cluster_state
+    assert job.says(B, view=ViewNumber(1)).decides().cluster_state == before
 
 
 def test_restarts_are_counted_unless_evicted():
     job = running(A, B).dies(B).decides().ready(B2).decides()
-    assert job.document.restarts == 1
+    assert job.cluster_state.restarts == 1
     job = running(A, B).dies(B, code=75).decides().ready(B2).decides()
-    assert job.document.restarts == 0
+    assert job.cluster_state.restarts == 0
 
 
 def test_a_life_that_gave_way_is_no_counted_restart_although_its_agent_forgets_it():
     job = running(A).says(B, Phase.FOLLOWING).dies(B, code=75).decides()
-    assert job.places()[B] is LifeState.GONE
+    assert job.places()[B] is IncarnationState.GONE
     del job.processes[B]  # written down, so it is reported no more
     job.ready(B2).decides()
-    assert (job.places()[B2], job.document.restarts) == (LifeState.READY, 0)
+    assert (job.places()[B2], job.cluster_state.restarts) == (IncarnationState.READY, 0)
 
 
 def test_a_silent_member_is_evicted_after_a_while():
@@ -253,8 +258,8 @@ def test_a_silent_member_is_evicted_after_a_while():
     job.says(A, applied=Step(3), view=ViewNumber(1), opened=ViewNumber(1)).agent().decides()
     assert job.members == (A,)
     assert job.view.cause is Cause.SILENCE
-    assert job.document.dead == ()
-    assert job.places()[B] is LifeState.GONE
+    assert job.cluster_state.dead == ()
+    assert job.places()[B] is IncarnationState.GONE
 
 
 def test_a_busy_member_that_its_agent_sees_running_stays():
@@ -276,7 +281,7 @@ def test_decide_says_when_to_look_again():
 
 def test_a_follower_joins_when_it_is_level():
     job = running(A, B).runs(C)
-    job.document = replace(job.document, wanted=3, places=job.document.places)
+    job.cluster_state = replace(job.cluster_state, wanted=3, places=job.cluster_state.places)
     job.says(C, Phase.FOLLOWING, applied=Step(1)).decides()
     assert job.members == (A, B)
     assert job.says(C, Phase.READY, applied=Step(3)).decides().members == (A, B, C)
@@ -435,20 +440,20 @@ def test_who_asks_to_leave_is_left_out_if_another_holds_the_state():
     job = running(A, B)
     job.says(A, applied=Step(3), view=ViewNumber(1), leaving=True).decides()
     assert job.members == (B,)
-    assert (job.view.cause, job.places()[A]) == (Cause.LEAVE, LifeState.LEAVING)
+    assert (job.view.cause, job.places()[A]) == (Cause.LEAVE, IncarnationState.LEAVING)
     job.says(B, applied=Step(3), view=ViewNumber(2), opened=ViewNumber(2)).decides()
-    assert (job.document.formed, job.places()[A]) == (2, LifeState.GONE)
+    assert (job.cluster_state.formed, job.places()[A]) == (2, IncarnationState.GONE)
     job.says(B, applied=Step(3), view=ViewNumber(2), leaving=True).decides()
     assert job.members == (B,)
-    assert job.places()[B] is LifeState.LEAVING
+    assert job.places()[B] is IncarnationState.LEAVING
 
 
 def test_leaving_is_no_failure_and_no_restart():
     job = running(A, B).says(A, applied=Step(3), view=ViewNumber(1), leaving=True).decides().goes_on(B)
     job.dies(A, code=0).decides().ready(A2).decides()
     assert job.members == (B, A2)
-    assert [v.cause for v in job.document.views] == [Cause.START, Cause.LEAVE, Cause.JOIN]
-    assert job.document.restarts == 0
+    assert [v.cause for v in job.cluster_state.views] == [Cause.START, Cause.LEAVE, Cause.JOIN]
+    assert job.cluster_state.restarts == 0
 
 
 def test_who_leaves_comes_back_if_the_others_die_before_they_have_said_that_they_hold_the_state():
@@ -458,8 +463,8 @@ def test_who_leaves_comes_back_if_the_others_die_before_they_have_said_that_they
     job.dies(B).decides()
     assert (job.members, job.view.fresh, job.view.cause) == ((A,), True, Cause.RESTART)
     job.goes_on(A, leaving=True)
-    assert (job.document.formed, job.document.lost_steps) == (3, 0)
-    assert job.places()[A] is LifeState.LEAVING
+    assert (job.cluster_state.formed, job.cluster_state.lost_steps) == (3, 0)
+    assert job.places()[A] is IncarnationState.LEAVING
 
 
 def test_who_has_not_spoken_in_a_view_with_one_that_came_back_is_not_sent_away():
@@ -468,7 +473,7 @@ def test_who_has_not_spoken_in_a_view_with_one_that_came_back_is_not_sent_away()
     job.goes_on(B).decides()
     assert job.members == (B, C2)
     job = running(A, B).ready(C)
-    job.document = replace(job.document, wanted=3)
+    job.cluster_state = replace(job.cluster_state, wanted=3)
     job.says(A, applied=Step(3), view=ViewNumber(1), leaving=True).decides()
     assert job.members == (B, C)
     job.dies(B).decides()
@@ -482,8 +487,8 @@ def test_who_has_not_spoken_in_a_view_with_one_that_came_back_is_not_sent_away()
 
 def test_if_all_leave_the_one_goes_first_whose_next_life_the_others_wait_for():
     job = running(A, B)
-    job.document = command(job.document, "drain", {"worker": A, "replace": "yes"}, 0.0)
-    job.document = command(job.document, "scale", {"workers": "1"}, 0.0)
+    job.cluster_state = command(job.cluster_state, "drain", {"worker": A, "replace": "yes"}, 0.0)
+    job.cluster_state = command(job.cluster_state, "scale", {"workers": "1"}, 0.0)
     job.says(B, applied=Step(3), view=ViewNumber(1), leaving=True).decides()
     assert job.members == (A, B)
     job.says(A, applied=Step(3), view=ViewNumber(1), leaving=True).decides()
@@ -496,9 +501,9 @@ def test_if_all_leave_the_one_goes_first_whose_next_life_the_others_wait_for():
 
 def test_a_leaving_member_takes_no_seat_from_who_waits():
     job = running(A, B).dies(A).decides().goes_on(B)
-    job.document = command(job.document, "scale", {"workers": "1"}, 0.0)
+    job.cluster_state = command(job.cluster_state, "scale", {"workers": "1"}, 0.0)
     job.decides()
-    assert (job.members, job.places()[B]) == ((B,), LifeState.LEAVING)
+    assert (job.members, job.places()[B]) == ((B,), IncarnationState.LEAVING)
     job.goes_on(B, leaving=True).ready(A2).decides()
     assert job.members == (B, A2)
     job.goes_on(A2, B, leaving=False).goes_on(B, leaving=True)
@@ -507,14 +512,14 @@ def test_a_leaving_member_takes_no_seat_from_who_waits():
 
 def test_who_is_sent_away_before_it_is_a_member_has_not_failed():
     job = running(A).ready(B)
-    job.document = replace(job.document, wanted=2, draining=(B,))
+    job.cluster_state = replace(job.cluster_state, wanted=2, draining=(B,))
     assert job.decides().members == (A,)
     job.dies(B, code=-15).decides()
-    assert job.places()[B] is LifeState.GONE
-    assert job.document.draining == ()
+    assert job.places()[B] is IncarnationState.GONE
+    assert job.cluster_state.draining == ()
     job.ready(B2).decides()
-    assert (job.members, job.document.restarts) == ((A, B2), 0)
-    assert "died" not in {e.kind for e in job.document.events}
+    assert (job.members, job.cluster_state.restarts) == ((A, B2), 0)
+    assert "died" not in {e.kind for e in job.cluster_state.events}
 
 
 def test_if_all_formed_members_are_dead_a_reported_holder_stays():
@@ -534,11 +539,11 @@ def test_if_all_are_dead_the_next_lives_begin_anew_and_the_loss_is_counted():
     job = running(A, B, applied=7).dies(A).dies(B).decides()
     job.ready(A2, B2).decides()
     assert (job.members, job.view.fresh, job.view.at_step) == ((A2, B2), True, 8)
-    assert job.document.formed == 1
+    assert job.cluster_state.formed == 1
     for worker in (A2, B2):
         job.says(worker, applied=Step(-1), view=job.view.number, opened=job.view.number, opened_step=Step(0))
     job.decides()
-    assert (job.document.formed, job.document.lost_steps) == (job.view.number, 8)
+    assert (job.cluster_state.formed, job.cluster_state.lost_steps) == (job.view.number, 8)
 
 
 def test_a_loss_is_not_counted_again_at_the_next_death():
@@ -547,7 +552,7 @@ def test_a_loss_is_not_counted_again_at_the_next_death():
         number = job.view.number
         job.says(worker, applied=Step(0), view=number, opened=number, opened_step=Step(0))
     job.decides().dies(A2).decides()
-    assert job.document.lost_steps == 8
+    assert job.cluster_state.lost_steps == 8
     assert job.view.at_step == 1
 
 
@@ -555,13 +560,13 @@ def test_the_loss_is_counted_from_where_the_view_began():
     job = running(A, applied=7).dies(A).decides().ready(A2).decides()
     number = job.view.number
     job.says(A2, applied=Step(2), view=number, opened=number, opened_step=Step(0)).decides()
-    assert job.document.lost_steps == 8
+    assert job.cluster_state.lost_steps == 8
 
 
 def test_fewer_than_the_least_number_of_workers_is_said():
     job = running(A, B, min_workers=2)
-    assert job.document.status is JobStatus.RUNNING
-    assert job.dies(B).decides().document.status is JobStatus.WAITING
+    assert job.cluster_state.status is JobStatus.RUNNING
+    assert job.dies(B).decides().cluster_state.status is JobStatus.WAITING
 
 
 # ---------------------------------------------------------------- the end
@@ -575,97 +580,97 @@ def finished(job, *workers, steps=10):
 
 def test_the_end_is_committed_when_all_members_are_done():
     job = finished(running(A, B), A)
-    assert job.document.finished is None
-    assert finished(job, B).document.finished == done()
+    assert job.cluster_state.finished is None
+    assert finished(job, B).cluster_state.finished == done()
 
 
 def test_members_that_end_at_different_steps_have_not_ended():
     job = finished(running(A, B), A, steps=9)
-    assert finished(job, B, steps=10).document.finished is None
+    assert finished(job, B, steps=10).cluster_state.finished is None
 
 
 def test_different_digests_at_the_end_are_a_failure():
     job = running(A, B)
     job.says(A, Phase.DONE, done=done(digest="one")).says(B, Phase.DONE, done=done(digest="other")).decides()
-    assert job.document.status is JobStatus.FAILED
-    assert "different states" in job.document.failure.message
+    assert job.cluster_state.status is JobStatus.FAILED
+    assert "different states" in job.cluster_state.failure.message
 
 
 def test_the_end_waits_for_the_main_worker_which_may_have_something_to_do_after_the_loops():
     job = running(A, B).dies(A).decides().goes_on(B)
-    assert finished(job, B).document.finished is None
+    assert finished(job, B).cluster_state.finished is None
     job.says(A2, Phase.FOLLOWING, reached=(B,)).runs(A2).decides()
     assert job.members == (B, A2), "there are no steps to follow"
-    assert finished(job, B, A2).document.finished == done()
+    assert finished(job, B, A2).cluster_state.finished == done()
 
 
 def test_a_job_that_was_stopped_does_not_wait_for_the_main_worker():
     job = running(A, B).dies(A).decides().goes_on(B)
-    job.document = command(job.document, "stop", {}, 0.0)
-    assert finished(job, B).document.finished == done()
+    job.cluster_state = command(job.cluster_state, "stop", {}, 0.0)
+    assert finished(job, B).cluster_state.finished == done()
 
 
 def test_the_job_is_finished_when_every_process_has_ended():
     job = finished(running(A, B), A, B).dies(A, code=0).decides()
-    assert job.document.ended == (A,)
-    assert job.document.status is JobStatus.RUNNING
-    assert job.dies(B, code=0).decides().document.status is JobStatus.FINISHED
+    assert job.cluster_state.ended == (A,)
+    assert job.cluster_state.status is JobStatus.RUNNING
+    assert job.dies(B, code=0).decides().cluster_state.status is JobStatus.FINISHED
 
 
 def test_nobody_is_admitted_after_the_end():
     job = finished(running(A, B), A, B).dies(A, code=0).dies(B).decides()
-    document = finished(running(A, B), A, B).dies(A, code=0).ready(B2).decides().document
-    assert document.view.number == 1
-    assert job.document.status is JobStatus.FINISHED
+    cluster_state = finished(running(A, B), A, B).dies(A, code=0).ready(B2).decides().cluster_state
+    assert cluster_state.view.number == 1
+    assert job.cluster_state.status is JobStatus.FINISHED
 
 
 def test_if_all_die_behind_the_end_the_job_trains_again_exactly_that_far():
     job = finished(running(A, B), A, B).dies(A).dies(B).decides()
-    assert (job.document.finished, job.document.end_at) == (None, 10)
+    assert (job.cluster_state.finished, job.cluster_state.end_at) == (None, 10)
     assert job.ready(A2, B2).decides().members == (A2, B2)
 
 
 def test_who_started_too_late_for_the_end_does_not_keep_it():
     job = finished(running(A, B), A, B).ready(A2).dies(A).dies(B).decides()
-    assert job.document.finished is None
+    assert job.cluster_state.finished is None
     assert job.ready(B2).decides().members == (A2, B2)
 
 
 @pytest.mark.parametrize("code", [0, 75])
 def test_a_life_that_came_after_the_end_does_not_count_as_one_that_had_it(code):
     job = finished(running(A, B), A, B).dies(B).runs(B2).dies(B2, code=code).decides()
-    assert job.document.ended == ()
-    assert job.document.finished == done()
+    assert job.cluster_state.ended == ()
+    assert job.cluster_state.finished == done()
     job.dies(A).decides()
-    assert (job.document.finished, job.document.end_at) == (None, 10)
+    assert (job.cluster_state.finished, job.cluster_state.end_at) == (None, 10)
 
 
 def test_a_final_document_stays_as_it_is():
     job = finished(running(A), A).dies(A, code=0).decides()
-    before = job.document
-    assert job.ready(B).decides().document is before
+    before = job.cluster_state
+    assert job.ready(B).decides().cluster_state is before
 
 
 @pytest.mark.parametrize(("how", "status"), [("stopped", JobStatus.STOPPED), ("interrupted", JobStatus.INTERRUPTED)])
 def test_how_a_job_was_stopped_is_its_status(how, status):
     job = running(A).agent(stop=how).decides()
-    assert job.document.stop == how
-    assert finished(job, A).dies(A, code=0).decides().document.status is status
+    assert job.cluster_state.stop == how
+    assert finished(job, A).dies(A, code=0).decides().cluster_state.status is status
 
 
 def test_a_job_that_is_stopped_before_it_began_ends_at_once():
-    assert Job(2).ready(A).agent(stop="stopped").decides().document.status is JobStatus.STOPPED
+    assert Job(2).ready(A).agent(stop="stopped").decides().cluster_state.status is JobStatus.STOPPED
 
 
 def test_stop_is_a_command_and_is_carried_out_once():
-    document = command(running(A).document, "stop", {}, 0.0)
-    assert document.stop == "stopped"
-    assert command(document, "stop", {"how": "interrupted"}, 0.0) is document
+    cluster_state = command(running(A).cluster_state, "stop", {}, 0.0)
+    assert cluster_state.stop == "stopped"
+    assert command(cluster_state, "stop", {"how": "interrupted"}, 0.0) is cluster_state
 
 
 def test_an_unknown_command_is_refused():
     with pytest.raises(ConfigurationError, match="'dance'"):
-        command(running(A).document, "dance", {}, 0.0)
+        command(running(A).cluster_state, "dance", {}, 0.0)
 
 
 # ---------------------------------------------------------------- failures
@@ -675,16 +680,16 @@ def test_the_first_failure_ends_the_job_and_is_the_one_that_is_kept():
     job = running(A, B)
     job.says(A, failure=Failure(A, "script", "later", at=2.0)).says(B, failure=Failure(B, "script", "first", at=1.0))
     job.decides()
-    assert (job.document.status, job.document.failure.message) == (JobStatus.FAILED, "first")
+    assert (job.cluster_state.status, job.cluster_state.failure.message) == (JobStatus.FAILED, "first")
 
 
 def test_the_job_ends_when_the_worker_that_has_failed_first_has_saved_the_state():
     job, failure = running(A, B), Failure(A, "script", "first", at=1000.0)
     job.says(A, failure=failure, is_saving=True).decides()
-    assert (job.document.failure, job.document.status) == (failure, JobStatus.RUNNING)
+    assert (job.cluster_state.failure, job.cluster_state.status) == (failure, JobStatus.RUNNING)
     job.says(B, failure=Failure(B, "script", "it follows", at=1001.0)).decides()
-    assert job.document.failure == failure
-    assert job.says(A, failure=failure).decides().document.status is JobStatus.FAILED
+    assert job.cluster_state.failure == failure
+    assert job.says(A, failure=failure).decides().cluster_state.status is JobStatus.FAILED
 
 
 @pytest.mark.parametrize("dies", [False, True])
@@ -693,60 +698,60 @@ def test_a_worker_that_never_ends_saving_does_not_hold_up_the_end_of_the_job(die
     job.says(A, failure=Failure(A, "script", "first", at=1000.0), is_saving=True).decides()
     assert job.again == SAVING_S
     ended = job.dies(A).decides() if dies else job.decides(after=SAVING_S)
-    assert ended.document.status is JobStatus.FAILED
+    assert ended.cluster_state.status is JobStatus.FAILED
 
 
 def test_a_shard_that_kills_three_carriers_ends_the_job():
     job = running(A, B, C)
     note = Note(Step(4), Shard(2))
     job.dies(A, note=note).decides()
-    assert job.document.failure is None
+    assert job.cluster_state.failure is None
     job.dies(B, note=note).dies(C, note=note).decides()
-    assert job.document.status is JobStatus.FAILED
-    assert "shard 2 of step 4" in job.document.failure.message
+    assert job.cluster_state.status is JobStatus.FAILED
+    assert "shard 2 of step 4" in job.cluster_state.failure.message
 
 
 def test_carriers_that_die_in_turn_are_told_and_counted_although_the_agent_has_replaced_them_at_once():
     job, note = running(A, B), Note(Step(4), Shard(2))
     lives = [WorkerId(f"w1.{life}") for life in range(1, 5)]
     for life, following in pairwise(lives):
-        assert job.document.failure is None
+        assert job.cluster_state.failure is None
         job.processes[life] = ProcessReport(life, 1, ProcessState.EXITED, exit_code=-9, note=note)
         job.runs(following).decides()  # one word of the agent about both
         job.goes_on(A).ready(following).decides()
         job.goes_on(A, following)
-    assert job.document.failure.kind == "poison"
-    assert "shard 2 of step 4" in job.document.failure.message
-    assert [e.worker for e in job.document.events if e.kind == "died"] == lives[:3]
+    assert job.cluster_state.failure.kind == "poison"
+    assert "shard 2 of step 4" in job.cluster_state.failure.message
+    assert [e.worker for e in job.cluster_state.events if e.kind == "died"] == lives[:3]
 
 
 def test_deaths_on_different_shards_are_no_poison():
     job = running(A, B, C)
     for worker, shard in ((A, 0), (B, 1), (C, 2)):
         job.dies(worker, note=Note(Step(4), Shard(shard))).decides()
-    assert job.document.failure is None
+    assert job.cluster_state.failure is None
 
 
 def test_members_that_leave_the_loop_after_different_steps_are_told_apart():
     job = running(A, B)
     job.says(A, applied=Step(4), left=Step(4)).says(B, applied=Step(4), entered=Step(5)).decides()
-    assert (job.document.failure.kind, job.document.failure.exit_code) == ("configuration", 2)
-    assert A in job.document.failure.message
-    assert B in job.document.failure.message
+    assert (job.cluster_state.failure.kind, job.cluster_state.failure.exit_code) == ("configuration", 2)
+    assert A in job.cluster_state.failure.message
+    assert B in job.cluster_state.failure.message
 
 
 @pytest.mark.parametrize("late", [(A,), (B,), (A, B)])
 def test_one_of_two_members_at_different_places_is_put_out_if_it_is_a_newcomer(late):
     job = running(A, B)
     job.says(A, applied=Step(4), newcomer=A in late, astray=B).says(B, applied=Step(4), newcomer=B in late).decides()
-    assert job.document.dead == (late[-1],)
-    assert job.document.failure is None
+    assert job.cluster_state.dead == (late[-1],)
+    assert job.cluster_state.failure is None
 
 
 def test_members_at_different_places_that_have_both_begun_the_epoch_are_left_to_themselves():
     job = running(A, B)
     job.says(A, applied=Step(4), astray=B).says(B, applied=Step(4)).decides()
-    assert (job.document.dead, job.document.failure) == ((), None)
+    assert (job.cluster_state.dead, job.cluster_state.failure) == ((), None)
 
 
 @pytest.mark.parametrize("newcomer", [A, B])
@@ -754,22 +759,22 @@ def test_who_came_in_the_middle_of_an_epoch_and_is_elsewhere_is_put_out(newcomer
     job = running(A, B)
     job.says(A, applied=Step(4), left=Step(4), newcomer=newcomer == A)
     job.says(B, applied=Step(4), entered=Step(5), newcomer=newcomer == B).decides()
-    assert job.document.failure is None
-    assert job.document.dead == (newcomer,)
-    (event,) = [event for event in job.document.events if event.kind == "evict"]
+    assert job.cluster_state.failure is None
+    assert job.cluster_state.dead == (newcomer,)
+    (event,) = [event for event in job.cluster_state.events if event.kind == "evict"]
     assert event.text.startswith(f"{newcomer} is replaced: it joined within an epoch")
 
 
 def test_who_leaves_the_loop_first_is_not_blamed_while_others_finish_the_step():
     job = running(A, B)
     job.says(A, applied=Step(4), left=Step(4)).says(B, applied=Step(3), entered=Step(4)).decides()
-    assert job.document.failure is None
+    assert job.cluster_state.failure is None
 
 
 def test_who_leaves_the_loop_first_is_not_blamed_while_others_exchange_state_before_they_leave_it_too():
     job = running(A, B)
     job.says(A, applied=Step(4), left=Step(4)).says(B, applied=Step(4), entered=Step(5), exchanges=True).decides()
-    assert job.document.failure is None
+    assert job.cluster_state.failure is None
 
 
 def test_who_waits_for_ever_for_state_from_one_that_has_left_its_loop_ends_the_job():
@@ -778,7 +783,7 @@ def test_who_waits_for_ever_for_state_from_one_that_has_left_its_loop_ends_the_j
     job.says(A, applied=Step(4), left=Step(4)).says(B, **waits).decides()
     job.now += EXCHANGE_S
     job.says(A, applied=Step(4), left=Step(4)).says(B, **waits).decides()
-    assert job.document.failure.message.startswith("w0.1 left its loops after step 4, but w1.1 continued")
+    assert job.cluster_state.failure.message.startswith("w0.1 left its loops after step 4, but w1.1 continued")
 
 
 def test_evaluations_that_are_made_again_are_no_lost_steps():
@@ -787,15 +792,15 @@ def test_evaluations_that_are_made_again_are_no_lost_steps():
     job.decides(after=START_PATIENCE_S)
     assert (job.view.fresh, job.view.at_step) == (True, 4)
     job.says(A2, applied=Step(3), view=2, opened=2, opened_step=Step(4), cursor=Cursor(2, evaluations=1)).decides()
-    assert job.document.formed == 2
-    assert job.document.lost_steps == 1, "one of the two that are made again is an evaluation"
+    assert job.cluster_state.formed == 2
+    assert job.cluster_state.lost_steps == 1, "one of the two that are made again is an evaluation"
 
 
 @pytest.mark.parametrize(("drained", "patience_s"), [(False, 3.0), (True, HAND_OVER_S)])
 def test_who_leaves_stays_for_its_strategy_state_but_not_for_long(drained, patience_s):
     job = running(A, B, grace_s=12.0)
     if drained:
-        job.document = command(job.document, "drain", {"worker": B, "replace": "yes"}, 0.0)
+        job.cluster_state = command(job.cluster_state, "drain", {"worker": B, "replace": "yes"}, 0.0)
     job.says(B, applied=Step(3), leaving=True, has_shard_state=True).decides()
     assert (job.members, job.view.leaving) == ((A, B), (B,))
     while job.members == (A, B):
@@ -815,7 +820,7 @@ def test_who_leaves_goes_at_once_when_it_has_no_strategy_state_any_more():
 def test_progress_is_that_of_the_most_advanced():
     job = running(A, B, applied=3)
     job.says(A, applied=Step(5), means={"loss": 1.0})
-    shown = progress(job.document, job.observed, 0.0)
+    shown = progress(job.cluster_state, job.observed, 0.0)
     assert (shown.step, shown.means) == (6, {"loss": 1.0})
 
 
@@ -825,7 +830,9 @@ def test_progress_is_that_of_the_most_advanced():
 def partitions(job):
     """The events, and how long each has lasted."""
     return [
-        (e.kind, e.text.partition(":")[0], e.took_s) for e in job.document.events if e.kind in ("partition", "healed")
+        (e.kind, e.text.partition(":")[0], e.took_s)
+        for e in job.cluster_state.events
+        if e.kind in ("partition", "healed")
     ]
 
 
@@ -836,7 +843,7 @@ def test_a_host_that_is_cut_off_is_told_and_so_is_its_return_with_the_time_that_
         job.says(A, applied=Step(3), view=ViewNumber(1), opened=ViewNumber(1)).decides()
     assert job.members == (A,)
     assert partitions(job) == [("partition", "w1.1 on host has not reported for 2 s", None)]
-    assert "waiting" not in {event.kind for event in job.document.events}
+    assert "waiting" not in {event.kind for event in job.cluster_state.events}
     job.goes_on(A)
     job.now += 3.0
     job.goes_on(A)
@@ -846,7 +853,7 @@ def test_a_host_that_is_cut_off_is_told_and_so_is_its_return_with_the_time_that_
     kind, text, took_s = partitions(job)[-1]
     assert (kind, text) == ("healed", f"w1 is back after {took_s:.1f} s")
     assert took_s == pytest.approx(3.0, abs=0.6)
-    assert job.document.partitions == ()
+    assert job.cluster_state.partitions == ()
 
 
 def test_people_hear_what_to_type_if_the_last_holders_of_the_state_are_cut_off():
@@ -855,8 +862,8 @@ def test_people_hear_what_to_type_if_the_last_holders_of_the_state_are_cut_off()
     job.decides()
     way_out = "if you know that it is dead, type orch evict w1.1 --dead"
     assert job.members == (A, B)
-    assert [e.text.partition("; ")[2] for e in job.document.events if e.kind == "waiting"][1:] == [way_out]
-    assert progress(job.document, job.observed, job.now).workers[1].doing == f"is not heard: {way_out}"
+    assert [e.text.partition("; ")[2] for e in job.cluster_state.events if e.kind == "waiting"][1:] == [way_out]
+    assert progress(job.cluster_state, job.observed, job.now).workers[1].doing == f"is not heard: {way_out}"
 
 
 def test_two_that_cannot_reach_each_other_are_a_partition_until_both_are_back_in_one_view():
@@ -872,10 +879,10 @@ def test_two_that_cannot_reach_each_other_are_a_partition_until_both_are_back_in
 def test_progress_has_each_ones_own_word_on_whom_it_reaches():
     job = running(A, B, C)
     job.says(A, view=ViewNumber(1), unreachable=(C,)).says(C, view=ViewNumber(1))
-    assert [worker.unreachable for worker in progress(job.document, job.observed, 0.0).workers] == [(C,), (), ()]
+    assert [worker.unreachable for worker in progress(job.cluster_state, job.observed, 0.0).workers] == [(C,), (), ()]
     job.decides()
     job.dies(C, code=75).says(C2, Phase.READY, reached=(B,)).decides()
-    shown = progress(job.document, job.observed, 0.0).workers
+    shown = progress(job.cluster_state, job.observed, 0.0).workers
     assert [worker.unreachable for worker in shown] == [(), (), ()]  # what was said in another view is over
     assert [worker.reached for worker in shown] == [(), (), (B,)]
 
@@ -899,15 +906,15 @@ def test_a_coordinator_without_its_log_is_told_once_and_when_it_votes_again():
     job.decides()
     job.refused = frozenset()
     job.decides(after=0.1)  # a new leader has not heard it yet
-    assert [event.kind for event in job.document.events].count("refused") == 1
-    assert job.document.refused == ("c2",)
+    assert [event.kind for event in job.cluster_state.events].count("refused") == 1
+    assert job.cluster_state.refused == ("c2",)
     job.unheard = frozenset({CoordinatorId("c2")})
     job.says(A).says(B).decides(after=2.0)
-    assert job.document.refused == ("c2",)
+    assert job.cluster_state.refused == ("c2",)
     job.unheard = frozenset()
     job.decides()
-    assert job.document.refused == ()
-    assert job.document.events[-1].text == "coordinator c2 has a vote again"
+    assert job.cluster_state.refused == ()
+    assert job.cluster_state.events[-1].text == "coordinator c2 has a vote again"
 
 
 @pytest.mark.parametrize("end", ["dies", "stopped"])
@@ -929,6 +936,6 @@ def test_a_place_that_is_given_up_is_cut_off_no_more():
     for _ in range(5):
         job.now += 0.5
         job.says(A, applied=Step(3), view=ViewNumber(1), opened=ViewNumber(1)).decides()
-    job.document = command(job.document, "scale", {"workers": "1"}, 1000.0)
+    job.cluster_state = command(job.cluster_state, "scale", {"workers": "1"}, 1000.0)
     job.decides()
     assert partitions(job)[-1][:2] == ("healed", "w1")

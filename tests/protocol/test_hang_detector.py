@@ -46,13 +46,13 @@ def same(status):
 
 
 def told(job):
-    return [e for e in job.document.events if e.kind == "stuck"]
+    return [e for e in job.cluster_state.events if e.kind == "stuck"]
 
 
 def test_who_is_waited_for_too_long_is_stuck():
     job = held_up()
-    assert not beats(job, A, B, C, seconds=PATIENCE_S - 0.5).document.stuck
-    (entry,) = beats(job, A, B, C, seconds=0.5).document.stuck
+    assert not beats(job, A, B, C, seconds=PATIENCE_S - 0.5).cluster_state.stuck
+    (entry,) = beats(job, A, B, C, seconds=0.5).cluster_state.stuck
     assert (entry.worker, entry.step, entry.shard, entry.replaced) == (B, 4, 1, False)
 
 
@@ -63,7 +63,7 @@ def test_the_event_waits_for_the_stacks_and_carries_them():
     (event,) = told(job)
     assert event.text == "w1.1 has hung in shard 1 of step 4 for 10 s, at train.py:33 in loss: the others wait for it"
     assert (event.worker, event.step, event.stacks) == (B, 4, FRAME.text)
-    assert job.document.stuck[0].frame == FRAME.frame
+    assert job.cluster_state.stuck[0].frame == FRAME.frame
     assert len(told(beats(job, A, B, C, seconds=30))) == 1
 
 
@@ -89,7 +89,7 @@ def test_only_the_newest_event_keeps_its_stacks_in_the_document():
     job = beats(held_up(), A, B, C, seconds=PATIENCE_S)
     job.reports(B, ProcessState.RUNNING, stacks=FRAME).decides()
     at(job, B, 3, Step(4), Shard(2))
-    assert not job.decides().document.stuck
+    assert not job.decides().cluster_state.stuck
     beats(job, A, B, C, seconds=PATIENCE_S)
     second = dataclasses.replace(FRAME, shard=Shard(2), text="Thread 2 ...")
     job.reports(B, ProcessState.RUNNING, stacks=second).decides()
@@ -116,10 +116,10 @@ def test_who_holds_the_interpreter_does_not_wait_whatever_it_has_said_last():
     job = running(A, B)
     at(job, A, 3, Step(4))
     at(job, B, 3, Step(4))
-    assert not beats(job.decides(), A, B, seconds=60).document.stuck
-    assert beats(job, A, seconds=PATIENCE_S).document.stuck[0].worker == B
+    assert not beats(job.decides(), A, B, seconds=60).cluster_state.stuck
+    assert beats(job, A, seconds=PATIENCE_S).cluster_state.stuck[0].worker == B
     job.says(B, **same(job.statuses[B].status))
-    assert not job.decides().document.stuck
+    assert not job.decides().cluster_state.stuck
 
 
 def test_who_is_frozen_is_not_stuck():
@@ -127,7 +127,7 @@ def test_who_is_frozen_is_not_stuck():
     at(job, A, 3, Step(4))
     at(job, B, 3, Step(4))
     job.reports(B, ProcessState.STOPPED)
-    assert not beats(job.decides(), A, seconds=1.5).document.stuck
+    assert not beats(job.decides(), A, seconds=1.5).cluster_state.stuck
     assert beats(job, A, seconds=1).view.cause is Cause.SILENCE
 
 
@@ -136,7 +136,7 @@ def test_between_steps_one_may_be_stuck_too():
     at(job, A, 3, Step(4))
     at(job, B, 3)
     beats(job.decides(), A, B, seconds=PATIENCE_S)
-    assert (job.document.stuck[0].worker, job.document.stuck[0].shard) == (B, None)
+    assert (job.cluster_state.stuck[0].worker, job.cluster_state.stuck[0].shard) == (B, None)
     assert "w1.1 has hung before step 4 for 10 s" in told(job.decides(after=STACKS_S))[0].text
 
 
@@ -145,7 +145,7 @@ def test_where_all_are_in_code_of_the_user_nobody_is_stuck():
     at(job, A, 3)
     at(job, B, 3, Step(4), Shard(0))
     at(job, C, 3, Step(4), Shard(1))
-    assert not beats(job.decides(), A, B, C, seconds=300).document.stuck
+    assert not beats(job.decides(), A, B, C, seconds=300).cluster_state.stuck
 
 
 def test_an_evaluation_may_take_one_twice_as_long_as_the_others():
@@ -155,8 +155,8 @@ def test_an_evaluation_may_take_one_twice_as_long_as_the_others():
     beats(job.decides(), A, B, seconds=60)
     at(job, A, 3, Step(4), Shard(0))
     at(job, A, 3, Step(4))
-    assert not beats(job.decides(), A, B, seconds=59).document.stuck
-    assert beats(job, A, B, seconds=1).document.stuck
+    assert not beats(job.decides(), A, B, seconds=59).cluster_state.stuck
+    assert beats(job, A, B, seconds=1).cluster_state.stuck
 
 
 def test_slow_steps_make_patient():
@@ -164,8 +164,8 @@ def test_slow_steps_make_patient():
     at(job, A, 3, Step(4), steps_per_s=0.5)
     at(job, B, 3, Step(4), Shard(1))
     patience = 2 * PATIENCE_STEPS
-    assert not beats(job.decides(), A, B, seconds=patience - 0.5).document.stuck
-    assert beats(job, A, B, seconds=0.5).document.stuck
+    assert not beats(job.decides(), A, B, seconds=patience - 0.5).cluster_state.stuck
+    assert beats(job, A, B, seconds=0.5).cluster_state.stuck
 
 
 def test_the_clock_starts_when_somebody_waits():
@@ -174,14 +174,14 @@ def test_the_clock_starts_when_somebody_waits():
     at(job, B, 3, Step(4), Shard(1))
     beats(job.decides(), A, B, seconds=8)
     at(job, A, 3, Step(4))
-    assert not beats(job.decides(), A, B, seconds=PATIENCE_S - 0.5).document.stuck
-    assert beats(job, A, B, seconds=0.5).document.stuck
+    assert not beats(job.decides(), A, B, seconds=PATIENCE_S - 0.5).cluster_state.stuck
+    assert beats(job, A, B, seconds=0.5).cluster_state.stuck
 
 
 @pytest.mark.parametrize("end", ["moves", "waits", "dies", "leaves"])
 def test_who_is_stuck_no_more_is_forgotten(end):
     job = beats(held_up(), A, B, C, seconds=PATIENCE_S)
-    assert job.document.stuck
+    assert job.cluster_state.stuck
     match end:
         case "moves":
             at(job, B, 3, Step(4), Shard(2))
@@ -191,37 +191,37 @@ def test_who_is_stuck_no_more_is_forgotten(end):
             job.dies(B)
         case "leaves":
             job.says(B, Phase.TRAINING, applied=Step(3), left=Step(3), view=ViewNumber(1))
-    assert not job.decides().document.stuck
+    assert not job.decides().cluster_state.stuck
 
 
 def test_nobody_is_judged_in_a_view_that_is_not_formed():
     job = held_up()
     job.dies(C).decides()
-    assert job.document.formed != job.view.number
-    assert not beats(job, A, B, seconds=60).document.stuck
+    assert job.cluster_state.formed != job.view.number
+    assert not beats(job, A, B, seconds=60).cluster_state.stuck
 
 
 def test_a_new_leader_remembers_who_is_stuck():
     job = beats(held_up(), A, B, C, seconds=PATIENCE_S)
     job.statuses, job.agents = {}, {}
-    assert job.decides().document.stuck
+    assert job.decides().cluster_state.stuck
 
 
 def test_the_option_says_how_long_and_that_the_worker_is_replaced():
     job = held_up(step_timeout_s=2.0)
-    (entry,) = beats(job, A, B, C, seconds=2).document.stuck
+    (entry,) = beats(job, A, B, C, seconds=2).cluster_state.stuck
     assert entry.replaced
     job.reports(B, ProcessState.RUNNING, stacks=FRAME).decides()
     assert told(job)[0].text.endswith("train.py:33 in loss: it is killed and replaced")
     job.dies(B, note=Note(Step(4), Shard(1))).decides()
     assert (job.view.cause, job.members) == (Cause.DEATH, (A, C))
-    assert [(d.worker, d.shard, d.stuck) for d in job.document.deaths] == [(B, 1, True)]
+    assert [(d.worker, d.shard, d.stuck) for d in job.cluster_state.deaths] == [(B, 1, True)]
 
 
 def test_the_stacks_are_told_even_if_the_death_is_heard_with_them():
     job = beats(held_up(step_timeout_s=2.0), A, B, C, seconds=2)
     job.dies(B, note=Note(Step(4), Shard(1)), stacks=FRAME).decides()
-    kinds = [e.kind for e in job.document.events]
+    kinds = [e.kind for e in job.cluster_state.events]
     assert kinds.index("stuck") < kinds.index("died")
     assert told(job)[0].stacks
 
@@ -232,7 +232,7 @@ def stuck_again(job, worker, *others):
         at(job, other, 3, Step(4))
     at(job, worker, 3, Step(4), Shard(1))
     beats(job.decides(), worker, *others, seconds=2)
-    assert [e.worker for e in job.document.stuck] == [worker]
+    assert [e.worker for e in job.cluster_state.stuck] == [worker]
     return job.dies(worker, note=Note(Step(4), Shard(1))).decides()
 
 
@@ -243,31 +243,34 @@ def test_three_that_are_stuck_on_one_shard_end_the_job():
         for other in others:
             at(job, other, 3, Step(4))
         job.decides()
-    assert not job.document.status.final
+    assert not job.cluster_state.status.final
     stuck_again(job, A, "w3.1")
-    assert job.document.status is JobStatus.FAILED
-    assert job.document.failure.kind == "poison"
-    assert job.document.failure.message.startswith("3 workers in a row (")
-    assert "hung or died in shard 1 of step 4" in job.document.failure.message
+    assert job.cluster_state.status is JobStatus.FAILED
+    assert job.cluster_state.failure.kind == "poison"
+    assert job.cluster_state.failure.message.startswith("3 workers in a row (")
+    assert "hung or died in shard 1 of step 4" in job.cluster_state.failure.message
 
 
 def test_the_last_holder_is_not_killed_but_ends_the_job_on_a_shard_that_held_up_another():
     job = stuck_again(running(A, B, step_timeout_s=2.0), B, A)
     at(job, A, 3, Step(4), Shard(0))
     beats(job.decides(), A, seconds=30)
-    assert not job.document.status.final
+    assert not job.cluster_state.status.final
     at(job, A, 3, Step(4), Shard(1))
     beats(job.decides(), A, seconds=1.5)
-    assert not job.document.status.final
+    assert not job.cluster_state.status.final
     beats(job, A, seconds=0.5)
-    assert job.document.status is JobStatus.FAILED
-    assert not job.document.stuck
-    assert "the last worker that has the state, hangs in shard 1 of step 4, as w1.1 did" in job.document.failure.message
+    assert job.cluster_state.status is JobStatus.FAILED
+    assert not job.cluster_state.stuck
+    assert (
+        "the last worker that has the state, hangs in shard 1 of step 4, as w1.1 did"
+        in job.cluster_state.failure.message
+    )
 
 
 def test_an_only_worker_is_never_called_stuck():
     job = running(A, step_timeout_s=2.0)
     at(job, A, 3, Step(4), Shard(1))
     beats(job.decides(), A, seconds=60)
-    assert not job.document.stuck
-    assert not job.document.status.final
+    assert not job.cluster_state.stuck
+    assert not job.cluster_state.status.final

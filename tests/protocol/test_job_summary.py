@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from orch_core.contracts.cluster_state import Document, Event, Failure, Finished, Training
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Finished, Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
@@ -16,7 +16,7 @@ SPEC = JobSpec(name="job", workers=2, seed=7, shards=6)
 def test_the_summary_of_a_finished_job_counts_samples_and_epochs():
     finished = Finished(26, "d", "abc", {"loss": float("nan")}, Training(3, 101, 12), cursor=Cursor(6, 3, samples=303))
     ended = (Event(120.0, "finished", ""),)
-    done = Document(SPEC, 100.0, finished=finished, restarts=2, leader_changes=1, events=ended, first_step_at=105.0)
+    done = ClusterState(SPEC, 100.0, finished=finished, restarts=2, leader_changes=1, events=ended, first_step_at=105.0)
     told = summarize(SPEC, done, Progress(), JobStatus.FINISHED, 100.0, 130.0)
     assert (told.steps, told.epochs, told.samples, told.fill) == (26, 3, 303, 0)
     assert (told.wall_s, told.first_step_s, told.steps_per_s) == (30.0, 5.0, round(25 / 15, 3))
@@ -34,7 +34,7 @@ def test_a_job_that_never_had_a_document_has_a_summary():
 
 def test_a_stopped_job_counts_whole_epochs():
     progress = Progress(step=10, training=Training(5, 24, 12), cursor=Cursor(6, 5, samples=120))
-    told = summarize(SPEC, Document(SPEC, 100.0), progress, JobStatus.STOPPED, 100.0, 101.0)
+    told = summarize(SPEC, ClusterState(SPEC, 100.0), progress, JobStatus.STOPPED, 100.0, 101.0)
     assert (told.steps, told.epochs, told.samples, told.fill) == (10, 5, 120, 0)
 
 

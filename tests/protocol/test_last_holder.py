@@ -1,7 +1,7 @@
 import pytest
 
-from orch_core.contracts.cluster_state import Cause, Document, LifeState, Place, View, ViewMember
-from orch_core.contracts.ids import JobName, Made, PlaceId, ViewNumber, WorkerId
+from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
+from orch_core.contracts.ids import GlobalStep, JobName, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.protocol.worker.last_holder import (
     LEADERLESS_S,
@@ -62,22 +62,22 @@ def test_a_worker_whose_successors_do_not_hold_the_state_saves_it_when_half_of_t
 @pytest.mark.parametrize(
     ("state", "pid", "expected"),
     [
-        (LifeState.STARTING, 7, True),
-        (LifeState.READY, 7, True),
-        (LifeState.STARTING, None, False),
-        (LifeState.GONE, 7, False),
+        (IncarnationState.STARTING, 7, True),
+        (IncarnationState.READY, 7, True),
+        (IncarnationState.STARTING, None, False),
+        (IncarnationState.GONE, 7, False),
     ],
 )
 def test_a_successor_is_a_process_that_waits_to_join(state, pid, expected):
-    other = Place(PlaceId("w1"), W1, state, pid=pid)
-    document = Document(
-        JobSpec(JobName("job")), 0.0, places=(Place(PlaceId("w0"), W0, LifeState.STARTING, pid=1), other)
+    other = Slot(SlotId("w1"), W1, state, pid=pid)
+    cluster_state = ClusterState(
+        JobSpec(JobName("job")), 0.0, places=(Slot(SlotId("w0"), W0, IncarnationState.STARTING, pid=1), other)
     )
-    assert has_successor(document, W0) is expected
+    assert has_successor(cluster_state, W0) is expected
 
 
 def told_to_end(grace_s=4.0):
-    view = View(ViewNumber(1), (ViewMember(W0, "w0:1"),), Cause.START, "", Made(0), 0.0)
+    view = View(ViewNumber(1), (ViewMember(W0, "w0:1"),), Cause.START, "", GlobalStep(0), 0.0)
     return LastHours(grace_s, told_at=TOLD_AT), Member(W0, shards=1, view=view)
 
 

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.cluster_state import Assignment, Cause, Document, LifeState, Place, View, ViewMember
-from orch_core.contracts.ids import AgentId, Step, Term, ViewNumber, place_and_life
+from orch_core.contracts.cluster_state import Assignment, Cause, ClusterState, IncarnationState, Slot, View, ViewMember
+from orch_core.contracts.ids import AgentId, Step, Term, ViewNumber, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_core.protocol.leader import log_recovery
-from orch_core.protocol.leader.decision import Heard, Observed, decide, first_document, next_run, took_over
+from orch_core.protocol.leader.decision import Heard, Observed, decide, initial_cluster_state, next_run, took_over
 from orch_core.protocol.leader.log_recovery import COLLECT_S, LATE_S, LISTEN_S, Memory, knows, mark
 
 A, B, C = "w0.1", "w1.1", "w2.1"
@@ -19,14 +19,14 @@ HOSTS = tuple(Assignment(f"w{i}", AgentId(f"host{i}"), 1) for i in range(3))
 
 def log(name, known=None, revisions=0):
     """A single coordinator starts with the log `known`, and commits some documents."""
-    document = took_over(known or first_document(SPEC, 1000.0), Term(1), 1000.0, name)
-    return replace(document, revision=document.revision + revisions)
+    cluster_state = took_over(known or initial_cluster_state(SPEC, 1000.0), Term(1), 1000.0, name)
+    return replace(cluster_state, revision=cluster_state.revision + revisions)
 
 
-def training(document, *workers, number=1):
+def training(cluster_state, *workers, number=1):
     view = View(ViewNumber(number), tuple(ViewMember(w, f"{w}:1") for w in workers), Cause.START, "", Step(0), 0.0)
-    places = tuple(Place(place_and_life(w)[0], w, LifeState.MEMBER) for w in workers)
-    return replace(document, views=(view,), formed=view.number, formed_members=workers, places=places)
+    places = tuple(Slot(slot_and_incarnation(w)[0], w, IncarnationState.MEMBER) for w in workers)
+    return replace(cluster_state, views=(view,), formed=view.number, formed_members=workers, places=places)
 
 
 def observed(now=0.0, dead=(), **views):
@@ -44,13 +44,13 @@ def recalled(*known, own=None, **more):
     return log_recovery.recall(own or log("new"), known, observed(**more), 1000.0, "recalled")
 
 
-def settled(document, seen, wall=1000.0):
+def settled(cluster_state, seen, wall=1000.0):
     """What the leader has committed when there is nothing more to write."""
     for _ in range(10):
-        decision = decide(document, seen, wall - 1000.0, wall)
-        if decision.document is None:
-            return document
-        document = decision.document
+        decision = decide(cluster_state, seen, wall - 1000.0, wall)
+        if decision.cluster_state is None:
+            return cluster_state
+        cluster_state = decision.cluster_state
     raise AssertionError("decide does not come to rest")
 
 
@@ -71,8 +71,8 @@ class TestWhoKnowsWhat:
         assert not knows(mark(restored), mark(log("one", revisions=4)))
 
     def test_where_there_are_several_coordinators_revisions_decide(self):
-        document = first_document(SPEC, 1000.0)
-        older, newer = (replace(document, revision=revision) for revision in (4, 5))
+        cluster_state = initial_cluster_state(SPEC, 1000.0)
+        older, newer = (replace(cluster_state, revision=revision) for revision in (4, 5))
         assert knows(mark(newer), mark(older))
         assert not knows(mark(older), mark(newer))
 
@@ -101,11 +101,11 @@ class TestMemory:
         memory.hear(A, training(log("one", revisions=5), A, B), own, 1.0)
         memory.hear(B, training(log("one", revisions=6), A), own, 1.5)
         assert memory.recall(own, observed(), 1.0 + COLLECT_S - 0.1, 1000.0, "x") is None
-        document = memory.recall(own, observed(), 1.0 + COLLECT_S, 1000.0, "x")
-        assert document is not None
-        assert document.view.workers == (A,)
-        assert knows(mark(document), mark(log("one", revisions=6)))
-        assert not memory.listens(document, observed(), 9.0)
+        cluster_state = memory.recall(own, observed(), 1.0 + COLLECT_S, 1000.0, "x")
+        assert cluster_state is not None
+        assert cluster_state.view.workers == (A,)
+        assert knows(mark(cluster_state), mark(log("one", revisions=6)))
+        assert not memory.listens(cluster_state, observed(), 9.0)
 
     def test_a_worker_of_another_job_changes_nothing(self):
         memory, own = Memory(alone=True), training(log("new"), A)
@@ -121,7 +121,7 @@ class TestMemory:
         assert memory.recall(own, observed(), 9.0, 2000.0, "x") is None
 
     def test_with_several_coordinators_nothing_is_ever_recalled(self):
-        memory, own = Memory(alone=False), first_document(SPEC, 1000.0)
+        memory, own = Memory(alone=False), initial_cluster_state(SPEC, 1000.0)
         memory.hear(A, training(replace(own, revision=9), A), own, 1.0)
         assert not memory.listens(own, observed(**{A: (9, 7)}), 0.0)
         assert memory.recall(own, observed(), 9.0, 1000.0, "x") is None
@@ -139,39 +139,39 @@ class TestGoingOn:
 
     def test_before_the_first_view_only_lives_could_be_used_twice(self):
         known = replace(log("one", revisions=2), assignments=HOSTS)
-        document = recalled(known)
-        assert knows(mark(document), mark(known))
-        assert min(assignment.life for assignment in document.assignments) > 100
-        assert (document.view, document.forgotten) == (None, None)
+        cluster_state = recalled(known)
+        assert knows(mark(cluster_state), mark(known))
+        assert min(assignment.life for assignment in cluster_state.assignments) > 100
+        assert (cluster_state.view, cluster_state.forgotten) == (None, None)
 
     def test_the_usual_rules_count_again_when_all_have_gone_over(self):
-        document = recalled(training(log("one"), A, B, C))
-        number = document.view.number
-        waiting = settled(document, observed(**{A: (number, 7), B: (number, 7), C: (1, 7)}))
+        cluster_state = recalled(training(log("one"), A, B, C))
+        number = cluster_state.view.number
+        waiting = settled(cluster_state, observed(**{A: (number, 7), B: (number, 7), C: (1, 7)}))
         assert waiting.forgotten is not None
-        together = settled(document, observed(**{A: (number, 7), B: (number, 7), C: (number, 7)}))
+        together = settled(cluster_state, observed(**{A: (number, 7), B: (number, 7), C: (number, 7)}))
         assert (together.forgotten, together.formed) == (None, number)
 
     def test_nobody_is_put_out_for_silence_but_named(self):
-        document = recalled(training(log("one"), A, B))
-        seen = observed(now=60.0, **{A: (document.view.number, 7)})
-        waiting = settled(document, seen, 1060.0)
-        assert waiting.view == document.view
+        cluster_state = recalled(training(log("one"), A, B))
+        seen = observed(now=60.0, **{A: (cluster_state.view.number, 7)})
+        waiting = settled(cluster_state, seen, 1060.0)
+        assert waiting.view == cluster_state.view
         assert "orch evict w1.1 --dead" in waiting.events[-1].text
-        assert settled(document, seen, 1000.0 + LATE_S - 1).events == document.events
+        assert settled(cluster_state, seen, 1000.0 + LATE_S - 1).events == cluster_state.events
 
     @pytest.mark.parametrize(("saw", "is_proof"), [(4, True), (5, False), (None, False)])
     def test_a_death_counts_if_it_is_known_that_the_worker_had_gone_nowhere(self, saw, is_proof):
-        document = recalled(training(log("one"), A, B, number=4))
-        after = settled(document, observed(dead=[(B, saw)], **{A: (document.view.number, 7)}))
+        cluster_state = recalled(training(log("one"), A, B, number=4))
+        after = settled(cluster_state, observed(dead=[(B, saw)], **{A: (cluster_state.view.number, 7)}))
         assert (after.view.workers == (A,)) is is_proof
         assert (B in after.dead) is is_proof
 
     def test_without_the_only_one_that_had_the_state_training_begins_anew(self):
-        document = recalled(replace(training(log("one"), A, B), formed=ViewNumber(0), formed_members=(A,)))
-        joined = WorkerStatus(B, 1, 1, "here", f"{B}:1", Phase.TRAINING, view=document.view.number)
+        cluster_state = recalled(replace(training(log("one"), A, B), formed=ViewNumber(0), formed_members=(A,)))
+        joined = WorkerStatus(B, 1, 1, "here", f"{B}:1", Phase.TRAINING, view=cluster_state.view.number)
         seen = observed(dead=[(A, 1)])
-        after = settled(document, replace(seen, workers={B: Heard(joined, 0.0, 0.0)}))
+        after = settled(cluster_state, replace(seen, workers={B: Heard(joined, 0.0, 0.0)}))
         assert (after.view.workers, after.view.fresh) == ((B,), True)
 
     def test_where_they_may_train_on_another_host_the_death_of_all_is_for_people(self):
@@ -197,4 +197,4 @@ class TestGoingOn:
 
 
 def test_a_document_of_an_earlier_release_opens():
-    assert Document(SPEC, 1000.0).lineage == ()
+    assert ClusterState(SPEC, 1000.0).lineage == ()

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_core.contracts.cluster_state import Cause, Document, Ending, LifeState, Place, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, ClusterState, Ending, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.protocol.sharding.shard_assignment import Position
@@ -13,7 +13,7 @@ from orch_core.protocol.worker.member import (
     EVICTED,
     FORMING_DEADLINE_S,
     CloseGroup,
-    DocumentSeen,
+    ClusterStateSeen,
     Ended,
     Exit,
     Fed,
@@ -104,7 +104,7 @@ def test_a_group_opens_when_all_hellos_are_in_and_the_own_is_out():
 def test_a_view_of_one_opens_at_once():
     member = Member(A, SHARDS)
     effects = fed(member, ViewSeen(view(1, A)), GroupClosed(START))
-    assert plan_in(effects).first_deal == ((0, 1, 2, 3),)
+    assert plan_in(effects).first_assignment == ((0, 1, 2, 3),)
 
 
 def test_a_peers_hello_brings_a_view_as_the_leader_does():
@@ -373,7 +373,7 @@ def test_all_members_compute_the_same_plan(said):
         assert plans == [None, None, None]
         return
     assert {replace(plan, me=A) for plan in plans} == {plans[0]}
-    carried = sorted(v for part in plans[0].first_deal for v in part)
+    carried = sorted(v for part in plans[0].first_assignment for v in part)
     assert carried == list(range(SHARDS))
     assert {plans[0].donor}.isdisjoint((*plans[0].behind, *plans[0].without_state))
 
@@ -483,27 +483,27 @@ def test_who_has_greeted_once_closes_at_once_from_then_on():
     assert kinds(fed(member, ViewSeen(view(3, A, C)))) == [CloseGroup]
 
 
-def document(present, *places, **more):
-    return DocumentSeen(Document(JobSpec("job"), 0.0, views=(present,), places=places, **more))
+def cluster_state(present, *places, **more):
+    return ClusterStateSeen(ClusterState(JobSpec("job"), 0.0, views=(present,), places=places, **more))
 
 
 def test_who_is_told_to_leave_by_the_document_that_leaves_it_out_is_not_evicted():
     member = opened()
-    leaving = Place("w0", A, LifeState.LEAVING)
-    assert fed(member, document(view(2, B), leaving)) == [SendStatus(), CloseGroup()]
-    assert fed(member, document(view(2, B), leaving, formed=ViewNumber(2)))[0].code == 0
+    leaving = Slot("w0", A, IncarnationState.LEAVING)
+    assert fed(member, cluster_state(view(2, B), leaving)) == [SendStatus(), CloseGroup()]
+    assert fed(member, cluster_state(view(2, B), leaving, formed=ViewNumber(2)))[0].code == 0
 
 
 def test_who_is_gone_in_a_document_ends_even_if_it_wanted_to_leave():
     for ending, code in ((Ending.LEFT, 0), (Ending.DIED, EVICTED)):
         member = opened()
         fed(member, Leave())
-        gone = Place("w0", A, LifeState.GONE, ended=ending, why="it was slow")
-        [end] = [effect for effect in fed(member, document(view(1, A, B), gone)) if isinstance(effect, Exit)]
+        gone = Slot("w0", A, IncarnationState.GONE, ended=ending, why="it was slow")
+        [end] = [effect for effect in fed(member, cluster_state(view(1, A, B), gone)) if isinstance(effect, Exit)]
         assert (end.code, end.reason) == (code, "w0.1 is not part of the job any more: it was slow")
 
 
 def test_who_has_read_an_older_checkpoint_than_there_is_gives_way_unless_it_is_a_member():
-    seen = replace(document(view(1, A, B)), is_outdated=True)
+    seen = replace(cluster_state(view(1, A, B)), is_outdated=True)
     assert fed(Member(C, SHARDS), seen)[-1].code == EVICTED
     assert fed(Member(A, SHARDS), seen) == [CloseGroup()]

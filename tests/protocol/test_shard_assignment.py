@@ -7,9 +7,9 @@ from orch_core.contracts.ids import Shard, Step, WorkerId
 from orch_core.protocol.sharding.shard_assignment import (
     SETTLED,
     SETTLED_MAX,
-    Deals,
     Move,
     Position,
+    ShardAssignments,
     begun,
     deal,
     fluid,
@@ -119,7 +119,7 @@ class TestDealsOfAView:
     @staticmethod
     def deals(first=None, members=(A, B)):
         even = deal(len(members), 4)
-        return Deals(members, Step(3), first or even, even, ())
+        return ShardAssignments(members, Step(3), first or even, even, ())
 
     def test_a_deal_changes_when_some_barriers_in_a_row_agree(self):
         deals = self.deals()

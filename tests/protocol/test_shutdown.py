@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.cluster_state import Cause, Document, Failure, Finished, Training, View
+from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training, View
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.protocol.agent.children import Intent
 from orch_core.protocol.agent.shutdown import COORDINATORLESS_S, FINAL_S, LEADERLESS_S, Closing
 
 GRACE_S = 9.0
 BROKEN = Failure("w0.1", "script", "it broke", at=100.0, exit_code=1)
-STARTS = Document(JobSpec("job"), 0.0)
+STARTS = ClusterState(JobSpec("job"), 0.0)
 TRAINS = replace(STARTS, views=(View(1, (), Cause.START, "", 0, 0.1),))
 FINISHED = replace(TRAINS, finished=Finished(5, "0", "0", {}, Training(1, 5, 1)))
 
@@ -69,12 +69,14 @@ def test_nobody_can_be_told_that_the_coordinators_have_failed():
     assert (job.reported, job.intent(TRAINS, 1.0)) == (None, Intent.END)
 
 
-@pytest.mark.parametrize(("document", "news", "fails_after"), [(STARTS, False, 0.0), (TRAINS, True, COORDINATORLESS_S)])
-def test_training_goes_on_without_coordinators_and_no_job_begins_without_them(document, news, fails_after):
+@pytest.mark.parametrize(
+    ("cluster_state", "news", "fails_after"), [(STARTS, False, 0.0), (TRAINS, True, COORDINATORLESS_S)]
+)
+def test_training_goes_on_without_coordinators_and_no_job_begins_without_them(cluster_state, news, fails_after):
     job = closing()
-    assert job.judge_coordinators(None, document, 0.0) == (False, False)
-    assert job.judge_coordinators(BROKEN, document, 1.0) == (news, not fails_after)
-    assert job.judge_coordinators(BROKEN, document, 1.0 + fails_after) == (False, True)
+    assert job.judge_coordinators(None, cluster_state, 0.0) == (False, False)
+    assert job.judge_coordinators(BROKEN, cluster_state, 1.0) == (news, not fails_after)
+    assert job.judge_coordinators(BROKEN, cluster_state, 1.0 + fails_after) == (False, True)
     assert job.judge_coordinators(BROKEN, FINISHED, 999.0) == (False, False)
 
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.cluster_state import Assignment, Cause, Document, LifeState, Place, View, ViewMember
-from orch_core.contracts.ids import AgentId, Made, PlaceId, ViewNumber, WorkerId, place_and_life
+from orch_core.contracts.cluster_state import Assignment, Cause, ClusterState, IncarnationState, Slot, View, ViewMember
+from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import AgentStatus, Offer, Phase, WorkerStatus
 from orch_core.protocol.leader.failure_detector import STALL_S, Heard, Observed
@@ -28,26 +28,26 @@ class Site:
     """A document and the agents of its job."""
 
     def __init__(self, workers: int = 2) -> None:
-        self.document = Document(job=JobSpec("job", workers=workers), started_at=0.0, wanted=workers)
+        self.cluster_state = ClusterState(job=JobSpec("job", workers=workers), started_at=0.0, wanted=workers)
         self.agents: dict[AgentId, Heard[AgentStatus]] = {}
         self.workers: dict[WorkerId, Heard[WorkerStatus]] = {}
         self.leading_since = 0.0
 
     def agent(self, name: str, workers: int = 1, *places: str, at: float = 0.0, coming: int = 0) -> "Site":
-        offer = Offer(workers, tuple(PlaceId(place) for place in places))
+        offer = Offer(workers, tuple(SlotId(place) for place in places))
         self.agents[AgentId(name)] = Heard(AgentStatus(AgentId(name), 1, name, offer=offer, coming=coming), at, 0.0)
         return self
 
-    def shows(self, worker: str, state: LifeState) -> "Site":
-        place = Place(place_and_life(WorkerId(worker))[0], WorkerId(worker), state)
-        others = tuple(p for p in self.document.places if p.id != place.id)
-        self.document = replace(self.document, places=(*others, place))
+    def shows(self, worker: str, state: IncarnationState) -> "Site":
+        place = Slot(slot_and_incarnation(WorkerId(worker))[0], WorkerId(worker), state)
+        others = tuple(p for p in self.cluster_state.places if p.id != place.id)
+        self.cluster_state = replace(self.cluster_state, places=(*others, place))
         return self
 
     def trains(self, *workers: str) -> "Site":
         members = tuple(ViewMember(WorkerId(worker), "") for worker in workers)
-        view = View(ViewNumber(2), members, Cause.DEATH, "", at_step=Made(1), at_s=1.0)
-        self.document = replace(self.document, views=(view,))
+        view = View(ViewNumber(2), members, Cause.DEATH, "", at_step=GlobalStep(1), at_s=1.0)
+        self.cluster_state = replace(self.cluster_state, views=(view,))
         return self
 
     def speaks(self, worker: str, at: float) -> "Site":
@@ -60,16 +60,16 @@ class Site:
         return Observed(self.workers, self.agents, self.leading_since)
 
     def assigned(self, now: float = 0.0, *, trained: bool = False) -> dict[str, tuple[str, int]]:
-        self.document, self.again = assign(self.document, self.observed, now, WALL, trained=trained)
-        return {a.place: (a.agent, a.life) for a in self.document.assignments}
+        self.cluster_state, self.again = assign(self.cluster_state, self.observed, now, WALL, trained=trained)
+        return {a.place: (a.agent, a.life) for a in self.cluster_state.assignments}
 
 
 def test_a_job_with_one_agent_has_no_assignments() -> None:
     site = Site()
     site.agents[AgentId("a")] = Heard(AgentStatus(AgentId("a"), 1, "a"), 0.0, 0.0)
-    before = site.document
+    before = site.cluster_state
     assert site.assigned() == {}
-    assert site.document == before
+    assert site.cluster_state == before
     assert site.again is None
 
 
@@ -88,8 +88,10 @@ def test_places_are_shared_out_host_by_host_and_use_all_hosts_alike() -> None:
 def test_a_place_is_filled_where_the_one_before_it_is() -> None:
     site = Site(4).agent("a", 2).agent("b", 2)
     assert hosts(site) == "aabb"
-    site.shows("w1.1", LifeState.GONE).shows("w3.1", LifeState.GONE)
-    site.document = replace(site.document, assignments=(site.document.assignments[0], site.document.assignments[2]))
+    site.shows("w1.1", IncarnationState.GONE).shows("w3.1", IncarnationState.GONE)
+    site.cluster_state = replace(
+        site.cluster_state, assignments=(site.cluster_state.assignments[0], site.cluster_state.assignments[2])
+    )
     assert hosts(site) == "aabb"
 
 
@@ -107,27 +109,27 @@ def test_nobody_gets_a_place_that_another_living_agent_fills() -> None:
     site = Site(1).agent("b")
     site.assigned()
     assert site.agent("a", 1, "w0").assigned() == {"w0": ("b", 1)}
-    found = conflict(site.document, AgentId("a"), (PlaceId("w0"),))
+    found = conflict(site.cluster_state, AgentId("a"), (SlotId("w0"),))
     assert found is not None
     assert found.agent == "b"
-    assert conflict(site.document, AgentId("b"), (PlaceId("w0"),)) is None
+    assert conflict(site.cluster_state, AgentId("b"), (SlotId("w0"),)) is None
 
 
 def test_the_next_life_is_allowed_when_the_last_one_is_gone() -> None:
     site = Site(1).agent("a")
     site.assigned()
-    assert site.shows("w0.1", LifeState.MEMBER).assigned() == {"w0": ("a", 1)}
-    assert site.shows("w0.1", LifeState.GONE).assigned() == {"w0": ("a", 2)}
+    assert site.shows("w0.1", IncarnationState.MEMBER).assigned() == {"w0": ("a", 1)}
+    assert site.shows("w0.1", IncarnationState.GONE).assigned() == {"w0": ("a", 2)}
     assert site.assigned() == {"w0": ("a", 2)}
 
 
-@pytest.mark.parametrize("state", [LifeState.MEMBER, LifeState.LEAVING])
-def test_a_lost_agent_keeps_the_place_of_a_member(state: LifeState) -> None:
+@pytest.mark.parametrize("state", [IncarnationState.MEMBER, IncarnationState.LEAVING])
+def test_a_lost_agent_keeps_the_place_of_a_member(state: IncarnationState) -> None:
     site = Site(1).agent("a").agent("b")
     site.assigned()
     site.shows("w0.1", state).agent("b", at=LATE)
     assert site.assigned(LATE) == {"w0": ("a", 1)}
-    assert site.shows("w0.1", LifeState.GONE).assigned(LATE) == {"w0": ("b", 2)}
+    assert site.shows("w0.1", IncarnationState.GONE).assigned(LATE) == {"w0": ("b", 2)}
 
 
 def test_a_lost_agent_loses_a_place_whose_worker_was_never_heard_of_and_its_number_is_skipped() -> None:
@@ -135,22 +137,22 @@ def test_a_lost_agent_loses_a_place_whose_worker_was_never_heard_of_and_its_numb
     site.assigned()
     assert site.agent("b", at=LATE).assigned(LOST_S) == {"w0": ("a", 1)}
     assert site.assigned(LATE) == {"w0": ("b", 2)}
-    assert is_superseded(WorkerId("w0.1"), site.document)
-    assert not is_superseded(WorkerId("w0.2"), site.document)
+    assert is_superseded(WorkerId("w0.1"), site.cluster_state)
+    assert not is_superseded(WorkerId("w0.2"), site.cluster_state)
 
 
 def test_who_is_no_member_yet_is_given_up_with_its_agent_when_it_is_silent_too() -> None:
     site = Site(1).agent("a").agent("b")
     site.assigned()
-    site.shows("w0.1", LifeState.READY).speaks("w0.1", at=2.0).agent("b", at=9.0)
+    site.shows("w0.1", IncarnationState.READY).speaks("w0.1", at=2.0).agent("b", at=9.0)
     assert site.assigned(2.0 + LOST_S) == {"w0": ("a", 1)}
     assert site.assigned(2.0 + LATE) == {"w0": ("b", 2)}
-    assert site.document.places[0].state is LifeState.GONE
+    assert site.cluster_state.places[0].state is IncarnationState.GONE
 
 
 def test_a_new_leader_gives_everybody_the_time_to_speak() -> None:
     site = Site(1).agent("b", at=20.0)
-    site.document = replace(site.document, assignments=(Assignment(PlaceId("w0"), AgentId("a"), 1),))
+    site.cluster_state = replace(site.cluster_state, assignments=(Assignment(SlotId("w0"), AgentId("a"), 1),))
     site.leading_since = 20.0
     assert site.assigned(20.0 + LOST_S) == {"w0": ("a", 1)}
     assert site.agent("b", at=24.0).assigned(20.0 + LATE) == {"w0": ("b", 2)}
@@ -159,17 +161,19 @@ def test_a_new_leader_gives_everybody_the_time_to_speak() -> None:
 def test_the_highest_place_makes_room_for_the_main_worker_whose_host_is_lost() -> None:
     site = Site(3).agent("a").agent("b").agent("c")
     assert site.assigned() == {"w0": ("a", 1), "w1": ("b", 1), "w2": ("c", 1)}
-    site.shows("w0.1", LifeState.GONE).shows("w1.1", LifeState.MEMBER).shows("w2.1", LifeState.MEMBER)
+    site.shows("w0.1", IncarnationState.GONE).shows("w1.1", IncarnationState.MEMBER).shows(
+        "w2.1", IncarnationState.MEMBER
+    )
     site.trains("w1.1", "w2.1")
     end = LATE + MAIN_S
     site.agent("b", at=LATE).agent("c", at=LATE).assigned(LATE)
-    assert site.document.draining == (), "another host may come"
+    assert site.cluster_state.draining == (), "another host may come"
     assert site.again == pytest.approx(LATE + LOST_S, abs=0.1)
     site.agent("b", at=end).agent("c", at=end)
     assert site.assigned(end)["w2"] == ("c", 1)
-    assert site.document.draining == ("w2.1",)
+    assert site.cluster_state.draining == ("w2.1",)
     assert site.assigned(end)["w0"] == ("a", 1), "it waits until that has left"
-    assert site.shows("w2.1", LifeState.GONE).assigned(end)["w0"] == ("c", 2)
+    assert site.shows("w2.1", IncarnationState.GONE).assigned(end)["w0"] == ("c", 2)
     assert site.assigned(end)["w0"] == ("c", 2)
     assert site.agent("d", at=end).assigned(end)["w2"] == ("d", 3), "its place is still wanted"
 
@@ -182,50 +186,50 @@ def lost_main(workers: int = 3) -> Site:
     site.assigned()
     others = [f"w{i}.1" for i in range(1, workers)]
     for worker in others:
-        site.shows(worker, LifeState.MEMBER)
+        site.shows(worker, IncarnationState.MEMBER)
     for name in "bc"[: workers - 1]:
         site.agent(name, at=LATE + MAIN_S)
-    return site.shows("w0.1", LifeState.GONE).trains(*others)
+    return site.shows("w0.1", IncarnationState.GONE).trains(*others)
 
 
 def test_nobody_makes_room_while_another_host_is_on_its_way() -> None:
     site = lost_main().agent("launcher", 0, at=LATE + MAIN_S, coming=1)
     site.assigned(LATE + MAIN_S)
-    assert site.document.draining == ()
+    assert site.cluster_state.draining == ()
     assert hosts(site.agent("d", at=LATE + MAIN_S), LATE + MAIN_S) == "dbc"
 
 
 def test_when_training_is_over_nobody_is_held_up_by_making_room() -> None:
     site = lost_main().agent("launcher", 0, at=LATE + MAIN_S, coming=1)
-    assert can_make_room(site.document, site.observed, LATE + MAIN_S)
+    assert can_make_room(site.cluster_state, site.observed, LATE + MAIN_S)
     site.assigned(LATE + MAIN_S, trained=True)
-    assert site.document.draining == ("w2.1",)
+    assert site.cluster_state.draining == ("w2.1",)
 
 
 def test_the_last_member_is_not_asked_to_make_room() -> None:
     site = lost_main(2)
-    assert not can_make_room(site.document, site.observed, LATE + MAIN_S)
+    assert not can_make_room(site.cluster_state, site.observed, LATE + MAIN_S)
     site.assigned(LATE + MAIN_S)
-    assert site.document.draining == ()
+    assert site.cluster_state.draining == ()
 
 
 def test_workers_without_a_host_are_counted() -> None:
     site = Site(3)
-    assert unhosted(site.document, site.observed, 0.0) == 3
+    assert unhosted(site.cluster_state, site.observed, 0.0) == 3
     site.agent("a", 2).assigned()
-    assert unhosted(site.document, site.observed, 0.0) == 1
-    site.agent("b", at=LATE).shows("w0.1", LifeState.GONE).shows("w1.1", LifeState.MEMBER).assigned(LATE)
-    assert unhosted(site.document, site.observed, LATE) == 1, "one may live"
+    assert unhosted(site.cluster_state, site.observed, 0.0) == 1
+    site.agent("b", at=LATE).shows("w0.1", IncarnationState.GONE).shows("w1.1", IncarnationState.MEMBER).assigned(LATE)
+    assert unhosted(site.cluster_state, site.observed, LATE) == 1, "one may live"
     site.agents[AgentId("x")] = Heard(AgentStatus(AgentId("x"), 1, "x"), 0.0, 0.0)
-    assert unhosted(site.document, site.observed, LATE) == 0, "that is the only agent"
+    assert unhosted(site.cluster_state, site.observed, LATE) == 0, "that is the only agent"
 
 
 def test_nobody_makes_room_for_another_worker_than_the_main_one() -> None:
     site = Site(2).agent("a").agent("b")
     site.assigned()
-    site.shows("w0.1", LifeState.MEMBER).shows("w1.1", LifeState.GONE).agent("a", at=LATE)
+    site.shows("w0.1", IncarnationState.MEMBER).shows("w1.1", IncarnationState.GONE).agent("a", at=LATE)
     site.assigned(LATE)
-    assert site.document.draining == ()
+    assert site.cluster_state.draining == ()
 
 
 def test_it_looks_again_when_an_agent_may_be_lost() -> None:
@@ -237,7 +241,7 @@ def test_it_looks_again_when_an_agent_may_be_lost() -> None:
 def test_an_agent_that_goes_gives_its_places_back_as_they_are_left() -> None:
     site = Site(2).agent("a", 2)
     site.assigned()
-    site.shows("w0.1", LifeState.GONE).shows("w1.1", LifeState.MEMBER).agent("a", 0).agent("b", 2)
+    site.shows("w0.1", IncarnationState.GONE).shows("w1.1", IncarnationState.MEMBER).agent("a", 0).agent("b", 2)
     assert site.assigned() == {"w0": ("b", 2), "w1": ("a", 1)}
 
 
@@ -245,14 +249,14 @@ def test_an_agent_that_is_lost_for_long_is_forgotten_unless_it_has_a_place() -> 
     site = Site(1).agent("a").agent("b")
     site.assigned()
     observed = Observed(site.workers, site.agents, 0.0)
-    assert list(forgotten(site.document, observed, LATE)) == []
-    assert list(forgotten(site.document, observed, STALL_S + LATE)) == ["b"]
+    assert list(forgotten(site.cluster_state, observed, LATE)) == []
+    assert list(forgotten(site.cluster_state, observed, STALL_S + LATE)) == ["b"]
 
 
 def test_a_place_that_is_wanted_again_finds_its_agent_full() -> None:
     site = Site(1).agent("a", 1).agent("b", 1)
-    two = (Assignment(PlaceId("w0"), AgentId("a"), 1), Assignment(PlaceId("w1"), AgentId("a"), 3))
-    site.document = replace(site.document, assignments=two)
+    two = (Assignment(SlotId("w0"), AgentId("a"), 1), Assignment(SlotId("w1"), AgentId("a"), 3))
+    site.cluster_state = replace(site.cluster_state, assignments=two)
     assert site.assigned() == {"w0": ("a", 1), "w1": ("a", 3)}
-    site.document = replace(site.document, wanted=2)
+    site.cluster_state = replace(site.cluster_state, wanted=2)
     assert site.assigned() == {"w0": ("a", 1), "w1": ("b", 4)}

@@ -270,39 +270,39 @@ class TestAFollower:
         steps.apply_beside(Step(step), (1, 1), stop=False, now=now)
         steps.begin()
 
-    def test_applies_what_arrives_and_rehearses_one_pass(self, follower):
-        self.follow(follower, 4, first=True)
-        self.follow(follower, 5)
-        assert follower.position == Position(Step(5), shards=8)
+    def test_applies_what_arrives_and_rehearses_one_pass(self, joiner):
+        self.follow(joiner, 4, first=True)
+        self.follow(joiner, 5)
+        assert joiner.position == Position(Step(5), shards=8)
 
-    def test_says_what_it_has_received_and_takes_no_plan_before_that_is_applied(self, follower):
+    def test_says_what_it_has_received_and_takes_no_plan_before_that_is_applied(self, joiner):
         for step in (4, 5):
-            follower.arrive_results(Step(step), "results")
-        said = follower.close()
+            joiner.arrive_results(Step(step), "results")
+        said = joiner.close()
         assert said == Position(Step(5))
-        assert not follower.arrive_results(Step(6), "results")
-        follower.offer(plan({ME: said, OTHER: Position(Step(5))}))
-        assert follower.next(0.0) == Open(Step(4), "results")
+        assert not joiner.arrive_results(Step(6), "results")
+        joiner.offer(plan({ME: said, OTHER: Position(Step(5))}))
+        assert joiner.next(0.0) == Open(Step(4), "results")
 
-    def test_is_level_when_it_has_applied_a_step_and_nothing_is_on_its_way(self, follower):
-        assert not follower.level
-        follower.expect(Step(5))
-        self.follow(follower, 4, first=True)
-        follower.next(0.0)
-        assert not follower.level, "members would wait for the rest of step 5"
-        self.follow(follower, 5)
-        follower.next(0.0)
-        assert follower.level
+    def test_is_level_when_it_has_applied_a_step_and_nothing_is_on_its_way(self, joiner):
+        assert not joiner.level
+        joiner.expect(Step(5))
+        self.follow(joiner, 4, first=True)
+        joiner.next(0.0)
+        assert not joiner.level, "members would wait for the rest of step 5"
+        self.follow(joiner, 5)
+        joiner.next(0.0)
+        assert joiner.level
 
     @pytest.mark.parametrize("behind", [1, 2])
-    def test_may_have_one_step_on_its_way_after_a_while_and_no_more(self, follower, behind):
-        follower.expect(Step(4 + behind))
-        self.follow(follower, 4, first=True)
-        follower.next(APPROACH_S)
-        assert follower.level is (behind == 1)
+    def test_may_have_one_step_on_its_way_after_a_while_and_no_more(self, joiner, behind):
+        joiner.expect(Step(4 + behind))
+        self.follow(joiner, 4, first=True)
+        joiner.next(APPROACH_S)
+        assert joiner.level is (behind == 1)
 
-    def test_waits_for_the_end_when_it_is_through(self, follower):
-        follower.leave_loops("steps")
-        assert follower.next(0.0) == Wait()
-        follower.ended = True
-        assert follower.next(0.0) == End()
+    def test_waits_for_the_end_when_it_is_through(self, joiner):
+        joiner.leave_loops("steps")
+        assert joiner.next(0.0) == Wait()
+        joiner.ended = True
+        assert joiner.next(0.0) == End()

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.cluster_state import Cause, Document, Finished, Training, View
+from orch_core.contracts.cluster_state import Cause, ClusterState, Finished, Training, View
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Progress
@@ -14,25 +14,25 @@ SPEC = JobSpec(name="job")
 TRAINING = Training(epochs=10, samples=1000, batch_size=10)  # 1000 steps
 
 
-def document(*, at_step=0, at_s=0.0):
+def cluster_state(*, at_step=0, at_s=0.0):
     view = View(1, (), Cause.START, "", at_step=at_step, at_s=at_s)
-    return Document(SPEC, started_at=100.0, first_step_at=110.0, views=(view,))
+    return ClusterState(SPEC, started_at=100.0, first_step_at=110.0, views=(view,))
 
 
 def test_what_a_view_has_taken_for_its_steps_the_rest_takes_too():
     progress = Progress(step=200, training=TRAINING, steps_per_s=99.0)
-    assert remaining_s(document(), progress, 130.0) == 80.0
+    assert remaining_s(cluster_state(), progress, 130.0) == 80.0
 
 
 def test_only_the_present_view_counts_and_so_do_evaluations():
     """It began with step 200 at 200 s. Since then 100 steps and 100 evaluations took 50 s."""
     progress = Progress(step=300, training=TRAINING, cursor=Cursor(1, evaluations=300))
-    assert remaining_s(document(at_step=200, at_s=200.0), progress, 350.0) == 350.0
+    assert remaining_s(cluster_state(at_step=200, at_s=200.0), progress, 350.0) == 350.0
 
 
 def test_at_the_beginning_of_a_view_the_newest_steps_say_how_fast_it_is():
     progress = Progress(step=200, training=TRAINING, steps_per_s=4.0)
-    assert remaining_s(document(at_step=190, at_s=20.0), progress, 121.0) == 200.0
+    assert remaining_s(cluster_state(at_step=190, at_s=20.0), progress, 121.0) == 200.0
 
 
 @pytest.mark.parametrize(
@@ -40,9 +40,9 @@ def test_at_the_beginning_of_a_view_the_newest_steps_say_how_fast_it_is():
     [Progress(), Progress(step=200, steps_per_s=4.0), Progress(step=200, training=replace(TRAINING, regular=False))],
 )
 def test_nobody_guesses_where_the_number_of_steps_is_not_known(progress):
-    assert remaining_s(document(), progress, 130.0) is None
+    assert remaining_s(cluster_state(), progress, 130.0) is None
 
 
 def test_a_training_that_has_ended_takes_no_time():
-    ended = replace(document(), finished=Finished(1000, "", "", {}, TRAINING))
+    ended = replace(cluster_state(), finished=Finished(1000, "", "", {}, TRAINING))
     assert remaining_s(ended, Progress(step=1000, training=TRAINING, steps_per_s=4.0), 130.0) is None

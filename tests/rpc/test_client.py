@@ -124,12 +124,12 @@ def test_a_command_finds_the_leader_and_is_committed_when_it_returns() -> None:
         async with ControlPlane() as plane:
             await plane.elect("c2")
             done = await asyncio.to_thread(client.command, plane.addresses, plane.token, "stop", {})
-            document = plane.coordinators["c2"].board.document
-            assert document is not None
-            assert document.stop == "stopped"
-            assert done.revision <= document.revision
+            cluster_state = plane.coordinators["c2"].board.cluster_state
+            assert cluster_state is not None
+            assert cluster_state.stop == "stopped"
+            assert done.revision <= cluster_state.revision
             again = await asyncio.to_thread(client.command, plane.addresses, plane.token, "stop", {})
-            assert again.revision == document.revision  # nothing to change, nothing to commit
+            assert again.revision == cluster_state.revision  # nothing to change, nothing to commit
 
     asyncio.run(scenario())
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import JobName, Term, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
@@ -36,7 +36,7 @@ async def first(stream: LeaderStream, wanted: Callable[[wire.Update], bool]) -> 
 
 
 def has_document(update: wire.Update) -> bool:
-    return update.document is not None
+    return update.cluster_state is not None
 
 
 class Scripted(control_pb2_grpc.CoordinatorServicer):
@@ -80,9 +80,9 @@ def test_a_worker_is_heard_by_whoever_leads() -> None:
             stream.send(worker_status("w0.1", phase=Phase.READY))
             update = await first(stream, lambda u: has_document(u) and u.revision > 1)
             assert stream.leader == plane.address("c2")
-            document = codec.decode(Document, update.document or b"")
-            assert document.view is not None
-            assert document.view.workers == ("w0.1",)
+            cluster_state = codec.decode(ClusterState, update.cluster_state or b"")
+            assert cluster_state.view is not None
+            assert cluster_state.view.workers == ("w0.1",)
 
     asyncio.run(scenario())
 
@@ -197,7 +197,7 @@ def test_a_document_that_is_older_than_the_last_one_is_dropped_in_one_line(caplo
             seen = []
             while not seen or seen[-1].progress is None:
                 seen.append(await first(stream, lambda _: True))
-            assert [update.document for update in seen if update.document] == [b"new"]
+            assert [update.cluster_state for update in seen if update.cluster_state] == [b"new"]
             assert stream.has_forgotten
 
     with caplog.at_level(logging.INFO):
@@ -206,25 +206,25 @@ def test_a_document_that_is_older_than_the_last_one_is_dropped_in_one_line(caplo
 
 
 def test_a_leader_that_has_lost_its_log_is_sent_the_newest_document() -> None:
-    heard: list[wire.Status | Document] = []
-    known = codec.encode(Document(JobSpec(JobName("test")), 1000.0, revision=7))
+    heard: list[wire.Status | ClusterState] = []
+    known = codec.encode(ClusterState(JobSpec(JobName("test")), 1000.0, revision=7))
 
     async def talk(requests: Any) -> AsyncIterator[wire.Update]:
         yield wire.Update(known, None, Term(1), 7, (("one", 0),))
         yield wire.Update(b"of a new log", None, Term(1), 1, (("two", 0),))
         async for message in requests:
             heard.append(wire.unpack_status(message))
-            if isinstance(heard[-1], Document):
+            if isinstance(heard[-1], ClusterState):
                 yield wire.Update(b"with both", None, Term(1), 8, (("one", 7), ("two", 0)))
 
     async def scenario() -> None:
         async with serving(Scripted(talk)) as address, LeaderStream([address], TOKEN, "w0.1") as stream:
             stream.send(worker_status("w0.1"))
-            await first(stream, lambda update: update.document == b"with both")
+            await first(stream, lambda update: update.cluster_state == b"with both")
             assert not stream.has_forgotten
 
     asyncio.run(scenario())
-    assert [document.revision for document in heard if isinstance(document, Document)] == [7]
+    assert [cluster_state.revision for cluster_state in heard if isinstance(cluster_state, ClusterState)] == [7]
 
 
 def test_a_replica_that_never_answers_holds_nobody_up() -> None:
@@ -258,8 +258,8 @@ def test_a_leader_that_says_nothing_any_more_is_left_for_the_others(monkeypatch:
     async def scenario() -> None:
         async with serving(Scripted(frozen)) as old, serving(Scripted(lively)) as new:
             async with LeaderStream([old, new], TOKEN, "w0.1") as stream:
-                await first(stream, lambda u: u.document == b"of the frozen one")
-                await first(stream, lambda u: u.document == b"of the next one")
+                await first(stream, lambda u: u.cluster_state == b"of the frozen one")
+                await first(stream, lambda u: u.cluster_state == b"of the next one")
 
     asyncio.run(scenario())
 
@@ -307,8 +307,8 @@ def test_a_wrong_token_is_never_let_in_and_leaves_a_line_on_the_other_side(caplo
                     await until(lambda: "token-refused" in caplog.text)
                     assert stream.leader is None
             board = plane.coordinators["c0"].board
-            assert board.document is not None
-            assert board.document.places == ()
+            assert board.cluster_state is not None
+            assert board.cluster_state.places == ()
 
     asyncio.run(scenario())
     assert "guessed" not in caplog.text
@@ -339,8 +339,8 @@ def test_workers_get_the_document_without_its_history() -> None:
                 async with LeaderStream(plane.addresses, plane.token, "a0") as agent:
                     short = await first(worker, lambda u: u.revision >= 2)
                     long = await first(agent, lambda u: u.revision >= 2)
-        of_worker = codec.decode(Document, short.document or b"")
-        of_agent = codec.decode(Document, long.document or b"")
+        of_worker = codec.decode(ClusterState, short.cluster_state or b"")
+        of_agent = codec.decode(ClusterState, long.cluster_state or b"")
         assert of_worker.view == of_agent.view
         assert of_agent.events
         assert not of_worker.events

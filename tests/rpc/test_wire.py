@@ -3,7 +3,7 @@
 import pytest
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import AgentId, JobName, Term, WorkerId
 from orch_core.contracts.job import JobSpec
@@ -34,8 +34,8 @@ def test_an_update_survives_the_wire(update: wire.Update) -> None:
 
 
 def test_a_document_goes_up_as_it_came_down() -> None:
-    document = Document(JobSpec(JobName("test")), 1000.0, revision=7, lineage=(("one", 0),))
-    assert wire.unpack_status(wire.pack_document(codec.encode(document))) == document
+    cluster_state = ClusterState(JobSpec(JobName("test")), 1000.0, revision=7, lineage=(("one", 0),))
+    assert wire.unpack_status(wire.pack_cluster_state(codec.encode(cluster_state))) == cluster_state
 
 
 def test_a_follower_redirects_even_if_it_knows_of_no_leader() -> None:

@@ -53,7 +53,7 @@ def _outcome(simulation: Simulation) -> Outcome:
         return simulation.run()
     except Violation as violation:
         return simulation.outcome(str(violation))
-    except Exception:  # noqa: BLE001 - a crash of the model is a finding, too: report it with its seed
+    except Exception:
         return simulation.outcome(f"seed {simulation.seed}: {traceback.format_exc(limit=-3)}")
 
 

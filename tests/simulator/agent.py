@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from orch_core.agent.report.status import LastWords, Reporter
-from orch_core.contracts.ids import AgentId, Made, WorkerId
+from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId
 from orch_core.contracts.status import Offer
 from orch_core.protocol.agent import children
 from orch_core.protocol.agent.shutdown import Closing
@@ -40,7 +40,7 @@ class Agent(Client):
     def is_over(self) -> bool:
         """It was told to end, and has."""
         busy = any(process.alive for process in self.processes.values())
-        return self.closing.is_asked and self.closing.is_over(self.document, self.world.now, busy=busy)
+        return self.closing.is_asked and self.closing.is_over(self.cluster_state, self.world.now, busy=busy)
 
     def sigterm(self) -> None:
         """One of several leaves with its workers. The only one ends the job, and is killed after its grace."""
@@ -86,7 +86,7 @@ class Agent(Client):
 
     def report(self) -> None:
         processes = [replace(p, stopped=self._by_pid[p.pid].is_stopped) for p in self.processes.values()]
-        self.tell(self.reporter.status(processes, self.document, None, self.stop))
+        self.tell(self.reporter.status(processes, self.cluster_state, None, self.stop))
 
     def _heartbeat(self) -> None:
         self.report()
@@ -95,15 +95,17 @@ class Agent(Client):
 
     def _look(self) -> None:
         now = self.world.now
-        self.processes = {p.worker: p for p in children.observe(self.processes.values(), self.document, Made(0), now)}
+        self.processes = {
+            p.worker: p for p in children.observe(self.processes.values(), self.cluster_state, GlobalStep(0), now)
+        }
         if self.uplink is not None:
             self.closing.led_at = now
         verdict = children.reconcile(
-            self.document,
+            self.cluster_state,
             self.simulation.spec,
             list(self.processes.values()),
             now,
-            self.closing.intent(self.document, now),
+            self.closing.intent(self.cluster_state, now),
             self.heard_at,
             None if self.reporter.offer is None else self.reporter.agent,
             self.closing.until,
@@ -120,8 +122,8 @@ class Agent(Client):
 
     def _kill_the_stuck(self) -> None:
         """A real agent takes their stacks first, which takes no time here."""
-        assert self.document is not None
-        for entry in self.document.stuck:
+        assert self.cluster_state is not None
+        for entry in self.cluster_state.stuck:
             process = self.processes.get(entry.worker)
             if entry.replaced and process is not None and process.alive:
                 self.world.say(f"{NAME} kills {entry.worker}, which is stuck")

@@ -7,11 +7,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from orch_core.contracts.cluster_state import Cause, Document, Finished, LifeState, View
-from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, place_and_life
+from orch_core.contracts.cluster_state import Cause, ClusterState, Finished, IncarnationState, View
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Phase
-from orch_core.protocol.sharding.shard_assignment import IN_A_ROW, Deal, Position
+from orch_core.protocol.sharding.shard_assignment import IN_A_ROW, Position, ShardAssignment
 from orch_core.protocol.worker.member import Hello, Plan
 from tests.simulator.bits import Results
 from tests.simulator.course import STEP
@@ -40,7 +40,7 @@ class Checks:
         self.outlived = False  # a view has gone on without any member of the formed one
         self.forgotten_steps = 0  # by a single coordinator, when nobody could tell it of them
         self.rested = 0  # workers that ran the rest of the script
-        self.cut_anew = False  # batches, by an order
+        self.reshard = False  # batches, by an order
         self.finished: Finished | None = None  # the newest end that was committed, even if its log is lost
 
     def _begin(self) -> None:
@@ -48,17 +48,17 @@ class Checks:
         self.views: dict[ViewNumber, View] = {}
         self.plans: dict[ViewNumber, Plan] = {}
         self.hellos: dict[tuple[ViewNumber, WorkerId], Hello] = {}
-        self.changed: dict[ViewNumber, tuple[Step, Deal]] = {}  # since when each view has its deal
-        self.deals: dict[tuple[ViewNumber, Step], Deal] = {}
+        self.changed: dict[ViewNumber, tuple[Step, ShardAssignment]] = {}  # since when each view has its deal
+        self.deals: dict[tuple[ViewNumber, Step], ShardAssignment] = {}
         self.furthest = BEFORE_FIRST_STEP  # applied by anybody since the last counted restart
         self.lost_steps = 0
 
     # the document
 
-    def committed(self, old: Document | None, new: Document) -> None:
+    def committed(self, old: ClusterState | None, new: ClusterState) -> None:
         for event in new.events[len(new.events) - new.events_total + (old.events_total if old is not None else 0) :]:
             self.simulation.world.say(f"document {new.revision}: {event.kind}: {event.text}")
-        self.cut_anew = self.cut_anew or new.cut is not None
+        self.reshard = self.reshard or new.cut is not None
         if new.finished is not None or (old is not None and old.finished is not None):
             self.finished = new.finished
         dead = [w for w in new.dead if w in self.simulation.workers and self.simulation.workers[w].alive]
@@ -108,9 +108,9 @@ class Checks:
         self.forgotten_steps += self.lost_steps + self.furthest - BEFORE_FIRST_STEP
         self._begin()
 
-    def _members(self, old: Document, after: View) -> None:
+    def _members(self, old: ClusterState, after: View) -> None:
         before = old.view.workers if old.view is not None else ()
-        places = [place_and_life(w)[0] for w in after.workers]
+        places = [slot_and_incarnation(w)[0] for w in after.workers]
         hold(len(set(places)) == len(places), f"one life of each place: {after.workers}")
         hold(bool(after.workers), "a view has members")
         for worker in self.left & set(after.workers):
@@ -120,16 +120,16 @@ class Checks:
                 self.left.add(worker)
                 self._blamed(worker, old, after)
 
-    def _returns(self, worker: WorkerId, old: Document, after: View) -> None:
+    def _returns(self, worker: WorkerId, old: ClusterState, after: View) -> None:
         """A worker that has left a view never returns, unless it has not exited yet and no other one seems to have a
         state, or all of it. Whether its state is too old to be used shows when the hellos are in: see `opened`."""
         hold(after.fresh or bool(self.simulation.swarm.owners), f"{worker} returns, and that is no restart")
-        on_its_way = any(p.worker == worker and p.state is LifeState.LEAVING for p in old.places)
+        on_its_way = any(p.worker == worker and p.state is IncarnationState.LEAVING for p in old.places)
         hold(on_its_way, f"{worker} returns, and was not on its way")
         self.left.discard(worker)
         self.returned.add(worker)
 
-    def _blamed(self, worker: WorkerId, old: Document, after: View) -> None:
+    def _blamed(self, worker: WorkerId, old: ClusterState, after: View) -> None:
         process = self.simulation.workers[worker]
         fair = not process.alive or process.member.leaving or self.simulation.was_faulty(process.host)
         others = [self.simulation.workers[w] for w in after.workers]
@@ -138,7 +138,7 @@ class Checks:
         fair = fair or (old.begins_anew and any(self.simulation.was_faulty(other.host) for other in others))
         hold(fair, f"nobody is blamed without a reason, and {worker} was: {after.reason}")
 
-    def _keeps(self, old: Document, before: View, after: View) -> None:
+    def _keeps(self, old: ClusterState, before: View, after: View) -> None:
         formed = set(old.formed_members)
         if formed & set(after.workers):
             back = formed & set(after.workers) - set(before.workers)
@@ -155,7 +155,7 @@ class Checks:
         hold(after.fresh or any(stands[w] is not None for w in after.workers), "a view without a state is fresh")
         hold(not after.fresh or after.cause is Cause.RESTART, "a fresh view is a counted restart")
 
-    def _finished(self, new: Document) -> None:
+    def _finished(self, new: ClusterState) -> None:
         assert new.finished is not None
         assert new.view is not None
         assert new.finished.cursor is not None
@@ -173,7 +173,7 @@ class Checks:
             hold(steps == there, f"a job that ended once ends there again: {there}, not {steps}")
         hold(steps <= swarm.steps, f"the job has {swarm.steps} steps, and ended after {steps}")
 
-    def _taken_back(self, old: Document) -> None:
+    def _taken_back(self, old: ClusterState) -> None:
         assert old.view is not None
         through = [w for w in old.view.workers if self.simulation.workers[w].exit_code == 0]
         hold(not through, f"an end is not taken back once {through} went through all of the script")
@@ -190,15 +190,15 @@ class Checks:
         world, number = self.simulation.world, plan.view.number
         world.say(
             f"{worker.name} opens view {number} at step {plan.step}: donor {plan.donor}, behind {plan.behind}, "
-            f"without state {plan.without_state}, deal {plan.first_deal}"
+            f"without state {plan.without_state}, deal {plan.first_assignment}"
         ) if world.trace is not None else None
         first = number not in self.plans
         theirs = replace(self.plans.setdefault(number, plan), me=plan.me, returns=plan.returns)
         hold(theirs == plan, f"all members of view {number} have one plan")
         if not first:
             return
-        self._dealt(plan.first_deal, plan)
-        self._dealt(plan.next_deal, plan)
+        self._dealt(plan.first_assignment, plan)
+        self._dealt(plan.next_assignment, plan)
         said = {w: self.hellos[number, w].position for w in plan.view.workers}
         applied = {p.applied for p in said.values() if p.applied is not None}
         if plan.view.fresh and plan.step == 0:
@@ -208,8 +208,8 @@ class Checks:
         members = [self.simulation.workers[w].member for w in plan.view.workers]
         if plan.view.fresh and not any(member.returns or member.has_followed for member in members):
             self._remembers(plan)
-        document = self.simulation.register.document
-        anew = plan.view.fresh or (document is not None and document.loses_steps)
+        cluster_state = self.simulation.register.cluster_state
+        anew = plan.view.fresh or (cluster_state is not None and cluster_state.loses_steps)
         self.outlived = self.outlived or anew
         if anew and number == max(self.plans):  # one that slept may open an old view, and goes at once
             course = self.simulation.course
@@ -225,8 +225,8 @@ class Checks:
 
     def _remembers(self, plan: Plan) -> None:
         """Training begins with the newest checkpoint that a member can read, also if no leader has heard of it."""
-        document = self.simulation.register.document
-        if document is None or document.finished is not None or not document.checkpoints:
+        cluster_state = self.simulation.register.cluster_state
+        if cluster_state is None or cluster_state.finished is not None or not cluster_state.checkpoints:
             return
         stores = {self.simulation.workers[w].saves.number for w in plan.view.workers}
         known = [saved[0] for number in stores for saved in self.simulation.stores[number].whole.values()]
@@ -243,10 +243,10 @@ class Checks:
             return {shard for (at, shard), who in self.holders.items() if at == step - 1 and worker in who}
         return set()
 
-    def _dealt(self, dealt: Deal, plan: Plan) -> None:
+    def _dealt(self, dealt: ShardAssignment, plan: Plan) -> None:
         carried = sorted(shard for shards in dealt for shard in shards)
         hold(carried == list(range(len(carried))), f"every shard has one carrier: {dealt}")
-        known = len(carried) == self.simulation.swarm.shards or self.simulation.is_cut_anew
+        known = len(carried) == self.simulation.swarm.shards or self.simulation.is_resharded
         hold(known, f"a batch is cut into {self.simulation.swarm.shards} shards: {dealt}")
         hold(len(dealt) == len(plan.view.members), "each member has a part of the deal")
 
@@ -297,7 +297,7 @@ class Checks:
 
     def _is_undisturbed(self, step: int, state: Digest) -> bool:
         """Where batches were cut anew, members are compared with each other instead."""
-        return self.simulation.is_cut_anew or state == self.simulation.bits.undisturbed(step)
+        return self.simulation.is_resharded or state == self.simulation.bits.undisturbed(step)
 
     def nothing_in_vain(self, worker: "Worker", step: Step, others: set[Shard]) -> None:
         plan = worker.script.steps.plan
@@ -309,13 +309,13 @@ class Checks:
         self.simulation.world.say(f"{worker.name} {how} State({step})")
         hold(self._is_undisturbed(step, state), f"{worker.name} {how} another State({step})")
 
-    def dealt(self, plan: Plan, step: Step, deal: Deal) -> None:
+    def dealt(self, plan: Plan, step: Step, deal: ShardAssignment) -> None:
         first = self.deals.setdefault((plan.view.number, step), deal)
         hold(deal == first, f"all members have one deal of step {step} in view {plan.view.number}: {first} and {deal}")
         self._dealt(deal, plan)
         at, before = self.changed.get(plan.view.number, (Step(step - IN_A_ROW), deal))
-        cut_anew = sum(map(len, before)) != sum(map(len, deal))
-        if before != deal and not cut_anew:
+        reshard = sum(map(len, before)) != sum(map(len, deal))
+        if before != deal and not reshard:
             is_steady = step - at >= IN_A_ROW or at <= plan.step + 1
             hold(is_steady, f"a deal does not flap: it changed at {at}, and at {step}")
         if before != deal or plan.view.number not in self.changed:
@@ -326,7 +326,7 @@ class Checks:
     def updates(self, worker: "Worker", step: Step) -> None:
         """An optimizer is about to be stepped, before the exchange of new values that is `step`."""
         script, simulation = worker.script, self.simulation
-        if simulation.is_cut_anew:
+        if simulation.is_resharded:
             return
         before = simulation.bits.undisturbed_kept(step - 1)
         stale = [i for i in script.ownership.held if script.weights.kept.get(i) != before.get(i)]
@@ -378,30 +378,33 @@ class Checks:
         return not all(store.answers for store in self.simulation.stores.values())
 
     def ended(self) -> None:
-        document = self.simulation.register.document
-        assert document is not None
+        cluster_state = self.simulation.register.cluster_state
+        assert cluster_state is not None
         if self.simulation.is_given_up:
             living = [worker.name for worker in self.simulation.living() if worker.member.saw]
             hold(not living, f"the job is given up, and {living} train")
             return
-        if document.stop == "interrupted":
+        if cluster_state.stop == "interrupted":
             saved = [step for store in self.simulation.stores.values() for step, *_ in store.whole.values()]
             kept = max(saved, default=0) > self.furthest
             hold(kept, f"an interrupted job has saved what it did: step {self.furthest}, not only {saved}")
             return
-        if self.simulation.has_begun_anew or (document.failure is not None and self._a_store_is_silent):
+        if self.simulation.has_begun_anew or (cluster_state.failure is not None and self._a_store_is_silent):
             return
-        hold(document.status in (JobStatus.FINISHED, JobStatus.STOPPED), f"the job ends well, not {document.status}")
-        if document.finished is None:
-            hold(bool(document.stop), "a job without an end was asked to stop")
+        hold(
+            cluster_state.status in (JobStatus.FINISHED, JobStatus.STOPPED),
+            f"the job ends well, not {cluster_state.status}",
+        )
+        if cluster_state.finished is None:
+            hold(bool(cluster_state.stop), "a job without an end was asked to stop")
             return
         hold(self.rested > 0, "somebody ran the rest of the script")
         if self.simulation.swarm.save_every_s and not self.simulation.swarm.owners:
-            self._last_state_is_saved(document.finished)
+            self._last_state_is_saved(cluster_state.finished)
         were = self.lost_steps + self.forgotten_steps
-        hold(document.lost_steps <= were, f"{document.lost_steps} steps said to be lost, {were} were")
+        hold(cluster_state.lost_steps <= were, f"{cluster_state.lost_steps} steps said to be lost, {were} were")
         if not self.simulation.restarted and not self.outlived:
-            hold(document.lost_steps == 0 and self.lost_steps == 0, "no lost step")
+            hold(cluster_state.lost_steps == 0 and self.lost_steps == 0, "no lost step")
 
     def _last_state_is_saved(self, finished: Finished) -> None:
         assert finished.cursor is not None

@@ -7,7 +7,7 @@ The leader drives the real `Judge`, as `coordinator/leader_loop.py` does.
 
 from typing import TYPE_CHECKING, Any
 
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Term, WorkerId
 from orch_core.contracts.status import WorkerStatus
@@ -29,11 +29,11 @@ class Register:
     def __init__(self, simulation: "Simulation") -> None:
         self.simulation = simulation
         self.world = simulation.world
-        self.document: Document | None = None
+        self.cluster_state: ClusterState | None = None
         self.term = 0
         self.leader: Coordinator | None = None
         self.coordinators: list[Coordinator] = []
-        self._uncertain: Document | None = None  # proposed, and perhaps committed
+        self._uncertain: ClusterState | None = None  # proposed, and perhaps committed
         self._electing = False
 
     def start(self, count: int, first: int = 0) -> None:
@@ -51,9 +51,9 @@ class Register:
         """Something happened to a coordinator: the others will look for a leader."""
         self._elect_after(delay)
 
-    def propose(self, leader: "Coordinator", term: int, document: Document) -> None:
+    def propose(self, leader: "Coordinator", term: int, cluster_state: ClusterState) -> None:
         if term == self.term:
-            self._uncertain = document
+            self._uncertain = cluster_state
         self.world.after(
             self.simulation.swarm.commit_s * (0.5 + self.world.rng.random()), self._resolve, leader, term, 0.0
         )
@@ -71,7 +71,7 @@ class Register:
 
     def forget(self) -> None:
         """The only coordinator has died, and its log is gone."""
-        self.document, self._uncertain, self.term, self.leader = None, None, 0, None
+        self.cluster_state, self._uncertain, self.term, self.leader = None, None, 0, None
 
     def restart(self, dead: "Coordinator") -> None:
         if dead in self.coordinators:  # else it is back already
@@ -82,8 +82,8 @@ class Register:
         if term != self.term:
             leader.later(0.0, leader.lose, term)
             return
-        document = self._uncertain
-        if document is None:
+        cluster_state = self._uncertain
+        if cluster_state is None:
             return
         if leader.alive and (leader.isolated or not self.quorum) and waited < CHECK_QUORUM_S:
             self.world.after(0.05, self._resolve, leader, term, waited + 0.05)
@@ -91,12 +91,12 @@ class Register:
             leader.later(0.0, leader.lose, term)
         elif leader.alive or self.world.chance(0.5):
             self._uncertain = None
-            self._write(document)
-            leader.later(0.0, leader.committed, term, document)
+            self._write(cluster_state)
+            leader.later(0.0, leader.committed, term, cluster_state)
 
-    def _write(self, document: Document) -> None:
-        self.simulation.checks.committed(self.document, document)
-        self.document = document
+    def _write(self, cluster_state: ClusterState) -> None:
+        self.simulation.checks.committed(self.cluster_state, cluster_state)
+        self.cluster_state = cluster_state
 
     def _elect_after(self, delay: float) -> None:
         if not self._electing:
@@ -119,7 +119,7 @@ class Register:
             if other.term and not other.isolated:
                 other.later(0.03, other.lose, other.term)  # it hears of the new term, after its thaw if it is frozen
         self.leader = self.world.rng.choice(self.healthy())
-        self.leader.later(self.world.latency(), self.leader.lead, self.term, self.document)
+        self.leader.later(self.world.latency(), self.leader.lead, self.term, self.cluster_state)
 
 
 class Coordinator(Process):
@@ -133,12 +133,12 @@ class Coordinator(Process):
         self._begin()
 
     @property
-    def document(self) -> Document | None:
-        return self._judge.document
+    def cluster_state(self) -> ClusterState | None:
+        return self._judge.cluster_state
 
     @property
     def leads(self) -> bool:
-        return self.document is not None
+        return self.cluster_state is not None
 
     @property
     def _is_alone(self) -> bool:
@@ -150,14 +150,14 @@ class Coordinator(Process):
 
     # leadership
 
-    def lead(self, term: int, known: Document | None) -> None:
+    def lead(self, term: int, known: ClusterState | None) -> None:
         self.world.say(f"{self.name} leads in term {term}")
         self._begin()
         self.term = term
         wall = self.world.now
-        document = decision.first_document(self.simulation.spec, wall) if known is None else known
+        cluster_state = decision.initial_cluster_state(self.simulation.spec, wall) if known is None else known
         name = self._name() if self._is_alone else ""
-        self._commit(decision.took_over(document, Term(term), wall, name))
+        self._commit(decision.took_over(cluster_state, Term(term), wall, name))
 
     def lose(self, term: int) -> None:
         if term != self.term or not term:
@@ -184,14 +184,14 @@ class Coordinator(Process):
         if self.isolated or not self.register.quorum:
             self.lose(term)
 
-    def committed(self, term: int, document: Document) -> None:
+    def committed(self, term: int, cluster_state: ClusterState) -> None:
         if term != self.term:
             return
-        self.point("end-committed" if _ends(self.document, document) else "committed")
+        self.point("end-committed" if _ends(self.cluster_state, cluster_state) else "committed")
         self._in_flight = False
-        self._judge.committed(document)
+        self._judge.committed(cluster_state)
         for connection in list(self.clients.values()):
-            connection.send(self, document)
+            connection.send(self, cluster_state)
         self._hinted = True
         self._look_after(0.0)
 
@@ -201,12 +201,12 @@ class Coordinator(Process):
         if not self.leads:
             connection.close(self)
             return
-        assert self.document is not None
+        assert self.cluster_state is not None
         name = connection.peer_of(self).name
         if name not in self.clients:
             self.clients[name] = connection
-            connection.send(self, self.document)
-        if isinstance(payload, Document):
+            connection.send(self, self.cluster_state)
+        if isinstance(payload, ClusterState):
             self._judge.remind(name, payload)
         else:
             self._judge.post(payload)
@@ -247,35 +247,35 @@ class Coordinator(Process):
             return
         self._judge.hear()
         hinted, self._hinted = self._hinted or self._judge.is_due, False
-        document = self._judge.recall(self.world.now, self._name())
-        if document is None and hinted and not self._judge.listens():
-            document = self._obey() or self._judge.decide(self.world.now)
-        if document is None:
+        cluster_state = self._judge.recall(self.world.now, self._name())
+        if cluster_state is None and hinted and not self._judge.listens():
+            cluster_state = self._obey() or self._judge.decide(self.world.now)
+        if cluster_state is None:
             self._look_after(self._judge.wait_s)
         else:
-            self._commit(document)
+            self._commit(cluster_state)
 
-    def _obey(self) -> Document | None:
+    def _obey(self) -> ClusterState | None:
         """The document with the next command that changes it."""
-        assert self.document is not None
+        assert self.cluster_state is not None
         while self._commands:
             try:
-                document = decision.command(self.document, *self._commands.pop(0), self.world.now)
+                cluster_state = decision.command(self.cluster_state, *self._commands.pop(0), self.world.now)
             except ConfigurationError as error:
                 self.world.say(f"refused: {error}")
                 continue
-            if document.revision != self.document.revision:
-                return document
+            if cluster_state.revision != self.cluster_state.revision:
+                return cluster_state
         return None
 
     def _name(self) -> str:
         """Of a log that begins."""
         return f"{self.name} at {self.world.now}"
 
-    def _commit(self, document: Document) -> None:
-        self.point("before-end-commit" if _ends(self.document, document) else "before-commit")
+    def _commit(self, cluster_state: ClusterState) -> None:
+        self.point("before-end-commit" if _ends(self.cluster_state, cluster_state) else "before-commit")
         self._in_flight = True
-        self.register.propose(self, self.term, document)
+        self.register.propose(self, self.term, cluster_state)
 
 
 class Client(Process):
@@ -285,7 +285,7 @@ class Client(Process):
     def __init__(self, simulation: "Simulation", name: str, host: str) -> None:
         super().__init__(simulation.world, name, host)
         self.simulation = simulation
-        self.document: Document | None = None
+        self.cluster_state: ClusterState | None = None
         self.uplink: Connection | None = None
         self._dialling = False
 
@@ -327,17 +327,17 @@ class Client(Process):
             return True
         return any(c.alive and (self.host, c.host) not in self.world.blocked for c in register.coordinators)
 
-    def takes(self, document: Document) -> bool:
+    def takes(self, cluster_state: ClusterState) -> bool:
         """Whether this one from the leader is new. A leader that does not know the present one is sent that."""
-        if self.document is not None:
-            if not knows(mark(document), mark(self.document)):
-                self.tell(self.document)
+        if self.cluster_state is not None:
+            if not knows(mark(cluster_state), mark(self.cluster_state)):
+                self.tell(self.cluster_state)
                 return False
-            if mark(document) == mark(self.document):
+            if mark(cluster_state) == mark(self.cluster_state):
                 return False
-        self.document = document
+        self.cluster_state = cluster_state
         return True
 
 
-def _ends(before: Document | None, after: Document) -> bool:
+def _ends(before: ClusterState | None, after: ClusterState) -> bool:
     return after.finished is not None and (before is None or before.finished is None)

@@ -4,7 +4,7 @@ from functools import cached_property
 from itertools import accumulate
 
 from orch_core.contracts.cursor import EVALUATION, UPDATE, Cursor
-from orch_core.contracts.ids import Made, Step
+from orch_core.contracts.ids import GlobalStep, Step
 
 STEP = 0  # as trips through a batch are counted
 
@@ -38,6 +38,6 @@ class Course:
     def cursor(self, step: int) -> Cursor:
         return self._cursors[min(step, len(self.trips))]
 
-    def number(self, step: int) -> Made:
+    def number(self, step: int) -> GlobalStep:
         """As the script counts."""
         return self.cursor(step).made(Step(step))

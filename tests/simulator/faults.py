@@ -187,9 +187,9 @@ class Nemesis:
         """Of the only coordinator, with the process. What only workers know may die with them: then people have to
         start the job again."""
         register = self.simulation.register
-        known = [agent.document for agent in self.simulation.agents if agent.document is not None]
-        has_ended = register.document is not None and register.document.finished is not None
-        if not any(document.finished if has_ended else document.view for document in known):
+        known = [agent.cluster_state for agent in self.simulation.agents if agent.cluster_state is not None]
+        has_ended = register.cluster_state is not None and register.cluster_state.finished is not None
+        if not any(cluster_state.finished if has_ended else cluster_state.view for cluster_state in known):
             return
         for coordinator in register.coordinators:
             if coordinator.alive:
@@ -198,10 +198,10 @@ class Nemesis:
 
     def _know_the_dead(self) -> None:
         """An operator declares those dead for which the coordinator waits."""
-        document = self.simulation.register.document
-        if document is not None and document.forgotten is not None and document.view is not None:
-            for worker in document.view.workers:
-                if not self.simulation.workers[worker].alive and worker not in document.dead:
+        cluster_state = self.simulation.register.cluster_state
+        if cluster_state is not None and cluster_state.forgotten is not None and cluster_state.view is not None:
+            for worker in cluster_state.view.workers:
+                if not self.simulation.workers[worker].alive and worker not in cluster_state.dead:
                     self.order("evict", worker=worker)
         self.world.after(5.0, self._know_the_dead)
 

@@ -4,9 +4,9 @@ workers."""
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import Step, WorkerId
-from orch_core.protocol.worker.catch_up import Backlog, Drops, Follower, Item, Need, need
+from orch_core.protocol.worker.catch_up import Backlog, Drops, Item, Joiner, Need, need
 from tests.simulator.bits import Results, Snapshot
 from tests.simulator.world import Connection
 
@@ -124,14 +124,14 @@ class Following:
 
     def __init__(self, worker: "Worker") -> None:
         self.worker = worker
-        self.follower = Follower(worker.id)
+        self.follower = Joiner(worker.id)
         self.link: Connection | None = None
         self.begun = False
         self._stopped = False
         self._inbox: deque[Coming | Outpaced | Item] = deque()  # its thread has not read these yet
 
-    def look(self, document: Document) -> None:
-        view = document.view
+    def look(self, cluster_state: ClusterState) -> None:
+        view = cluster_state.view
         if self._stopped or view is None:
             return
         if not self.begun:
@@ -143,14 +143,14 @@ class Following:
             self.lost(self.link)
 
     def _ask(self) -> None:
-        document = self.worker.document
-        if self._stopped or self.worker.exit_code is not None or document is None:
+        cluster_state = self.worker.cluster_state
+        if self._stopped or self.worker.exit_code is not None or cluster_state is None:
             return
         if self._inbox:  # what the last feeder has sent is read first, and counts
             self.worker.later(AGAIN_S, self._ask)
             return
         steps = self.worker.script.steps
-        members = document.view.workers if document.view is not None else ()
+        members = cluster_state.view.workers if cluster_state.view is not None else ()
         feeder = self.follower.ask(members, stateful=steps.stateful or steps.applied is None)
         if feeder is None:
             if self.follower.lost:

@@ -51,7 +51,8 @@ break-while-closing-forgotten: a link that breaks while the group is being close
 older-view-adopted: views may be skipped and never go back
     worker.member.Member._see: view.number <= newest.number => view.number == newest.number
 break-unsaid: a member that leaves a view because of a broken link reports it
-    worker.member.Member._break: self._state, self.broken, self.deadline = "broken", number, None => self._state = "broken"
+    worker.member.Member._break: self._state, self.broken, self.deadline = "broken", number, None
+        => self._state = "broken"
 complaint-not-withdrawn: a report is withdrawn when the hello comes
     worker.member.Member._reached: missing = self._missing() => return []
 no-complaint: after the forming deadline a member reports which hellos are missing
@@ -90,7 +91,8 @@ computing-dealt-away: a shard being computed stays with its worker
 promised-dealt-away: a shard that is promised stays with its worker
     sharding.shard_assignment.redeal: *position.promised =>
 fed-state-forgotten: a member that is fed holds the strategy state of the shards that it computed
-    sharding.shard_assignment._state_at: return tuple(shard for partial in position.partials for shard in partial) => return ()
+    sharding.shard_assignment._state_at: return tuple(shard for partial in position.partials for shard in partial)
+        => return ()
 
 # a step
 no-barrier: every member takes part in the barrier, with or without shards
@@ -98,20 +100,22 @@ no-barrier: every member takes part in the barrier, with or without shards
 sums-kept-after-a-loss: if strategy state was lost in the open step, all survivors make its sums anew
     worker.stepper.Stepper._enter_view: plan.lost if self.stateful and => () if self.stateful and
 another-feeder: where strategy state can be lost with its feeder, a follower asks no other member
-    worker.catch_up.Follower.ask: stateful and self.had is not None => False
+    worker.catch_up.Joiner.ask: stateful and self.had is not None => False
 end-kept-local: a member that has not heard where training ended before ends there with the others
     worker.stepper.Stepper.ends: self.next_step + 1 >= self.end_at => False
 stop-kept-local: the members end at the step at which the barrier says so
     worker.stepper.Stepper._leave_inner: if stop: => if stop and self.stop_asked:
 cut-by-own-order: batches are cut anew once all members have heard the order
-    worker.stepper.Stepper._leave_inner: cut is not None and cut.number > self.cut => (cut := self.ordered).number > self.cut
+    worker.stepper.Stepper._leave_inner: cut is not None and cut.number > self.cut
+        => (cut := self.ordered).number > self.cut
 deal-by-own-clock: all members know the same costs
     worker.stepper.Stepper._leave_inner: applied(step, costs) => applied(step, (self.cost,) * len(costs))
 deal-flaps: a deal changes when some barriers in a row agree to it
-    sharding.shard_assignment.Deals.applied: if self._in_a_row < IN_A_ROW or not (self._met_anew or self._age >= self._rest):
+    sharding.shard_assignment.ShardAssignments.applied: if self._in_a_row < IN_A_ROW or not (self._met_anew or
+        self._age >= self._rest):
         => if wanted == before:
 changed-deal-moves-nothing: strategy state moves with the shards when the deal changes
-    sharding.shard_assignment.Deals.moves: return moves_between( => return () and moves_between(
+    sharding.shard_assignment.ShardAssignments.moves: return moves_between( => return () and moves_between(
 
 # following
 follower-greets-at-once: a follower that is admitted goes on receiving results until it is near enough
@@ -121,7 +125,7 @@ fed-with-a-gap: a follower gets the results of every step
 fed-what-nobody-keeps: a follower that lacks more than a member keeps gives way
     worker.catch_up.need: missing == 1 => missing >= 1
 forsaken-for-ever: a follower that no member can feed gives way while others go on
-    worker.catch_up.Follower.is_forsaken: if view is None or view.number != formed: => if True:
+    worker.catch_up.Joiner.is_forsaken: if view is None or view.number != formed: => if True:
 never-told-to-join: a place that can never keep up joins without following
     worker.catch_up.Drops.outpaced: >= TRIES => < 0
 rest-without-membership: a worker that is not a member does not run the code after the loops
@@ -143,7 +147,8 @@ pair-by-seniority-only: of a pair the stopped or stale one goes first
 pair-judged-in-doubt: a member that has just missed a heartbeat is not judged yet
     leader.views._ripe: if (t := doubtful_until(w, observed, now)) is not None => if (t := None) is not None
 pair-judged-on-coming-back: a member that was away and is back gets the time to exchange hellos
-    leader.failure_detector.doubtful_until: if heard.back_at is not None and => if False and heard.back_at is not None and
+    leader.failure_detector.doubtful_until: if heard.back_at is not None and
+        => if False and heard.back_at is not None and
 accuser-goes-for-the-stale: a stale member that must stay causes no eviction
     leader.views._pair_losers: if not any(is_stale(w, observed, now) and not keepers - {w} for w in p) =>
 last-formed-evicted: if only silent formed members are left, they stay
@@ -151,13 +156,13 @@ last-formed-evicted: if only silent formed members are left, they stay
 last-holder-leaves: the last member with the state cannot leave
     leader.views._removals: status.leaving and others => status.leaving
 leavers-by-age: if all leave, the first to go is the one for whose next life the others wait
-    leader.views._has_successor: in document.seats => is None
+    leader.views._has_successor: in cluster_state.seats => is None
 leaver-gone-at-once: a leaving worker exits when the view without it is formed
     worker.member.Member._leave_if_free: if self._formed < self._left_out.number: => if False:
 formed-without-a-word: a view is formed only when a member has reported in it that it holds the state
     leader.views.form: if not first and not any( => if False and not any(
 gone-before-formed: a leaving worker is gone once the view without it is formed
-    leader.incarnations._place: document.formed != document.view.number => False
+    leader.incarnations._place: cluster_state.formed != cluster_state.view.number => False
 leaver-not-taken-back: a leaving worker comes back if nobody in the view holds a state
     leader.views.next_view: (change.restart or lacking) and (back => False and (back
 unheard-parted-from-who-came-back: ... and then no member goes that has not reported what it holds
@@ -165,10 +170,10 @@ unheard-parted-from-who-came-back: ... and then no member goes that has not repo
 overtaken-goes-on: a worker that came back and is more than a step behind gives way
     worker.member.stand: if w not in behind and w not in lagging) => if False)
 drained-place-filled: a drained place stays empty
-    leader.decision.Document.sends_away: place_and_life(worker)[0] not in self.seats => False
+    leader.decision.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.seats => False
     leader.commands._seated: drained=drained => drained=()
 last-place-kept: a leaving member takes no seat from a worker that waits
-    leader.views.next_view: sum(not leaves(m.worker, document, observed) for m in stay) => len(stay)
+    leader.views.next_view: sum(not leaves(m.worker, cluster_state, observed) for m in stay) => len(stay)
 formed-on-arrival: a view is formed when each member holds the state
     leader.views.form: if not (first or reported or => if False and not (first or reported or
 restart-parts-the-unheard: in a restart one of a pair leaves only if it was heard in this view
@@ -181,7 +186,8 @@ holders-forgotten: a restart view keeps a member that reports holding the state
     leader.views._removals: {w for w in living if holds_state(w, observed)} => set()
 silence-is-death: only an agent's report makes a death certain
     leader.views.next_view: stay = [m for
-        => document = replace(document, dead=tuple(dict.fromkeys((*document.dead, *change.out)))); stay = [m for
+        => cluster_state = replace(cluster_state, dead=tuple(dict.fromkeys((*cluster_state.dead, *change.out)))); stay
+        = [m for
 new-leader-evicts-at-once: a new leader waits one full period first
     leader.failure_detector._last_word: max(heard.at, observed.leading_since) if heard else observed.leading_since
         => heard.at if heard else float('-inf')
@@ -190,17 +196,19 @@ stalled-judge-accuses: the judge's clock advances by at most 100 ms per wake-up
 busy-is-silent: while its agent reports a process as running, it may be silent for longer
     leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
 death-said-once: deaths are repeated until the document says gone
-    agent.children.unburied: return process.alive or life == newest[place] or not gone(process.worker) => return process.alive
+    agent.children.unburied: return process.alive or life == newest[place] or not gone(process.worker)
+        => return process.alive
 broken-view-stays: a broken view with nobody to blame is followed by one with the same members
     leader.views._blameless: if not since: => if True:
 first-word-on-a-link-counts: a broken view waits until it is clear that nobody is to blame
     leader.views._blameless: accused or _unheard_ends(view, observed) => False
 lost-steps-unsaid: lost steps are counted
-    leader.views.form: lost_steps=document.lost_steps + lost => lost_steps=document.lost_steps
+    leader.views.form: lost_steps=cluster_state.lost_steps + lost => lost_steps=cluster_state.lost_steps
 lost-steps-said-twice: ... and counted once
-    leader.views.form: lost, stands = max(0, stands.made - begins.made), begins => lost = max(0, stands.made - begins.made)
+    leader.views.form: lost, stands = max(0, stands.made - begins.made), begins
+        => lost = max(0, stands.made - begins.made)
 number-used-twice: one view per number
-    leader.views.install: _next_number(document) => document.view.number if document.view else 1
+    leader.views.install: _next_number(cluster_state) => cluster_state.view.number if cluster_state.view else 1
 
 # who is stuck
 last-holder-killed: a member is called stuck only if others that hold the state wait for it
@@ -212,16 +220,17 @@ mute-is-not-stuck: a running worker that sends no status is in the user's code, 
 life-started-twice: a number that a lost agent may have used is skipped
     leader.slot_assignment.assign: skipped = held[place].life if place in held else 0 => skipped = 0
 superseded-heard: a worker that is heard under a skipped number does not belong to the job
-    leader.incarnations._lives: or is_superseded(worker, document) =>
-    agent.children._superseded: if document is None or not => if True or not
+    leader.incarnations._lives: or is_superseded( => or False and is_superseded(
+    agent.children._superseded: if cluster_state is None or not => if True or not
 silent-holder-replaced: a lost agent keeps a place as long as a member may live there
-    leader.slot_assignment._is_free: waits = newest.state in (LifeState.STARTING, LifeState.READY) => waits = True
+    leader.slot_assignment._is_free: waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
+        => waits = True
 lost-place-kept: a lost agent's place goes to another one
     leader.slot_assignment._is_free: lost = now > _lost_at(current.agent, observed) => lost = False
 main-worker-waits-for-nobody: the main worker's place waits for another host before a worker makes room for it
     leader.slot_assignment._main_waits_until: + MAIN_S =>
 ends-without-the-main-worker: after training a worker makes room for the main one, whose script may have more to do
-    leader.decision._main_is_to_come: or can_make_room(document, observed, now) =>
+    leader.decision._main_is_to_come: or can_make_room(cluster_state, observed, now) =>
 
 # checkpoints
 parts-by-the-latest-view: the barrier that agrees on a checkpoint fixes who writes which part
@@ -233,7 +242,8 @@ no-order-after-a-death: if somebody has gone whose part may be missing, the next
 checkpoint-unread: if nobody lives who has the state, a worker reads a checkpoint before it is admitted
     leader.admission.ready: status.applied is not None or status.starts_anew => True
 begins-anew-too-soon: training begins anew only if no worker can read a checkpoint
-    leader.views._start: return (document, tell_at) if now < tell_at else (_waiting_for_all(document, wall), None) => pass
+    leader.views._start: return (cluster_state, tell_at) if now < tell_at else (_waiting_for_all(cluster_state, wall),
+        None) => pass
 silence-taken-for-nothing: a store that does not answer may have a checkpoint
     leader.views._start: if unread or => if
 goes-back-too-soon: a host that may have a newer checkpoint gets the time to boot
@@ -264,7 +274,7 @@ gives-way-without-a-reason: who gives way is no failure of the script, also if n
         leave
     worker.member.Member._give_way: Exit(EVICTED, why) => Exit(0 if self.leaving else EVICTED, why)
 owners-die-unsaved: members that are told to end, and of which none can leave, write checkpoints until they are killed
-    leader.checkpoint_schedule._all_leave: len(document.living_members) > 1 => False
+    leader.checkpoint_schedule._all_leave: len(cluster_state.living_members) > 1 => False
 follower-before-a-newer-checkpoint: a follower that is left alone looks whether a newer state was saved
     worker.member.Member._open_if_complete: self.returns or (self.has_followed and view.fresh) => self.returns
 comes-back-without-looking: who is taken back looks whether a newer state was saved meanwhile
@@ -286,7 +296,8 @@ last-state-has-no-heir: who has joined after the last step writes its state if n
 
 # parameters with owners
 state-before-the-first-step: before the first step is applied, no optimizer state can be lost
-    worker.optimizer_ownership.Ownership.enter: at_once = plan.step == 0 => at_once = plan.step == 0 and not plan.without_state
+    worker.optimizer_ownership.Ownership.enter: at_once = plan.step == 0
+        => at_once = plan.step == 0 and not plan.without_state
 dropped-while-it-moves: members drop optimizer state one step after the new owners have got it
     sharding.optimizer_holdings.Holdings.moved: if not self._to_come: => if len(self._to_come) <= 1:
 disowned-while-frozen: what a hello may have promised is not dropped
@@ -327,9 +338,9 @@ silent-may-train-elsewhere: after the log was lost, nobody is put out for silenc
 dead-may-have-gone-over: a member that has died is left out if it is known that it had seen no forgotten view
     leader.incarnations._may_have_gone_over: return report.saw is None or => return False and
 later-life-proves-a-death: while views may be forgotten, a later life does not prove that a member has left the job
-    leader.incarnations._lives: if document.forgotten is not None and known => if False and known
+    leader.incarnations._lives: if cluster_state.forgotten is not None and known => if False and known
 forgotten-numbers-used-again: numbers of views go on above all that may have been used
-    leader.views._next_number: document.forgotten[1] if => 0 if
+    leader.views._next_number: cluster_state.forgotten[1] if => 0 if
 
 # passes
 another-shard-first: shards are computed in the order in which they are dealt: a loop over run.loader has the first one
@@ -340,7 +351,7 @@ another-shard-first: shards are computed in the order in which they are dealt: a
 first-done-ends: the end is committed when all members are done
     leader.decision._all_done: None not in steps and len(steps) == 1 => bool(steps - {None})
 admitted-after-the-end: once a worker has exited with 0 nobody is admitted
-    leader.admission.ready: if document.ended or document.finished is not None: => if False:
+    leader.admission.ready: if cluster_state.ended or cluster_state.finished is not None: => if False:
     leader.decision.decide: new.finished is not None or (_all_done => new.finished is None and (_all_done
 stop-of-one-counts: run.stop() ends training with its step only if all members call it there
     leader.decision._stop: if all( => if any(
@@ -351,9 +362,9 @@ moves-in-silence: who waits for optimizer state says that it goes on, because it
 wants-a-step-in-silence: who waits for strategy state says that it goes on, because its holder may wait for that
     worker.stepper.Stepper.begun: self._exchanges if => None if
 end-not-taken-back: if all holders of the end die, the job trains again
-    leader.decision._finish: and _end_is_lost(document) => and False
+    leader.decision._finish: and _end_is_lost(cluster_state) => and False
 end-taken-back-late: an end is not taken back once a worker has run the rest of the script
-    leader.decision._end_is_lost: not document.ended and =>
+    leader.decision._end_is_lost: and not cluster_state.ended =>
 end-before-commit: the rest of the script runs once the end is committed
     worker.stepper.Stepper.next: if self.ended: => if self.ended or self.stage is Stage.DONE:
 """

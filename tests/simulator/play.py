@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable
 from typing import TypeAlias
 
-from orch_core.contracts.cluster_state import Cause, Document
+from orch_core.contracts.cluster_state import Cause, ClusterState
 from orch_core.contracts.cursor import EVALUATION
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.status import Phase, WorkerStatus
@@ -93,7 +93,7 @@ class Play:
 
     def counts_no_lost_step(self) -> None:
         """Where a worker may go on with an old state until it learns that a newer one is saved."""
-        self.expect("no step is said to be lost", lambda: self.document.lost_steps == 0)
+        self.expect("no step is said to be lost", lambda: self.cluster_state.lost_steps == 0)
 
     def never_restarts(self) -> None:
         self.expect("no step is lost", lambda: not self.simulation.restarted)
@@ -127,7 +127,7 @@ class Play:
 
     def has_ended(self) -> bool:
         """That is committed."""
-        return self.document.finished is not None
+        return self.cluster_state.finished is not None
 
     def passes(self, point: str, *names: str) -> Condition:
         """One of these workers has been at this effect boundary."""
@@ -252,9 +252,9 @@ class Play:
         return self.at.get(name, "") in points
 
     @property
-    def document(self) -> Document:
+    def cluster_state(self) -> ClusterState:
         """The newest one, or one that says nothing yet."""
-        return self.simulation.register.document or Document(self.simulation.spec, started_at=0.0)
+        return self.simulation.register.cluster_state or ClusterState(self.simulation.spec, started_at=0.0)
 
     @property
     def saved(self) -> set[str]:
@@ -262,7 +262,7 @@ class Play:
         return {name for store in self.simulation.stores.values() for name in store.whole}
 
     def view(self) -> tuple[str, ...]:
-        view = self.document.view
+        view = self.cluster_state.view
         return () if view is None else view.workers
 
     @property

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from orch_core.contracts.cursor import UPDATE, Cut
-from orch_core.contracts.ids import Made, Shard, Step, ViewNumber, WorkerId
+from orch_core.contracts.cursor import UPDATE, Resharding
+from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.status import Phase
 from orch_core.protocol.worker import stepper
 from orch_core.protocol.worker.member import Plan
@@ -24,7 +24,7 @@ from tests.simulator.world import Connection, Violation
 if TYPE_CHECKING:
     from tests.simulator.worker import Worker
 
-Life = Generator[float | None, None, None]
+Incarnation = Generator[float | None, None, None]
 
 
 class ViewBroken(Exception):
@@ -46,7 +46,7 @@ class Part(NamedTuple):
 
     stop: bool
     cost: int
-    cut: Cut
+    cut: Resharding
     saves: int
     logged: tuple[Contribution, ...]  # in an exchange
 
@@ -82,9 +82,9 @@ class Script:
 
     # the thread
 
-    def life(self) -> Life:
+    def life(self) -> Incarnation:
         yield self.swarm.time(self.swarm.start_up_s)
-        while self.worker.document is None:  # it says whether the job runs already, and can be followed
+        while self.worker.cluster_state is None:  # it says whether the job runs already, and can be followed
             yield None
         self.worker.point("ready")
         self.phase = Phase.READY
@@ -144,12 +144,12 @@ class Script:
                     yield from self._attempt(task)
         return False
 
-    def _stop(self) -> Life:
+    def _stop(self) -> Incarnation:
         """The script has called run.stop() after its last step, and learns when training ends."""
         applied = self.steps.applied
         if applied is None or self.steps.over or self.steps.end_at is not None:
             return
-        if not self.swarm.stops(self.worker.place, Made(self.course.number(applied + 1) - 1), outside=True):
+        if not self.swarm.stops(self.worker.place, GlobalStep(self.course.number(applied + 1) - 1), outside=True):
             return
         self.stops = applied
         self.worker.hop(self.worker.report)
@@ -162,14 +162,14 @@ class Script:
     def _is_through(self) -> bool:
         return self.steps.applied is not None and self.course.is_over(self.steps.next_step)
 
-    def _inner_loop(self) -> Life:
+    def _inner_loop(self) -> Incarnation:
         if self.swarm.ordinary:
             yield from self._begin_trip()
         self.steps.enter()
         while self.steps.entered is not None:
             yield from self._attempt((yield from self._next()))
 
-    def _begin_trip(self) -> Life:
+    def _begin_trip(self) -> Incarnation:
         """The samples of an ordinary loop are those of a shard that this worker will probably have to compute. That it
         is in the step is known only when the script comes to its backward pass."""
         wanted, plan, took = self.steps.missing(self.steps.next_step), self.steps.plan, self._pass_s()
@@ -179,7 +179,7 @@ class Script:
     def _pass_s(self) -> float:
         return self.swarm.time(self.swarm.pass_s * self.swarm.slow.get(self.worker.place, 1.0))
 
-    def _outer_body(self) -> Life:
+    def _outer_body(self) -> Incarnation:
         yield self.swarm.time(self.swarm.outer_s)
         assert self.kept is not None
         assert self.kept.digest is not None
@@ -191,7 +191,7 @@ class Script:
         while (trip := self.course.trip(self.steps.next_step)) == UPDATE or (trip and not self.steps.over):
             yield from self._go_through(trip)
 
-    def _go_through(self, trip: int) -> Life:
+    def _go_through(self, trip: int) -> Incarnation:
         """An exchange that is no step of the script."""
         self._trip = trip
         self.steps.begin(entrance=False, may_end=False)
@@ -204,7 +204,7 @@ class Script:
             yield from self._attempt((yield from self._next()))
         self._trip = STEP
 
-    def _serve(self) -> Life:
+    def _serve(self) -> Incarnation:
         self.steps.leave_loops("steps")
         if self.swarm.save_every_s:
             snapshot = self._snapshot(to_write=self.ownership.to_write())
@@ -217,11 +217,11 @@ class Script:
 
     # what the machine asks for
 
-    def _attempt(self, task: Task) -> Life:
+    def _attempt(self, task: Task) -> Incarnation:
         yield from self._carry_out(self._do(task))
         self._tell()
 
-    def _carry_out(self, act: Life) -> Generator[float | None, None, bool]:
+    def _carry_out(self, act: Incarnation) -> Generator[float | None, None, bool]:
         """False: the view has ended. It is repeated in the next one."""
         try:
             yield from act
@@ -230,7 +230,7 @@ class Script:
             return False
         return True
 
-    def _do(self, task: Task) -> Life:
+    def _do(self, task: Task) -> Incarnation:
         match task:
             case stepper.EnterView():
                 self._enter(task)
@@ -270,7 +270,7 @@ class Script:
             case _:
                 raise Violation(f"{self.worker.name} is told to {task} in {self.steps.stage}")
 
-    def _save_alone(self, step: Step) -> Life:
+    def _save_alone(self, step: Step) -> Incarnation:
         saves, plan = self.worker.saves, self.steps.plan
         if not saves.number or plan is None:
             return
@@ -325,7 +325,7 @@ class Script:
             self.worker.point("state sent")
         self.steps.given()
 
-    def _fetch(self, task: stepper.Fetch) -> Life:
+    def _fetch(self, task: stepper.Fetch) -> Incarnation:
         results = yield from self._receive(task.donor, "results", task.step)
         if (results.digest is None) == task.whole:
             raise Violation(f"{self.worker.name} gets {results} for {task}")
@@ -340,7 +340,7 @@ class Script:
             self.worker.point("fed")
         yield from self._apply(results, self._contributions)
 
-    def _take(self, step: Step, donor: int) -> Life:
+    def _take(self, step: Step, donor: int) -> Incarnation:
         new = yield from self._receive(donor, "state", step)
         self.worker.point("state received")
         yield self.worker.core_s()
@@ -353,7 +353,7 @@ class Script:
 
     def _snapshot(self, *, to_write: Collection[int] = ()) -> Snapshot:
         """`to_write`: parameters whose optimizer state goes into a checkpoint with it."""
-        cut = Cut(self.steps.cut, self.steps.shards)
+        cut = Resharding(self.steps.cut, self.steps.shards)
         decided = None if self.kept is None else self.kept.decided
         saves, values = self.worker.saves.saver.followed, tuple(self.weights.values)
         kept = tuple((index, self.weights.kept[index]) for index in to_write if index in self.weights.kept)
@@ -371,7 +371,7 @@ class Script:
         self.losses = snapshot.losses
         self.worker.saves.saver.followed = snapshot.saves
 
-    def _exchange(self, task: stepper.MoveState) -> Life:
+    def _exchange(self, task: stepper.MoveState) -> Incarnation:
         plan = self._open_group().plan
         given = [move for move in task.moves if move.source == plan.me]
         for move in given:
@@ -384,7 +384,7 @@ class Script:
         self.shard_state |= {move.shard for move in task.moves if move.target == plan.me}
         self.steps.exchanged(task.step, tuple(sorted(self.shard_state)))
 
-    def _pass(self, shard: Shard, *, rehearsal: bool) -> Life:
+    def _pass(self, shard: Shard, *, rehearsal: bool) -> Incarnation:
         took = 0.0 if self._trip == UPDATE else self._pass_s()
         ready, self._ready = self._ready, None
         if rehearsal:
@@ -404,7 +404,7 @@ class Script:
         self.steps.passed(shard, None if self._trip else int(1e6 * took))
         self.worker.point("pass")
 
-    def _reduce(self, task: stepper.Reduce) -> Life:
+    def _reduce(self, task: stepper.Reduce) -> Incarnation:
         """One round, and the barrier. An exchange has no round."""
         group, step, mine = self._open_group(), task.step, task.deal[task.index]
         if not group.plan.alone:
@@ -443,7 +443,7 @@ class Script:
 
     # parameters with owners
 
-    def _move_owned(self, step: Step) -> Life:
+    def _move_owned(self, step: Step) -> Incarnation:
         """Optimizer state moves to new owners before this step."""
         if (routes := self.ownership.begin_step(step, self.steps)) is None:
             return
@@ -463,7 +463,7 @@ class Script:
             if self.weights.kept.pop(index, None) is not None:
                 self.checks.drops(self.worker, index)
 
-    def _exchange_values(self, group: Group, step: Step) -> Life:
+    def _exchange_values(self, group: Group, step: Step) -> Incarnation:
         """Those that have updated a parameter send its new value to the others."""
         self.checks.shared(group.plan, step, self.ownership.holders)
         sends, receives = self.ownership.routes(range(len(self.weights.values)))
@@ -478,7 +478,7 @@ class Script:
 
     # the end of a step
 
-    def _apply(self, results: Results, carried: Collection[Shard]) -> Life:
+    def _apply(self, results: Results, carried: Collection[Shard]) -> Incarnation:
         yield self.worker.core_s()
         if self._trip:
             carried = sorted(self.shard_state)  # as it was
@@ -496,9 +496,9 @@ class Script:
             self.weights.values = list(results.values)
             self.state = self.bits.next(self.state, self.weights.digest)
         self.kept, self._keeps_sums = results, keeps
-        cut_anew = self.steps.shards != shards  # then no shard has a state
-        self.shard_state = set(self.steps.position.shard_state) if cut_anew else set(carried)
-        self.steps.stateful = self.swarm.stateful and not cut_anew
+        reshard = self.steps.shards != shards  # then no shard has a state
+        self.shard_state = set(self.steps.position.shard_state) if reshard else set(carried)
+        self.steps.stateful = self.swarm.stateful and not reshard
         self.losses |= {(results.step, shard) for shard in results.anew}
         self.worker.saves.saver.decide(results.saves, results.ended_in)
         if self.worker.simulation.swarm.save_every_s and self.worker.first_step_at is None:

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from orch_core.contracts.ids import JobName, PlaceId, WorkerId, place_and_life
+from orch_core.contracts.ids import JobName, SlotId, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Offer
 from tests.simulator.agent import Agent
@@ -64,8 +64,8 @@ class Simulation:
         self.registers = [self.register]  # more: somebody has started other coordinators for the same job
         offers = self.swarm.agents
         self.agents = [Agent(self, name, Offer(many)) for name, many in offers.items()] if offers else [Agent(self)]
-        places = [PlaceId(f"w{i}") for i in range(self.spec.max_workers)]
-        places += [PlaceId(f"s{i}") for i in range(self.spec.servers)]
+        places = [SlotId(f"w{i}") for i in range(self.spec.max_workers)]
+        places += [SlotId(f"s{i}") for i in range(self.spec.servers)]
         self.hosts = [self.host_of(place, agent) for place in places for agent in self.agents]
         self.hosts += [agent.host for agent in self.agents]
         self.nemesis = Nemesis(self)
@@ -121,52 +121,54 @@ class Simulation:
 
     @property
     def ended(self) -> bool:
-        document = self.register.document
+        cluster_state = self.register.cluster_state
         if self.agents[0].reporter.offer is None and self.agents[0].is_over:
             return True  # `orch run` was interrupted, and ends the coordinators
-        return document is not None and (document.status.final or self.is_given_up or self.has_begun_anew)
+        return cluster_state is not None and (cluster_state.status.final or self.is_given_up or self.has_begun_anew)
 
     @property
     def is_given_up(self) -> bool:
         """The only coordinator has lost its log, and then all workers have died: people have to start the job again."""
-        document = self.register.document
-        if document is None or document.forgotten is None or document.ended or not self.swarm.agents:
+        cluster_state = self.register.cluster_state
+        if cluster_state is None or cluster_state.forgotten is None or cluster_state.ended or not self.swarm.agents:
             return False
-        return not document.living_members
+        return not cluster_state.living_members
 
     @property
     def has_begun_anew(self) -> bool:
         """The only coordinator has lost its log, and has begun with workers that knew no view before an agent that does
         could reach it. That agent tells people to start the job again."""
-        document = self.register.document
-        if self.swarm.coordinators > 1 or document is None or document.view is None:
+        cluster_state = self.register.cluster_state
+        if self.swarm.coordinators > 1 or cluster_state is None or cluster_state.view is None:
             return False
-        known = [agent.document for agent in self.agents if agent.document is not None and agent.document.view]
-        return any({*dict(old.lineage)}.isdisjoint(dict(document.lineage)) for old in known)
+        known = [
+            agent.cluster_state for agent in self.agents if agent.cluster_state is not None and agent.cluster_state.view
+        ]
+        return any({*dict(old.lineage)}.isdisjoint(dict(cluster_state.lineage)) for old in known)
 
     def outcome(self, violation: str = "") -> Outcome:
-        document = self.register.document
-        finished = document.finished if document is not None else None
+        cluster_state = self.register.cluster_state
+        finished = cluster_state.finished if cluster_state is not None else None
         return Outcome(
             self.seed,
             self.world.events,
             self.world.now,
-            document.views_total if document is not None else 0,
+            cluster_state.views_total if cluster_state is not None else 0,
             finished.steps if finished is not None else 0,
-            document.lost_steps if document is not None else 0,
+            cluster_state.lost_steps if cluster_state is not None else 0,
             violation,
         )
 
     # processes
 
-    def host_of(self, place: PlaceId, agent: Agent) -> str:
+    def host_of(self, place: SlotId, agent: Agent) -> str:
         """Each place has a network address of its own on each agent's host. Its next life there has the same one."""
         return str(place) if agent.reporter.offer is None else f"{place}@{agent.name}"
 
     def spawn(self, worker: WorkerId, agent: Agent) -> Worker:
         if worker in self.workers:
             raise Violation(f"no life is started twice, and {worker} is")
-        child = Worker(self, worker, 1000 + len(self.workers), self.host_of(place_and_life(worker)[0], agent))
+        child = Worker(self, worker, 1000 + len(self.workers), self.host_of(slot_and_incarnation(worker)[0], agent))
         self.world.say(f"{agent.name} starts {worker}")
         self.workers[worker] = child
         self._started_by[worker] = agent
@@ -196,8 +198,8 @@ class Simulation:
         self.blame(worker.host)
 
     @property
-    def is_cut_anew(self) -> bool:
-        return self.swarm.cuts and self.checks.cut_anew
+    def is_resharded(self) -> bool:
+        return self.swarm.cuts and self.checks.reshard
 
     @property
     def restarted(self) -> bool:

@@ -7,7 +7,7 @@ most kinds of faults and has more of the others: that finds the rest.
 import random
 from dataclasses import dataclass, field, fields
 
-from orch_core.contracts.ids import Made, PlaceId
+from orch_core.contracts.ids import GlobalStep, SlotId
 from tests.simulator.course import Course
 
 POINTS = (
@@ -86,14 +86,14 @@ class Swarm:
     commit_s: float = 0.002
     freeze_s: float = 0.0  # from CloseGroup to GroupClosed, at most
     slow_user: float = 0.0  # share of user code that takes much longer
-    stop_at: Made | None = None
-    stop_place: PlaceId | None = None  # the place whose worker calls run.stop() there; None: all do
+    stop_at: GlobalStep | None = None
+    stop_slot: SlotId | None = None  # the place whose worker calls run.stop() there; None: all do
     stop_outside: bool = False  # in the outer body, and not in a pass
     agents: dict[str, int] = field(default_factory=dict)  # how many workers each offers; none: one fills all places
     faults: dict[str, float] = field(default_factory=dict)  # kind -> per second
     points: dict[str, float] = field(default_factory=dict)  # effect boundary -> probability of a kill there
     kills: int = 0  # at most
-    slow: dict[PlaceId, float] = field(default_factory=dict)  # how many times longer passes take there
+    slow: dict[SlotId, float] = field(default_factory=dict)  # how many times longer passes take there
     step_timeout_s: float | None = None
     stateful: bool = True  # the strategy keeps state for each shard
     follow: bool = True  # joining workers follow; otherwise they are admitted without a state
@@ -129,8 +129,8 @@ class Swarm:
     def described(self) -> str:
         return ", ".join(f"{f.name}={getattr(self, f.name)}" for f in fields(self) if f.name != "rng")
 
-    def stops(self, place: PlaceId, step: Made, *, outside: bool = False) -> bool:
-        return step == self.stop_at and self.stop_place in (None, place) and outside == self.stop_outside
+    def stops(self, place: SlotId, step: GlobalStep, *, outside: bool = False) -> bool:
+        return step == self.stop_at and self.stop_slot in (None, place) and outside == self.stop_outside
 
 
 def draw(rng: random.Random) -> Swarm:
@@ -159,8 +159,8 @@ def draw(rng: random.Random) -> Swarm:
     if "slow user code" in chosen:
         swarm.slow_user = 0.02
     if "run.stop" in chosen:
-        swarm.stop_at = Made(rng.randrange(swarm.steps))
-        swarm.stop_place = rng.choice((None, PlaceId("w0"), PlaceId("w1")))
+        swarm.stop_at = GlobalStep(rng.randrange(swarm.steps))
+        swarm.stop_slot = rng.choice((None, SlotId("w0"), SlotId("w1")))
         swarm.stop_outside = rng.random() < 0.5
     swarm.follow = rng.random() < 0.75
     if swarm.follow and rng.random() < 0.5:  # long enough for followers to catch up, and to go on as members
@@ -168,7 +168,7 @@ def draw(rng: random.Random) -> Swarm:
     if swarm.follow and rng.random() < 0.2:  # too slow for some followers, which are dropped
         swarm.feed_s, swarm.results_bytes = rng.choice((0.005, 0.05, 0.3)), 1 << 29
     if rng.random() < 0.3:
-        swarm.slow[PlaceId(f"w{rng.randrange(workers)}")] = rng.choice((0.3, 3.0, 10.0))
+        swarm.slow[SlotId(f"w{rng.randrange(workers)}")] = rng.choice((0.3, 3.0, 10.0))
     swarm.until_s = rng.uniform(1.0, 6.0)
     for order in ORDERS:
         if rng.random() < 0.25:

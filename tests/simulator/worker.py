@@ -4,8 +4,8 @@ from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 
-from orch_core.contracts.cluster_state import Document, Finished, Training
-from orch_core.contracts.ids import PlaceId, ViewNumber, WorkerId, place_and_life
+from orch_core.contracts.cluster_state import ClusterState, Finished, Training
+from orch_core.contracts.ids import SlotId, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.coordinator.publish import for_workers
 from orch_core.protocol.checkpoint.parts import News
@@ -30,7 +30,7 @@ TRAINING = Training(epochs=1, samples=1, batch_size=1)
 
 class Worker(Client):
     def __init__(self, simulation: "Simulation", worker: WorkerId, pid: int, host: str) -> None:
-        self.place: PlaceId = place_and_life(worker)[0]
+        self.place: SlotId = slot_and_incarnation(worker)[0]
         super().__init__(simulation, worker, host)
         self.id = worker
         self.pid = pid
@@ -123,9 +123,9 @@ class Worker(Client):
 
     def _heartbeat(self) -> None:
         self.tell_what_was_fed()
-        document, follower = self.document, self.following.follower
-        waits = follower.lost and self.member.view is None and self.script.phase is not Phase.DONE
-        if waits and document and follower.is_forsaken(document.view, document.formed, self._reached()):
+        cluster_state, joiner = self.cluster_state, self.following.follower
+        waits = joiner.lost and self.member.view is None and self.script.phase is not Phase.DONE
+        if waits and cluster_state and joiner.is_forsaken(cluster_state.view, cluster_state.formed, self._reached()):
             self.exit(EVICTED)
         self.tell(self._status())
         self.later(HEARTBEAT_S, self._heartbeat)
@@ -133,12 +133,12 @@ class Worker(Client):
     def _status(self) -> WorkerStatus:
         script, steps, saves = self.script, self.script.steps, self.saves
         self._sequence += 1
-        follower = self.following.follower if self.following.begun else None
+        joiner = self.following.follower if self.following.begun else None
         is_done = script.phase is Phase.DONE
         status = status_of(
             self.member,
             steps,
-            phase_of(self.member, steps, follower, ready=self._announced, done=is_done),
+            phase_of(self.member, steps, joiner, ready=self._announced, done=is_done),
             reached=self._reached() if self.member.view is None else (),
             sequence=self._sequence,
             pid=self.pid,
@@ -161,9 +161,9 @@ class Worker(Client):
 
     def _reached(self) -> list[WorkerId]:
         """Workers that answer its probes: not if the network is cut in either direction, nor if they are stopped."""
-        document = self.document
-        places = () if document is None else document.places
-        members = () if document is None or document.view is None else document.view.workers
+        cluster_state = self.cluster_state
+        places = () if cluster_state is None else cluster_state.places
+        members = () if cluster_state is None or cluster_state.view is None else cluster_state.view.workers
         known = {*members, *(place.worker for place in places)}
         others = [self.simulation.workers[worker] for worker in known - {self.id}]
         return [o.id for o in others if o.alive and not o.frozen and self.world.is_open(self.host, o.host)]
@@ -175,8 +175,8 @@ class Worker(Client):
         self.report()
 
     def begin_following(self) -> None:
-        if self.simulation.swarm.follow and self.document is not None:
-            self.following.look(self.document)
+        if self.simulation.swarm.follow and self.cluster_state is not None:
+            self.following.look(self.cluster_state)
 
     def _done(self) -> Finished:
         script = self.script
@@ -217,16 +217,16 @@ class Worker(Client):
         view, dialler, answerer = connection.label
         return (view, answerer, True) if dialler == self.id else (view, dialler, False)
 
-    def _hear(self, document: Document) -> None:
-        if not self.takes(document):
+    def _hear(self, cluster_state: ClusterState) -> None:
+        if not self.takes(cluster_state):
             return
         if self.script.phase is Phase.READY:
             self.begin_following()
-        self.script.steps.hear(Instructions.of(document))
-        self.saves.news = News(document.save, document.living_members)
+        self.script.steps.hear(Instructions.of(cluster_state))
+        self.saves.news = News(cluster_state.save, cluster_state.living_members)
         self.wake()
-        is_outdated = self.script.steps.is_outdated(document.checkpoints)
-        self.feed(machine.DocumentSeen(document, is_outdated, done=self.script.phase is Phase.DONE))
+        is_outdated = self.script.steps.is_outdated(cluster_state.checkpoints)
+        self.feed(machine.ClusterStateSeen(cluster_state, is_outdated, done=self.script.phase is Phase.DONE))
 
     # the machine
 
@@ -237,11 +237,11 @@ class Worker(Client):
         self.terminate()
 
     def _look_at_the_end(self) -> None:
-        now, document, last_hours = self.world.now, self.document, self._last_hours
+        now, cluster_state, last_hours = self.world.now, self.cluster_state, self._last_hours
         last_hours.look(now, led=self.uplink is not None)
-        last_hours.has_successor = document is not None and has_successor(document, self.id)
+        last_hours.has_successor = cluster_state is not None and has_successor(cluster_state, self.id)
         if self._goes_with:
-            if last_hours.may_end(self._goes_with, document.checkpoints if document else (), now):
+            if last_hours.may_end(self._goes_with, cluster_state.checkpoints if cluster_state else (), now):
                 self.exit(EVICTED)
         elif last_hours.has_to_save(self.member, now):
             self.script.steps.must_go = True

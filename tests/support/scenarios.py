@@ -107,7 +107,7 @@ def _in_fork(scenario: Callable[[], Any], prepare: Callable[[], None]) -> dict[s
                     os.dup2(output.fileno(), stream)
                 prepare()
                 result = scenario()
-            except BaseException:  # noqa: BLE001 - the fork must not return into the loop over scenarios
+            except BaseException:
                 error = traceback.format_exc()
             finally:
                 found = {"result": result, "error": error, "sizes": _sizes}

@@ -82,7 +82,7 @@ def run(command: Sequence[str]) -> NoReturn:
         program()
     except SystemExit as error:
         code = _code_of(error)
-    except BaseException as error:  # noqa: BLE001 - the edge of the program
+    except BaseException as error:
         error.__traceback__ = _below(error.__traceback__, 2)
         sys.excepthook(type(error), error, error.__traceback__)
         code = -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1

@@ -11,8 +11,8 @@ from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 from orch_core.worker.run import Run
 from orch_core.worker.session import Session
-from orch_core.worker.settings import Setting
-from orch_core.worker.standalone import handover_alone
+from orch_core.worker.settings import WorkerSettings
+from orch_core.worker.standalone import standalone_bridge
 
 
 @pytest.fixture
@@ -21,8 +21,8 @@ def alone(tmp_path):
     threads = torch.get_num_threads()
 
     def make(*, seed=7, shards=4, summary=None, **spec):
-        setting = Setting(JobSpec(JobName("test"), seed=seed, shards=shards, **spec), summary=summary)
-        session = Session(setting, handover_alone(setting))
+        setting = WorkerSettings(JobSpec(JobName("test"), seed=seed, shards=shards, **spec), summary=summary)
+        session = Session(setting, standalone_bridge(setting))
         session.begin()
         return Run(session)
 

@@ -12,8 +12,8 @@ from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_core.worker.internals import missing_init
 from orch_core.worker.session import Session
-from orch_core.worker.settings import Setting
-from orch_core.worker.standalone import handover_alone
+from orch_core.worker.settings import WorkerSettings
+from orch_core.worker.standalone import standalone_bridge
 
 STEP = """
 import torch
@@ -32,8 +32,8 @@ def execute(tmp_path, monkeypatch):
     monkeypatch.setattr(missing_init, "_has_imported_init", lambda module: False)  # other tests have
 
     def run(rest, **spec):
-        setting = Setting(JobSpec(JobName("test"), seed=7, shards=1, **spec))
-        main.session, main.__file__ = Session(setting, handover_alone(setting)), str(tmp_path / "train.py")
+        setting = WorkerSettings(JobSpec(JobName("test"), seed=7, shards=1, **spec))
+        main.session, main.__file__ = Session(setting, standalone_bridge(setting)), str(tmp_path / "train.py")
         (tmp_path / "train.py").write_text(STEP + rest)
         try:
             with missing_init.refused(main.session):

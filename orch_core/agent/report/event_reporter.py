@@ -10,10 +10,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from orch_core import plugins, telemetry
-from orch_core.agent.background import Aside
+from orch_core.agent.background import BackgroundExecutor
 from orch_core.agent.report.status import EventLog
-from orch_core.contracts.cluster_state import Document, Event, View
-from orch_core.contracts.ids import MAIN, AgentId, Made, ViewNumber
+from orch_core.contracts.cluster_state import ClusterState, Event, View
+from orch_core.contracts.ids import MAIN, AgentId, GlobalStep, ViewNumber
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
@@ -25,14 +25,14 @@ METRICS_LIMIT = 64  # names that a script logs, in telemetry
 logger = logging.getLogger(__name__)
 
 
-class Chronicle:
+class EventReporter:
     """`agent`: which one this is, if there are several that may export the job's events and means. `tells`: whether it
     does; None: if it has the main worker."""
 
     def __init__(self, job: JobFile, events: EventLog, agent: AgentId | None, tells: bool | None = None) -> None:
         self._job, self._events, self._agent, self._always = job, events, agent, tells
         self._view_told = ViewNumber(0)
-        self.chores, self._hooks = Aside("agent-chores"), Aside("agent-hooks")
+        self.chores, self._hooks = BackgroundExecutor("agent-chores"), BackgroundExecutor("agent-hooks")
 
     def start(self) -> None:
         self.chores.start()
@@ -50,23 +50,23 @@ class Chronicle:
     def tell_hooks(self, hook: str, **arguments: Any) -> None:
         self._hooks.do(plugins.installed().broadcast, hook, **arguments)
 
-    def tell(self, kind: str, text: str, step: Made | None, took_s: float | None = None) -> None:
+    def tell(self, kind: str, text: str, step: GlobalStep | None, took_s: float | None = None) -> None:
         """An event that only this agent has seen."""
         logger.warning("event=%s text=%r", kind, text)
         self.chores.do(self._events.add, Event(time.time(), kind, text, step=step, took_s=took_s))
 
-    def hear(self, document: Document, processes: Iterable[Process]) -> None:
+    def hear(self, cluster_state: ClusterState, processes: Iterable[Process]) -> None:
         """A document has come. `processes`: of this host."""
-        self.chores.do(functools.partial(self._events.append, tells=self._tells(document)), document)
-        for view in document.views:
+        self.chores.do(functools.partial(self._events.append, tells=self._tells(cluster_state)), cluster_state)
+        for view in cluster_state.views:
             if view.number > self._view_told:
                 self._view_told = view.number
-                self._tell_deaths(document, view, processes)
+                self._tell_deaths(cluster_state, view, processes)
                 self.tell_hooks("orch_view_changed", view=view)
 
-    def measure(self, document: Document | None, progress: Progress) -> None:
+    def measure(self, cluster_state: ClusterState | None, progress: Progress) -> None:
         """Export the newest values that the script logs. Those of each step, and the loss, come from the workers."""
-        if document is None or not self._tells(document):
+        if cluster_state is None or not self._tells(cluster_state):
             return
         for name, value in list(progress.means.items())[:METRICS_LIMIT]:
             if value is not None and name != "loss":
@@ -75,19 +75,19 @@ class Chronicle:
             if value is not None:
                 telemetry.EVALUATED.set(value, {"orch.name": name})
 
-    def _tells(self, document: Document) -> bool:
+    def _tells(self, cluster_state: ClusterState) -> bool:
         """Only one agent exports the job's events and means. Not the leader: with its death the events of its last half
         second would be lost, which are the ones that matter."""
         if self._always is not None:
             return self._always
-        return self._agent is None or any(a.agent == self._agent for a in document.assignments if a.place == MAIN)
+        return self._agent is None or any(a.agent == self._agent for a in cluster_state.assignments if a.place == MAIN)
 
-    def _tell_deaths(self, document: Document, view: View, processes: Iterable[Process]) -> None:
+    def _tell_deaths(self, cluster_state: ClusterState, view: View, processes: Iterable[Process]) -> None:
         """Export a span for each death: from the exit that this agent has seen to the view without the worker."""
         if not view.cause.is_failure:
             return
-        trace = telemetry.trace_of(telemetry.RECOVERY, self._job.job, document.started_at, view.number)
-        before = next((v.workers for v in document.views if v.number == view.number - 1), ())
+        trace = telemetry.trace_of(telemetry.RECOVERY, self._job.job, cluster_state.started_at, view.number)
+        before = next((v.workers for v in cluster_state.views if v.number == view.number - 1), ())
         now, unix_ns = time.monotonic(), time.time_ns()
         for process in processes:
             seen_at = process.exited_at if process.dying_at is None else process.dying_at

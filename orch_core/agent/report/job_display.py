@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Protocol
 
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import Term
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Progress
@@ -16,7 +16,7 @@ class Picture:
 
     spec: JobSpec
     started_at: float  # Unix time, seconds
-    document: Document | None
+    cluster_state: ClusterState | None
     progress: Progress | None
     term: Term
     leader: str | None  # a coordinator's id
@@ -25,7 +25,7 @@ class Picture:
     importing: bool = False  # workers wait for the process that they are forked from
 
 
-class Audience(Protocol):
+class JobDisplay(Protocol):
     """Shows a job. No method may block; `output` is called in another thread."""
 
     def output(self, worker: str, text: str) -> None: ...

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from orch_core.agent.spawn.log_capture import Lines, Show, clean
-from orch_core.contracts.ids import PlaceId, worker_id
+from orch_core.contracts.ids import SlotId, worker_id
 
 READ_SIZE = 1024 * 1024  # of one file at a time, so that none waits for another
 OF_WORKER = re.compile(r"([ws]\d+)(?:\.(\d+))? \| (.*)")
@@ -49,7 +49,7 @@ class Outputs:
         said: dict[str, list[str]] = {}
         for line in text.splitlines():
             if found := OF_WORKER.fullmatch(line):
-                said.setdefault(worker_id(PlaceId(found[1]), int(found[2] or 1)), []).append(found[3])
+                said.setdefault(worker_id(SlotId(found[1]), int(found[2] or 1)), []).append(found[3])
             elif line.strip():
                 self._last_words[agent] = clean(line).strip().removeprefix(OF_ORCH).rstrip(".")
         for worker, lines in said.items():

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from orch_core import telemetry
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Document, Event, Failure
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
 from orch_core.contracts.status import AgentStatus, Note, Offer, ProcessReport, ProcessState, Stacks
@@ -61,10 +61,10 @@ class Reporter:
         self._stacks[worker] = stacks
 
     def status(
-        self, processes: Iterable[Process], document: Document | None, failure: Failure | None, stop: str
+        self, processes: Iterable[Process], cluster_state: ClusterState | None, failure: Failure | None, stop: str
     ) -> AgentStatus:
         self._sequence += 1
-        told = unburied(tuple(processes), document)
+        told = unburied(tuple(processes), cluster_state)
         self._last_words = {p.worker: self._last_words[p.worker] for p in told if p.worker in self._last_words}
         self._stacks = {p.worker: self._stacks[p.worker] for p in told if p.worker in self._stacks}
         return AgentStatus(
@@ -119,23 +119,23 @@ class EventLog:
         self._known_until = _newest(path)  # Unix time, seconds
         self._warned = False
 
-    def append(self, document: Document, *, tells: bool = True) -> None:
+    def append(self, cluster_state: ClusterState, *, tells: bool = True) -> None:
         """Blocking. Call it for each document, in order, from one thread at a time.
 
         `tells`: this agent also exports the document's events to telemetry. One agent of a job does.
         """
-        new = document.events_total - self._written
+        new = cluster_state.events_total - self._written
         if new <= 0:
             return
-        self._written = document.events_total
-        events = [event for event in document.events[-new:] if event.at > self._known_until]
+        self._written = cluster_state.events_total
+        events = [event for event in cluster_state.events[-new:] if event.at > self._known_until]
         if tells:
-            for number, event in enumerate(events, document.events_total - len(events)):
+            for number, event in enumerate(events, cluster_state.events_total - len(events)):
                 _tell(event, number)
         lines = [_line(event) for event in events]
-        if new > len(document.events):
+        if new > len(cluster_state.events):
             lines.insert(
-                0, json.dumps({"kind": "gap", "text": f"{new - len(document.events)} events are missing here"})
+                0, json.dumps({"kind": "gap", "text": f"{new - len(cluster_state.events)} events are missing here"})
             )
         self._write(lines)
 
@@ -191,10 +191,10 @@ def write_summary(summary: Summary, path: Path) -> None:
         raise ConfigurationError(f"the summary cannot be written to {path}: {error.strerror}") from error
 
 
-def first_failure(document: Document | None, found: Iterable[Failure]) -> Failure | None:
+def first_failure(cluster_state: ClusterState | None, found: Iterable[Failure]) -> Failure | None:
     """The document's, or the earliest that this agent has seen: later ones usually follow from it."""
-    if document is not None and document.failure is not None:
-        return document.failure
+    if cluster_state is not None and cluster_state.failure is not None:
+        return cluster_state.failure
     return min(found, key=lambda f: f.at or float("inf"), default=None)
 
 

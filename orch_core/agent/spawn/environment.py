@@ -26,7 +26,7 @@ LARGE_MODELS = (
     f"glibc.malloc.hugetlb=1:glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold={2**40}"
     f":glibc.cpu.x86_non_temporal_threshold={32 << 20}"
 )
-NURSERY = WorkerId("nursery" + "." * 25)
+FORK_SERVER = WorkerId("nursery" + "." * 25)
 COLD_START = "ORCH_COLD_START"  # if set, no worker is forked; for measuring, and for scripts that cannot be forked
 
 
@@ -35,15 +35,15 @@ def worker_program(spec: JobSpec) -> Sequence[str]:
     return [sys.executable, "-P", "-m", "orch_core.worker.main", *script, *spec.args]
 
 
-def nursery_program(spec: JobSpec, agent: int, control: int) -> Sequence[str]:
+def fork_server_program(spec: JobSpec, agent: int, control: int) -> Sequence[str]:
     """`control`: the number of a socket that it inherits."""
     executable, safe, _, _, *target = worker_program(spec)
     return [executable, safe, "-m", "orch_core.worker.fork_server_start", str(agent), str(control), *target]
 
 
-def nursery_environment(shared: Mapping[str, str], spec: JobSpec) -> dict[str, str]:
+def fork_server_environment(shared: Mapping[str, str], spec: JobSpec) -> dict[str, str]:
     """A worker's, with room for any worker's id."""
-    return worker_environment(shared, spec, NURSERY)
+    return worker_environment(shared, spec, FORK_SERVER)
 
 
 def _as_path(script: str) -> str:

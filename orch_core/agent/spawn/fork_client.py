@@ -37,7 +37,7 @@ Born = Callable[[Child | None], None]
 logger = logging.getLogger(__name__)
 
 
-class Nursery:
+class ForkServer:
     """One process. All calls in the loop's thread, which is the main one.
 
     `changed` is called when workers need not wait for it any longer.

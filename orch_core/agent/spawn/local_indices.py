@@ -6,7 +6,7 @@ from collections.abc import Collection
 from orch_core.contracts.ids import WorkerId
 
 
-class Slots:
+class LocalIndices:
     def __init__(self) -> None:
         self._taken: dict[WorkerId, int] = {}
 

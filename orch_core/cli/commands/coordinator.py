@@ -25,7 +25,7 @@ from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
 
 if TYPE_CHECKING:
-    from orch_core.contracts.cluster_state import Document
+    from orch_core.contracts.cluster_state import ClusterState
 
 WAYS = ("resume", "resume_from", "auto_resume")  # to go on with a job: workers look for its checkpoints
 ELSEWHERE = (
@@ -145,31 +145,31 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
         click.echo(f"orch: coordinator {me} of job {job.job}, in {folder}", err=True)
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), me)
         raise_priority(inherit=True)
-        document = asyncio.run(run_replica(job, me, folder / "replica"))
-        if document is None or not document.status.final:
+        cluster_state = asyncio.run(run_replica(job, me, folder / "replica"))
+        if cluster_state is None or not cluster_state.status.final:
             click.echo(f"orch: coordinator {me} ends before the job {job.job}: start it again", err=True)
             return INTERRUPTED
-        click.echo(f"orch: job {job.job} {_ended(document, folder, before=job.started_at)}", err=True)
-        ended_at, failure = max(event.at for event in document.events), document.failure
+        click.echo(f"orch: job {job.job} {_ended(cluster_state, folder, before=job.started_at)}", err=True)
+        ended_at, failure = max(event.at for event in cluster_state.events), cluster_state.failure
         summary = summarize(
-            document.job,
-            document,
-            unheard(document),
-            document.status,
-            document.started_at,
+            cluster_state.job,
+            cluster_state,
+            unheard(cluster_state),
+            cluster_state.status,
+            cluster_state.started_at,
             ended_at,
             failure=failure,
         )
         write_summary(summary, folder / OUTCOME)
-    return exit_code(document.status, failure)
+    return exit_code(cluster_state.status, failure)
 
 
-def _ended(document: "Document", folder: Path, *, before: float) -> str:
+def _ended(cluster_state: "ClusterState", folder: Path, *, before: float) -> str:
     """`before`: when this coordinator has started."""
-    if not document.had_ended(before):
-        return f"has ended: {document.status}"
+    if not cluster_state.had_ended(before):
+        return f"has ended: {cluster_state.status}"
     return (
-        f"had ended before this start ({document.status}): --resume goes on with it, and an empty folder {folder} for"
+        f"had ended before this start ({cluster_state.status}): --resume goes on with it, and an empty folder {folder} for"
         f" each coordinator begins it anew"
     )
 

@@ -136,7 +136,7 @@ def run_agent(
 def _known_until(folder: "JobFolder", part: "Part | None") -> float:
     """What has happened before this command was typed is no news. Unix time, by the leader's clock."""
     if part is not None:
-        return max((event.at for event in part.document.events), default=0.0)
+        return max((event.at for event in part.cluster_state.events), default=0.0)
     return time.time() if folder.goes_on else 0.0
 
 

@@ -14,12 +14,12 @@ from orch_core.cli.multihost.addresses import check_addresses, option, token, to
 from orch_core.cli.options.run_checks import seconds, visible_processes
 from orch_core.contracts.address import joined, listed, split
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import AgentId, PlaceId
+from orch_core.contracts.ids import AgentId, SlotId
 from orch_core.contracts.status import AgentStatus, Offer
 from orch_core.network.hosts import own_address, read_list
 
 if TYPE_CHECKING:
-    from orch_core.contracts.cluster_state import Document
+    from orch_core.contracts.cluster_state import ClusterState
     from orch_core.contracts.job import JobSpec
     from orch_core.rpc.stream import LeaderStream
 
@@ -123,11 +123,11 @@ def _own_address(coordinators: Sequence[str]) -> str:
         return LOOPBACK
 
 
-def place(option_name: str, text: str) -> PlaceId:
+def place(option_name: str, text: str) -> SlotId:
     """Raises ConfigurationError."""
     if re.fullmatch(r"w(0|[1-9]\d{0,5})", text) is None:
         raise ConfigurationError(f"{option_name} {text} is wrong: workers are called w0, w1 and so on")
-    return PlaceId(text)
+    return SlotId(text)
 
 
 def run(wanted: Joining) -> int:
@@ -149,8 +149,12 @@ def run(wanted: Joining) -> int:
         claimed = folder.claim_part(folder.home(), spec.name, wanted.name)
         try:
             agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have one name
-            document = runner.run(_take_up(wanted, agent))
-            spec = document.job if wanted.script is None else replace(document.job, script=wanted.script, module=False)
+            cluster_state = runner.run(_take_up(wanted, agent))
+            spec = (
+                cluster_state.job
+                if wanted.script is None
+                else replace(cluster_state.job, script=wanted.script, module=False)
+            )
             spec = spec if wanted.grace_s is None else replace(spec, grace_s=wanted.grace_s)
             job = JobFile(
                 spec.name,
@@ -158,7 +162,7 @@ def run(wanted: Joining) -> int:
                 folder.coordinators_at(wanted.addresses),
                 wanted.secret,
                 spec,
-                document.started_at,
+                cluster_state.started_at,
                 wanted.insecure,
                 resume_command.as_typed(),
                 os.getcwd(),
@@ -166,7 +170,7 @@ def run(wanted: Joining) -> int:
             )
             claimed.write(job)
             is_watched = send_to_dashboard(claimed.path, wanted.secret)
-            part = Part(agent, wanted.name, wanted.offer, wanted.host, document, is_watched)
+            part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, is_watched)
             with log_to(claimed.path / "agent.log"):
                 return run_agent(claimed, job, wanted.summary, part, run=runner.run)
         finally:
@@ -182,7 +186,7 @@ async def _job(wanted: Joining) -> "JobSpec":
         return (await _first(_documents(stream), wanted)).job
 
 
-async def _take_up(wanted: Joining, agent: AgentId) -> "Document":
+async def _take_up(wanted: Joining, agent: AgentId) -> "ClusterState":
     """The document when an earlier agent of this folder has ended, and before this one offers anything. The places that
     it names are its own then."""
     from orch_core.rpc.stream import LeaderStream
@@ -195,7 +199,7 @@ async def _take_up(wanted: Joining, agent: AgentId) -> "Document":
         return first
 
 
-async def _first(documents: AsyncIterator["Document"], wanted: Joining) -> "Document":
+async def _first(documents: AsyncIterator["ClusterState"], wanted: Joining) -> "ClusterState":
     from orch_core.rpc.misfits import check_fit
 
     first = asyncio.ensure_future(anext(documents))
@@ -213,19 +217,21 @@ async def _first(documents: AsyncIterator["Document"], wanted: Joining) -> "Docu
         first.cancel()
 
 
-async def _claim(stream: "LeaderStream", documents: AsyncIterator["Document"], agent: AgentId, wanted: Joining) -> None:
+async def _claim(
+    stream: "LeaderStream", documents: AsyncIterator["ClusterState"], agent: AgentId, wanted: Joining
+) -> None:
     """Wait until the leader has assigned the places that were named, if the job wants them. Raises ConfigurationError
     if another agent has one and keeps it: one that is lost does not."""
     from orch_core.protocol.leader.slot_assignment import CLAIM_S, conflict
 
-    newest: Document | None = None
+    newest: ClusterState | None = None
     speaks = asyncio.create_task(_speak(stream, agent, wanted), name="claim-places")
     try:
         async with asyncio.timeout(CLAIM_S):
-            async for document in documents:
-                newest = document
-                held = {a.place for a in document.assignments if a.agent == agent}
-                if held >= {*document.seats} & {*wanted.offer.places}:
+            async for cluster_state in documents:
+                newest = cluster_state
+                held = {a.place for a in cluster_state.assignments if a.agent == agent}
+                if held >= {*cluster_state.seats} & {*wanted.offer.places}:
                     return
     except TimeoutError:
         found = None if newest is None else conflict(newest, agent, wanted.offer.places)
@@ -248,10 +254,10 @@ async def _speak(stream: "LeaderStream", agent: AgentId, wanted: Joining) -> Non
         await asyncio.sleep(HEARTBEAT_S)
 
 
-async def _documents(stream: "LeaderStream") -> AsyncIterator["Document"]:
+async def _documents(stream: "LeaderStream") -> AsyncIterator["ClusterState"]:
     from orch_core.contracts import codec
-    from orch_core.contracts.cluster_state import Document
+    from orch_core.contracts.cluster_state import ClusterState
 
     async for update in stream.updates():
-        if update.document is not None:
-            yield codec.decode(Document, update.document)
+        if update.cluster_state is not None:
+            yield codec.decode(ClusterState, update.cluster_state)

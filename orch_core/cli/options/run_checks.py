@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from orch_core.contracts.cursor import Cuts, read_cuts
+from orch_core.contracts.cursor import Reshardings, read_cuts
 from orch_core.contracts.job import read_interval
 from orch_core.contracts.metric import Metric
 from orch_core.local import cgroups, proc
@@ -44,7 +44,7 @@ def worker_numbers(workers: int | None, low: int | None, high: int | None) -> tu
     return workers, low, high or MOST_WORKERS
 
 
-def cuts(option: str, text: str) -> Cuts:
+def cuts(option: str, text: str) -> Reshardings:
     """Of `--shards`: a number, or several with the steps from which on they count."""
     try:
         found = read_cuts(text)

@@ -26,4 +26,4 @@ def location_of(given: str) -> str:
     from orch_core.contracts.checkpoint import scheme_of
 
     plugins.installed().load("checkpoint", scheme_of(given) or plugins.LOCAL)
-    return plugins.checkpoint_place(given)
+    return plugins.checkpoint_location(given)

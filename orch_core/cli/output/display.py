@@ -23,7 +23,7 @@ from typing import TextIO
 from orch_core.agent.report.job_display import Picture
 from orch_core.agent.spawn.log_capture import clean
 from orch_core.contracts.cluster_state import Event, Failure, Recovery
-from orch_core.contracts.ids import WorkerId, place_and_life, workers_in
+from orch_core.contracts.ids import WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
 from orch_core.local.priority import lower_priority
@@ -46,7 +46,7 @@ QUIET_EVENTS = frozenset(
 
 
 class Display:
-    """An :class:`orch_core.agent.report.job_display.Audience` that writes to the standard streams. `since`: see Story."""
+    """An :class:`orch_core.agent.report.job_display.JobDisplay` that writes to the standard streams. `since`: see Story."""
 
     def __init__(
         self, folder: Path, out: TextIO | None = None, own: TextIO | None = None, *, since: float = 0.0
@@ -82,7 +82,7 @@ class Display:
 
     def show(self, picture: Picture) -> None:
         with self._work:
-            changed = self._picture is None or self._picture.document is not picture.document
+            changed = self._picture is None or self._picture.cluster_state is not picture.cluster_state
             self._picture = picture
             if changed:
                 self._work.notify()
@@ -199,17 +199,17 @@ class Story:
 
     def tell(self, picture: Picture) -> list[str]:
         """Sentences about what has happened since the last time."""
-        document = picture.document
-        if document is None:
+        cluster_state = picture.cluster_state
+        if cluster_state is None:
             return []
         if not self._events and self._since:
-            self._recoveries = len(document.recoveries)
-        new = document.events_total - self._events
-        self._events = max(self._events, document.events_total)
-        events = document.events[-new:] if new > 0 else ()
-        told = [_one_line(event.text) for event in events if self._is_news(event, document.job)]
-        told += [recovery_text(r) for r in document.recoveries[self._recoveries :]]
-        self._recoveries = max(self._recoveries, len(document.recoveries))
+            self._recoveries = len(cluster_state.recoveries)
+        new = cluster_state.events_total - self._events
+        self._events = max(self._events, cluster_state.events_total)
+        events = cluster_state.events[-new:] if new > 0 else ()
+        told = [_one_line(event.text) for event in events if self._is_news(event, cluster_state.job)]
+        told += [recovery_text(r) for r in cluster_state.recoveries[self._recoveries :]]
+        self._recoveries = max(self._recoveries, len(cluster_state.recoveries))
         return told
 
     def _is_news(self, event: Event, job: JobSpec) -> bool:
@@ -224,7 +224,7 @@ class Story:
         """One line, without control characters, in ASCII as far as it is ours. `width`: characters; None: any."""
         parts = _numbers(picture, self._still_s(picture, now), time.time())
         parts += [(Weight.WAIT, wait) for wait in self._waits(picture, now)]
-        if picture.stopping or (picture.document is not None and picture.document.stop):
+        if picture.stopping or (picture.cluster_state is not None and picture.cluster_state.stop):
             parts.insert(0, (Weight.STEP, "ending"))
         return _fitting(parts or [(Weight.STEP, "starting")], width)
 
@@ -245,7 +245,7 @@ class Story:
         known = self._doing
         self._doing = {w: known[w] if w in known and known[w][0] == what else (what, now) for w, what in doing.items()}
         stopped = [f"{short_id(p.worker)}: frozen" for p in picture.processes if p.alive and p.stopped]
-        stuck = picture.document.stuck if picture.document is not None else ()
+        stuck = picture.cluster_state.stuck if picture.cluster_state is not None else ()
         frames = {entry.worker: f": {_one_line(entry.frame)}" for entry in stuck if entry.frame}
         waits = [
             f"{short_id(worker)}: {what}, {now - since:.0f} s{frames.get(worker, '')}"
@@ -256,7 +256,7 @@ class Story:
 
 
 def _numbers(picture: Picture, still_s: float, wall: float) -> list[Part]:
-    document, progress = picture.document, picture.progress
+    cluster_state, progress = picture.cluster_state, picture.progress
     parts: list[Part] = []
     if progress is not None and (progress.step or progress.training):
         total = f"/{progress.training.steps}" if progress.training and progress.training.steps is not None else ""
@@ -268,19 +268,19 @@ def _numbers(picture: Picture, still_s: float, wall: float) -> list[Part]:
             parts.append((Weight.WAIT, f"no step for {still_s:.0f} s"))
         elif progress.samples_per_s:
             parts.append((Weight.SPEED, f"{progress.samples_per_s:,.0f} samples/s"))
-            left_s = None if document is None else remaining_s(document, progress, wall)
+            left_s = None if cluster_state is None else remaining_s(cluster_state, progress, wall)
             if left_s is not None:
                 parts.append((Weight.LEFT, f"{lasted(left_s)} left"))
-    if document is not None and document.view is not None:
-        parts.append((Weight.WORKERS, _who(document.view.workers)))
-        parts.append((Weight.VIEW, f"view {document.view.number}"))
+    if cluster_state is not None and cluster_state.view is not None:
+        parts.append((Weight.WORKERS, _who(cluster_state.view.workers)))
+        parts.append((Weight.VIEW, f"view {cluster_state.view.number}"))
     elif picture.importing:
         parts.append((Weight.WAIT, "workers are importing torch"))
-    if document is not None and document.status is JobStatus.WAITING:
-        parts.append((Weight.WAIT, f"waiting for {_count(document.job.min_workers, 'worker')}"))
+    if cluster_state is not None and cluster_state.status is JobStatus.WAITING:
+        parts.append((Weight.WAIT, f"waiting for {_count(cluster_state.job.min_workers, 'worker')}"))
     if picture.leader:
         parts.append((Weight.LEADER, f"leader {picture.leader}"))
-    elif document is not None:
+    elif cluster_state is not None:
         parts.append((Weight.WAIT, "no leader"))
     return parts
 
@@ -425,7 +425,7 @@ def lasted(seconds: float) -> str:
 def short_id(worker: str) -> str:
     """``w2`` for a first life, ``w2.3`` for a later one."""
     try:
-        place, life = place_and_life(worker)
+        place, life = slot_and_incarnation(worker)
     except ValueError:
         return worker
     return str(place) if life == 1 else worker

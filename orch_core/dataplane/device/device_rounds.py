@@ -23,9 +23,9 @@ from torch import Tensor
 
 from orch_core.contracts.errors import ViewBroken
 from orch_core.dataplane.device.collective import Collective
-from orch_core.dataplane.device.wait_thread import Courier, Job
+from orch_core.dataplane.device.wait_thread import Job, WaitThread
 from orch_core.dataplane.reduce import rounds
-from orch_core.dataplane.reduce.rounds import Astray, Call, Carriers, Operation, Round
+from orch_core.dataplane.reduce.rounds import Call, CursorMismatch, Operation, Round, RoundContext
 from orch_core.dataplane.tensors.scattered import whole
 from orch_core.dataplane.tensors.side_stream import moment, pinned
 from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind
@@ -43,14 +43,14 @@ class Island:
     """
 
     def __init__(
-        self, islands: routes.Sets, members: tuple[int, ...], collective: Collective | None, courier: Courier
+        self, islands: routes.Sets, members: tuple[int, ...], collective: Collective | None, wait_thread: WaitThread
     ) -> None:
-        self.islands, self.members, self.collective, self._courier = islands, members, collective, courier
+        self.islands, self.members, self.collective, self._wait_thread = islands, members, collective, wait_thread
         self._absent = 0
         self._order: deque[tuple[int, int]] = deque()
         self._ready: dict[tuple[int, int], Job] = {}
 
-    def begin(self, carriers: Carriers, buckets: Sequence[int]) -> None:
+    def begin(self, carriers: RoundContext, buckets: Sequence[int]) -> None:
         group, lag = carriers.group, AHEAD if len(self.islands) > 1 else 0
         assert group is not None
         turns = sorted((at + way * lag, way, bucket) for at, bucket in enumerate(buckets) for way in (OUT, BACK))
@@ -69,14 +69,14 @@ class Island:
 
     def _answered(self, member: int, mark: int, header: Header) -> Fill:
         if header.mark != mark:
-            raise Astray(member)
+            raise CursorMismatch(member)
         yield ()
         self._absent -= 1
         self._go_on()
 
     def _go_on(self) -> None:
         while not self._absent and self._order and self._order[0] in self._ready:
-            self._courier.give(self._ready.pop(self._order.popleft()))
+            self._wait_thread.give(self._ready.pop(self._order.popleft()))
 
 
 class DeviceRound:
@@ -85,10 +85,10 @@ class DeviceRound:
     def __init__(
         self,
         call: Call[Operation],
-        carriers: Carriers,
+        carriers: RoundContext,
         ended: Callable[[Tensor], None],
         device: torch.device,
-        by: Island | Courier,
+        by: Island | WaitThread,
     ) -> None:
         self._call, self._carriers, self._ended, self._by = call, carriers, ended, by
         self._members, self._collective = (

@@ -20,8 +20,8 @@ from orch_core.contracts.address import host_of
 from orch_core.dataplane.device import collective
 from orch_core.dataplane.device.collective import Collective
 from orch_core.dataplane.device.device_rounds import DeviceRound, Island
-from orch_core.dataplane.device.wait_thread import Courier
-from orch_core.dataplane.reduce.rounds import Call, Carriers, Operation, Round
+from orch_core.dataplane.device.wait_thread import WaitThread
+from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_core.dataplane.tensors.side_stream import SideStream
 from orch_core.dataplane.wire.group import Group
 from orch_core.protocol.sharding import routes
@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
+class TransportOptions:
     """Of the job. The first two are options of `orch run`."""
 
     transport: str = "auto"
@@ -49,17 +49,17 @@ class Transport:
         self,
         group: Group | None,
         device: torch.device,
-        wishes: Wishes,
+        options: TransportOptions,
         addresses: Sequence[str] = (),
         before: "Transport | None" = None,
     ) -> None:
-        self.group, self._device, self._wishes, self._addresses = group, device, wishes, tuple(addresses)
+        self.group, self._device, self._options, self._addresses = group, device, options, tuple(addresses)
         self._names = [host_of(address) for address in addresses] or [""] * (1 if group is None else group.members)
         self.hosts = routes.together(self._names)
         self.barriers = 0
-        self._islands = (tuple(range(len(self._names))),) if wishes.insecure else self.hosts
+        self._islands = (tuple(range(len(self._names))),) if options.insecure else self.hosts
         self._mates = next(island for island in self._islands if (0 if group is None else group.me) in island)
-        self._courier: Courier | None = None
+        self._wait_thread: WaitThread | None = None
         self._collective: Collective | None = None
         self._state = ""  # of that, until all members have decided
         self._island: Island | None = None  # once they use it
@@ -79,12 +79,14 @@ class Transport:
 
     # ---------------------------------------------------------------- a step
 
-    def begin(self, carriers: Carriers, buckets: Sequence[int]) -> None:
+    def begin(self, carriers: RoundContext, buckets: Sequence[int]) -> None:
         """Each of these buckets will have one :meth:`round`."""
         if self._island is not None and buckets:
             self._island.begin(carriers, buckets)
 
-    def round(self, call: Call[Operation], carriers: Carriers, ended: Callable[[Tensor], None]) -> Round | DeviceRound:
+    def round(
+        self, call: Call[Operation], carriers: RoundContext, ended: Callable[[Tensor], None]
+    ) -> Round | DeviceRound:
         """In the thread that has made the partials. The one that drives the links starts it."""
         operation = call.operation
         if self._device.type == "cpu" and self._island is None:
@@ -95,12 +97,12 @@ class Transport:
             )
         return DeviceRound(call, carriers, ended, self._device, self._island or self._hired(self.group))
 
-    def _hired(self, group: Group) -> Courier:
-        if self._courier is None:
-            self._courier = Courier(self._device, group.errands)
-            self._courier.start()
-            group.at_abort(self._courier.close)
-        return self._courier
+    def _hired(self, group: Group) -> WaitThread:
+        if self._wait_thread is None:
+            self._wait_thread = WaitThread(self._device, group.callbacks)
+            self._wait_thread.start()
+            group.at_abort(self._wait_thread.close)
+        return self._wait_thread
 
     # ---------------------------------------------------------------- forming a collective
 
@@ -126,7 +128,7 @@ class Transport:
 
     @property
     def _is_wanted(self) -> bool:
-        wish = self._wishes.transport
+        wish = self._options.transport
         is_wished = wish == "collective" or (wish == "auto" and self._device.type != "cpu")
         return is_wished and any(len(island) > 1 for island in self._islands)
 
@@ -136,7 +138,7 @@ class Transport:
         why = f"it has failed {FAILURES} times" if self._failures >= FAILURES else collective.why_not(self._device)
         self._state = why or (READY if len(mates) == 1 else FORMING)
         if self._state == FORMING:
-            host = self._names[me] if self._wishes.insecure else ""
+            host = self._names[me] if self._options.insecure else ""
             self._collective = Collective(mates.index(me), len(mates), self._device, host)
             self.group.at_abort(self.let_go)
             threading.Thread(target=self._form, args=[self._collective], name="orch-forms", daemon=True).start()

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 
 from orch_core.dataplane.tensors.side_stream import SideStream
-from orch_core.dataplane.wire.callback_queue import Errands
+from orch_core.dataplane.wire.callback_queue import CallbackQueue
 
 
 class Job(NamedTuple):
@@ -22,11 +22,11 @@ class Job(NamedTuple):
     after: Any = None  # a moment of another stream
 
 
-class Courier:
+class WaitThread:
     """One per view. It does its jobs in the order in which it gets them."""
 
-    def __init__(self, device: torch.device, errands: Errands) -> None:
-        self._device, self._errands = device, errands
+    def __init__(self, device: torch.device, callbacks: CallbackQueue) -> None:
+        self._device, self._callbacks = device, callbacks
         self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
         self._closed = False
 
@@ -34,7 +34,7 @@ class Courier:
         threading.Thread(target=self._run, name="orch-courier", daemon=True).start()
 
     def give(self, job: Job) -> None:
-        self._errands.expect()
+        self._callbacks.expect()
         self._jobs.put(job)
         if self._closed:
             self.close()
@@ -54,7 +54,7 @@ class Courier:
                 pass
         except Exception as error:  # noqa: BLE001 - it is raised again where the links are driven
             error.__context__ = error.__traceback__ = None  # they hold the round
-            self._errands.post(partial(_raise, [error]))
+            self._callbacks.post(partial(_raise, [error]))
 
     def _do(self, job: Job | None, stream: SideStream) -> bool:
         if job is None or self._closed:
@@ -62,7 +62,7 @@ class Courier:
         stream.after(job.after)
         job.act()
         stream.finish()
-        self._errands.post(job.then, answers=True)
+        self._callbacks.post(job.then, answers=True)
         return True
 
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.reduce.partials import Partials
-from orch_core.dataplane.reduce.rounds import Astray, Call, Carriers
+from orch_core.dataplane.reduce.rounds import Call, CursorMismatch, RoundContext
 from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.tensors.scattered import Value
 from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind, bytes_of
@@ -65,7 +65,7 @@ class Pieces(Partials):
 class GatherRound:
     """One call while its frames are under way: as :class:`~orch_core.dataplane.reduce.rounds.Round`."""
 
-    def __init__(self, call: Call[Gather], carriers: Carriers, ended: Callable[[tuple[Tensor, ...]], None]) -> None:
+    def __init__(self, call: Call[Gather], carriers: RoundContext, ended: Callable[[tuple[Tensor, ...]], None]) -> None:
         self._call = call
         self._carriers = carriers
         self._ended = ended
@@ -99,7 +99,7 @@ class GatherRound:
     def _fill(self, header: Header, *, member: int) -> Fill:
         operation, shards = self._call.operation, self._carriers.deal[member]
         if header.mark != self._carriers.mark:
-            raise Astray(member)
+            raise CursorMismatch(member)
         if header.signature != operation.signature:
             raise self._disagreement(member)
         memory = empty_once(header.length, torch.uint8)

@@ -30,7 +30,7 @@ CHUNK_BYTES = 2 * 1024 * 1024
 _ADDED_IN = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
 _SUMMED = (torch.float32, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
-Deal = Sequence[Collection[Shard]]  # per member the shards it carries
+ShardAssignment = Sequence[Collection[Shard]]  # per member the shards it carries
 Asked = TypeVar("Asked")  # the kind of operation
 
 
@@ -79,7 +79,7 @@ class Operation:
         return f"{self.name} of {str(self.dtype).removeprefix('torch.')}{list(self.shape)}"
 
 
-class Astray(ViewBroken):
+class CursorMismatch(ViewBroken):
     """The script of the member with this index is elsewhere in the same step."""
 
     def __init__(self, member: int) -> None:
@@ -87,13 +87,13 @@ class Astray(ViewBroken):
         self.member = member
 
 
-class Carriers:
+class RoundContext:
     """Which member carries which shards of a step, and the links to them: the same for all rounds of a view."""
 
     def __init__(
         self,
         step: int,
-        deal: Deal,
+        deal: ShardAssignment,
         me: int,
         group: Group | None,
         shards: int,
@@ -140,7 +140,7 @@ class Round:
     def __init__(
         self,
         call: Call[Operation],
-        carriers: Carriers,
+        carriers: RoundContext,
         ended: Callable[[Tensor], None],
         out: Tensor | None = None,
         chunks: Sequence[Chunk] | None = None,
@@ -246,7 +246,7 @@ class Round:
     def _check(self, member: int, header: Header, count: int) -> None:
         """Before anything is added up."""
         if header.mark != self._carriers.mark:
-            raise Astray(member)
+            raise CursorMismatch(member)
         if header.signature != self._signature or header.length != count * self._dtype.itemsize:
             call, carriers = self._call, self._carriers
             raise StrategyError(

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec import field
 
-from orch_core.contracts.cursor import NO_CUT, Cursor, Cut
+from orch_core.contracts.cursor import NO_CUT, Cursor, Resharding
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
 from orch_core.protocol.sharding.summation_tree import combine, leaf
@@ -37,7 +37,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     reset: tuple[Shard, ...] = ()  # shards whose strategy state was lost
     cost: int = 0  # of one of its passes, microseconds; 0: not known
     cursor: Cursor | None = None  # where its script is
-    cut: Cut = NO_CUT  # the newest order to cut batches anew that it has heard
+    cut: Resharding = NO_CUT  # the newest order to cut batches anew that it has heard
     saves: int = 0  # the newest order to write a checkpoint that it would follow now
     taste: int = 0  # a checksum of some of what it has read for shard 0; 0: not known
     learnt: int = 0  # the same of shard 0's gradient, while a worker is awaited
@@ -127,7 +127,7 @@ def inexact(parts: Parts) -> str:
     return next((part.inexact for part in parts if part.inexact), STATE_LOST if reset(parts) else "")
 
 
-def cut(parts: Parts) -> Cut:
+def cut(parts: Parts) -> Resharding:
     """The newest order that all members have heard."""
     return min((part.cut for part in parts), key=lambda cut: cut.number)
 
@@ -217,7 +217,7 @@ def decode(raw: Any) -> BarrierPart:
             digests=None if raw["digests"] is None else tuple(int(digest) for digest in raw["digests"]),
             reset=tuple(Shard(int(shard)) for shard in raw["reset"]),
             cost=int(raw["cost"]),
-            cut=Cut(*(int(number) for number in raw["cut"])),
+            cut=Resharding(*(int(number) for number in raw["cut"])),
             saves=int(raw["saves"]),
             taste=int(raw["taste"]),
             learnt=int(raw.get("learnt", 0)),  # older checkpoints have none of these

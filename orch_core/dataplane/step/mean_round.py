@@ -16,7 +16,7 @@ from orch_core.contracts.ids import Shard
 from orch_core.dataplane.device.device_rounds import DeviceRound
 from orch_core.dataplane.device.transport import Transport
 from orch_core.dataplane.reduce.partials import Partials
-from orch_core.dataplane.reduce.rounds import Call, Carriers, Operation, Round
+from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_core.dataplane.strategy.comm import Result
 from orch_core.dataplane.strategy.strategy_state import StateKey
 from orch_core.dataplane.tensors.layout import BucketLayout
@@ -35,7 +35,7 @@ class MeanRound:
         self.layout, self.dtype, self._strategy, self._shards = layout, dtype, strategy, shards
         self.partials = Partials(shards)
         self._round: Round | DeviceRound | None = None  # peers may read its sum until the barrier is through
-        self._carriers: Carriers | None = None  # of that
+        self._carriers: RoundContext | None = None  # of that
         self._through = False
         self._result: Tensor | None = None
 
@@ -46,11 +46,11 @@ class MeanRound:
         self._round = self._result = None
         self.partials = Partials(self._shards)
 
-    def has_begun(self, carriers: Carriers) -> bool:
+    def has_begun(self, carriers: RoundContext) -> bool:
         return self._carriers is carriers
 
     def prepare(
-        self, carriers: Carriers, transport: Transport, partials: Mapping[Subtree, Value]
+        self, carriers: RoundContext, transport: Transport, partials: Mapping[Subtree, Value]
     ) -> Callable[[], None]:
         """What starts its round."""
         is_narrow = self.dtype != self.layout.dtype

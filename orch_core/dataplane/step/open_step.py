@@ -7,9 +7,9 @@ from typing import Any
 from torch import Tensor
 
 from orch_core.contracts.errors import StrategyError
-from orch_core.contracts.ids import Made, Shard, Step
+from orch_core.contracts.ids import GlobalStep, Shard, Step
 from orch_core.dataplane.device.transport import Transport
-from orch_core.dataplane.reduce.rounds import Carriers
+from orch_core.dataplane.reduce.rounds import RoundContext
 from orch_core.dataplane.step.barrier import BarrierPart
 from orch_core.dataplane.step.mean_round import MeanRound
 from orch_core.dataplane.strategy.bucket_rounds import BucketRounds
@@ -37,17 +37,17 @@ class OpenStep:
         step: Step,
         start: Sequence[Tensor] = (),
         buckets: Sequence[BucketRounds | MeanRound] = (),
-        made: Made | None = None,
+        made: GlobalStep | None = None,
     ) -> None:
         """`made`: the steps of the script before it."""
         self.step = step
-        self.made = Made(step) if made is None else made
+        self.made = GlobalStep(step) if made is None else made
         self.start = start  # buffers
         self.buckets = buckets  # of gradients, then one per group of buffers
         self.means = [bucket for bucket in buckets if isinstance(bucket, MeanRound)]
         self._coroutines = [bucket for bucket in buckets if isinstance(bucket, BucketRounds)]
         self.failures: list[Exception] = []  # of rounds that have begun inside the last pass
-        self._begun: Carriers | None = None
+        self._begun: RoundContext | None = None
         self.contributions: dict[Shard, Contribution] = {}
         self._ended: list[BucketRounds] = []  # their round has a result that the coroutines have not seen
 
@@ -74,13 +74,13 @@ class OpenStep:
         for bucket in self.buckets:
             bucket.keep(shards)
 
-    def begin(self, carriers: Carriers, transport: Transport) -> None:
+    def begin(self, carriers: RoundContext, transport: Transport) -> None:
         """Before the first round in a view."""
         self._begun = carriers
         self.failures.clear()
         transport.begin(carriers, [bucket.layout.index for bucket in self.means])
 
-    def run(self, carriers: Carriers, transport: Transport) -> None:
+    def run(self, carriers: RoundContext, transport: Transport) -> None:
         """All rounds of all buckets, or what is left of them. Raises ViewBroken, UnexpectedFrame, StrategyError."""
         begun = self._begun
         if begun is None or begun.group is None or begun.group is not carriers.group:

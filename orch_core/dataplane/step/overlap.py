@@ -20,7 +20,7 @@ from torch import Tensor
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.device.transport import Transport
-from orch_core.dataplane.reduce.rounds import Carriers
+from orch_core.dataplane.reduce.rounds import RoundContext
 from orch_core.dataplane.step.mean_round import MeanRound
 from orch_core.dataplane.step.open_step import OpenStep
 from orch_core.dataplane.tensors.layout import Layout
@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 class LastPass:
     step: OpenStep
     shard: Shard
-    carriers: Carriers
+    carriers: RoundContext
     transport: Transport
     take: Callable[[MeanRound], Tensor]  # what the shard would contribute if the pass ended now
     counts: Counter[int] = field(default_factory=Counter)  # gradients so far, by bucket
@@ -100,10 +100,10 @@ class Overlap:
             return
         if last.driver is None:
             last.step.begin(last.carriers, last.transport)
-            group.errands.listens = True
+            group.callbacks.listens = True
             last.driver = threading.Thread(target=_drive, args=(last, group), name="orch-overlaps", daemon=True)
             last.driver.start()
-        group.errands.post(bucket.prepare(last.carriers, last.transport, bucket.partials.with_(last.shard, guess)))
+        group.callbacks.post(bucket.prepare(last.carriers, last.transport, bucket.partials.with_(last.shard, guess)))
         self.begun += 1
 
     def checked(self, index: int, value: Value) -> Value:
@@ -129,7 +129,7 @@ class Overlap:
         self._is_off = self._is_off or (not self._was_right and self._wish == "auto" and _lacks_room(self._layout))
         self._usual, self._was_right = last.counts, self._was_right or bool(last.guesses)
         if last.driver is not None and (group := last.carriers.group) is not None:
-            group.errands.post(lambda: setattr(group.errands, "listens", False))
+            group.callbacks.post(lambda: setattr(group.callbacks, "listens", False))
             last.driver.join()
         last.guesses.clear()
 
@@ -142,7 +142,7 @@ def _lacks_room(layout: Layout) -> bool:
 
 def _drive(last: LastPass, group: Group) -> None:
     try:
-        group.run(to_come=lambda key: True, is_enough=lambda: not group.errands.listens)
+        group.run(to_come=lambda key: True, is_enough=lambda: not group.callbacks.listens)
     except Exception as error:  # noqa: BLE001 - it is raised again in the script's thread
         last.step.failures.append(error)
         last.transport.let_go()  # the script may wait for a device on which the collective hangs

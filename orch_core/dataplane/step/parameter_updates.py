@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import StrategyError
-from orch_core.dataplane.reduce.rounds import Astray
+from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.tensors.buffer_pool import empty
 from orch_core.dataplane.wire.group import Group
 from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind, bytes_of
@@ -44,7 +44,7 @@ def exchange(group: Group, step: int, mark: int, sends: Mapping[int, Values], re
 
 def _fill(header: Header, *, member: int, mark: int, values: Values, arrived: list[tuple[Tensor, Tensor]]) -> Fill:
     if header.mark != mark:
-        raise Astray(member)
+        raise CursorMismatch(member)
     if header.signature != _signature(values) or header.length != sum(tensor.nbytes for tensor in values.values()):
         raise StrategyError(
             f"member {member} sends new values of other parameters than this one expects: optimizers must have the "

@@ -54,12 +54,12 @@ import torch
 from torch import Tensor
 
 from orch_core import failpoints
-from orch_core.contracts.cursor import NO_CUT, Cursor, Cut
+from orch_core.contracts.cursor import NO_CUT, Cursor, Resharding
 from orch_core.contracts.errors import StrategyError
-from orch_core.contracts.ids import BEFORE_FIRST_STEP, Made, Shard, Step
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, GlobalStep, Shard, Step
 from orch_core.contracts.sync import GradientSync
-from orch_core.dataplane.device.transport import Transport, Wishes
-from orch_core.dataplane.reduce.rounds import Astray, Carriers, Deal
+from orch_core.dataplane.device.transport import Transport, TransportOptions
+from orch_core.dataplane.reduce.rounds import CursorMismatch, RoundContext, ShardAssignment
 from orch_core.dataplane.step import barrier
 from orch_core.dataplane.step.barrier import BarrierPart
 from orch_core.dataplane.step.mean_round import MeanRound
@@ -78,7 +78,7 @@ from orch_core.dataplane.wire.tcp import Kind, UnexpectedFrame
 from orch_core.protocol.sharding.summation_tree import maximal
 
 
-class Engine:
+class GradientReducer:
     """See the top of this file. All methods are called from the script thread."""
 
     def __init__(
@@ -91,7 +91,7 @@ class Engine:
         seed: int,
         shards: int,
         carries: bool = False,
-        wishes: Wishes | None = None,
+        options: TransportOptions | None = None,
     ) -> None:
         """`carries`: passes have something for the next ones, as bytes."""
         self.layout = layout
@@ -107,15 +107,15 @@ class Engine:
         self._open = OpenStep(BEFORE_FIRST_STEP)
         self._flats: list[Tensor | None] = []  # by bucket: memory for the gradient of the present or the next pass
         self._waiting: Callable[[], None] | None = None  # brings in the only shard, if a round is needed after all
-        self._wishes = wishes or Wishes()
-        self.transport = Transport(None, layout.device, self._wishes)
-        self.overlap = Overlap(layout, self._wishes.overlap)
+        self._options = options or TransportOptions()
+        self.transport = Transport(None, layout.device, self._options)
+        self.overlap = Overlap(layout, self._options.overlap)
 
     def enter_view(self, group: Group | None, addresses: Sequence[str] = ()) -> None:
         """`addresses`: of its members, by which it is known who shares a host."""
-        wishes = self._wishes if self.strategy.is_mean else replace(self._wishes, transport="links")
+        options = self._options if self.strategy.is_mean else replace(self._options, transport="links")
         self.transport.close()
-        self.transport = Transport(group, self.layout.device, wishes, addresses, self.transport)
+        self.transport = Transport(group, self.layout.device, options, addresses, self.transport)
 
     # The open step
 
@@ -131,7 +131,7 @@ class Engine:
         return tuple(tuple(Shard(shard) for shard in range(one.lo, one.hi)) for one in subtrees)
 
     def open(
-        self, step: Step, present_buffers: Sequence[Tensor] = (), made: Made | None = None, *, sums: bool = True
+        self, step: Step, present_buffers: Sequence[Tensor] = (), made: GlobalStep | None = None, *, sums: bool = True
     ) -> None:
         """Begin a step: `present_buffers` are the buffers as State(step) has them, and `made` is the number by which
         the script and its strategy know it. Without `sums` it has no gradients, and is a barrier only."""
@@ -149,7 +149,7 @@ class Engine:
     def begin_last_pass(
         self,
         shard: Shard,
-        deal: Deal,
+        deal: ShardAssignment,
         me: int,
         cursor: Cursor,
         parameters: Sequence[Tensor],
@@ -239,14 +239,14 @@ class Engine:
     @in_plain_mode
     def finish(
         self,
-        deal: Deal,
+        deal: ShardAssignment,
         me: int,
         group: Group | None = None,
         *,
         stop: bool = False,
         digests: Sequence[int] | None = None,
         cursor: Cursor | None = None,
-        cut: Cut = NO_CUT,
+        cut: Resharding = NO_CUT,
         cost: int = 0,
         taste: int = 0,
         learnt: int = 0,
@@ -298,7 +298,7 @@ class Engine:
                 self.overlap.give_up()
         except UnexpectedFrame as error:
             if not {Kind.EVALUATION, Kind.UPDATE}.isdisjoint((error.got.kind, *(key.kind for key in error.expected))):
-                raise Astray(error.peer) from error
+                raise CursorMismatch(error.peer) from error
             raise StrategyError(
                 f"strategy {self.name}: members do not issue the same rounds in step {self._open.made}: {error}; every "
                 f"shard must issue the same rounds with the same shapes"
@@ -306,11 +306,11 @@ class Engine:
         decision = Decision(self.step, self.shards, parts, ended_in)
         return decision if self._waiting is not None else self._with_sums(decision)
 
-    def _carriers(self, deal: Deal, me: int, cursor: Cursor | None) -> Carriers:
+    def _carriers(self, deal: ShardAssignment, me: int, cursor: Cursor | None) -> RoundContext:
         transport, mark = self.transport, 0 if cursor is None else cursor.mark
-        return Carriers(self.step, deal, me, transport.group, self.shards, mark, self._open.made, transport.hosts)
+        return RoundContext(self.step, deal, me, transport.group, self.shards, mark, self._open.made, transport.hosts)
 
-    def _run_rounds(self, carriers: Carriers) -> None:
+    def _run_rounds(self, carriers: RoundContext) -> None:
         self._open.stand_in(self._reduces(None, {}))
         began = (time.perf_counter(), time.thread_time()) if len(carriers.hosts) > 1 and self._open.means else None
         self._open.run(carriers, self.transport)
@@ -454,7 +454,7 @@ class Engine:
 
     # Inside
 
-    def _begin(self, step: Step, start: Sequence[Tensor], made: Made | None, *, sums: bool = True) -> None:
+    def _begin(self, step: Step, start: Sequence[Tensor], made: GlobalStep | None, *, sums: bool = True) -> None:
         self._open.close()
         self._waiting = None
         self._flats = [None] * len(self.layout.buckets)

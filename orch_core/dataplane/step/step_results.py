@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor
 
-from orch_core.contracts.cursor import Cut
+from orch_core.contracts.cursor import Resharding
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane.step import barrier
@@ -69,7 +69,7 @@ class Decision:
         return tuple(part.cost for part in self.parts)
 
     @property
-    def cut(self) -> Cut:
+    def cut(self) -> Resharding:
         """The newest order to cut batches anew that all members have heard."""
         return barrier.cut(self.parts)
 

@@ -22,7 +22,7 @@ from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.reduce.gather_rounds import Gather, GatherRound, Pieces
 from orch_core.dataplane.reduce.partials import Partials
-from orch_core.dataplane.reduce.rounds import Call, Carriers, Operation, Round
+from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_core.dataplane.strategy.comm import Reducer, Result, Run, ShardComm
 from orch_core.dataplane.strategy.strategy_state import StateKey
 from orch_core.dataplane.tensors import model_buffers
@@ -105,7 +105,7 @@ class BucketRounds:
 
     # Rounds
 
-    def begin(self, carriers: Carriers, ended: Callable[["BucketRounds"], object]) -> None:
+    def begin(self, carriers: RoundContext, ended: Callable[["BucketRounds"], object]) -> None:
         """Start the first round of a view. Raises StrategyError.
 
         `ended(self)` is called when a round has a result: at once, or from within the group's run. Then it is the

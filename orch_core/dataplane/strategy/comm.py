@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import StrategyError
-from orch_core.contracts.ids import Made, Shard
+from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.contracts.sync import Comm
 from orch_core.dataplane.reduce.gather_rounds import Gather
 from orch_core.dataplane.reduce.rounds import Operation
@@ -36,7 +36,7 @@ class ShardComm(Comm[Tensor]):
     def __init__(
         self,
         *,
-        step: Made,
+        step: GlobalStep,
         shard: Shard,
         shards: int,
         seed: int,

@@ -28,7 +28,7 @@ CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True, slots=True)
-class Slot:
+class ParameterSpan:
     """One parameter's part of a bucket: `size` reals from `offset` on."""
 
     name: str
@@ -46,7 +46,7 @@ class BucketLayout:
     index: int
     dtype: torch.dtype  # that values are added in
     size: int  # reals
-    slots: tuple[Slot, ...]
+    slots: tuple[ParameterSpan, ...]
     in_place: bool = False  # its gradients are large and need no conversion: they can be added where they are
 
 
@@ -65,8 +65,8 @@ class Layout:
         `aligned`: each gradient begins at a multiple of 64 bytes. A strategy that reads buckets would see the padding.
         """
         named = list(parameters)
-        closed: list[list[Slot]] = []
-        open_: dict[torch.dtype, list[Slot]] = {}
+        closed: list[list[ParameterSpan]] = []
+        open_: dict[torch.dtype, list[ParameterSpan]] = {}
         for position in reversed(range(len(named))):
             name, parameter = named[position]
             dtype = gradient_dtype(parameter.dtype)
@@ -83,7 +83,7 @@ class Layout:
                 closed.append(open_.pop(dtype))
                 slots, offset = open_.setdefault(dtype, []), 0
             shape, strides = tuple(parameter.shape), torch.empty(parameter.shape, device="meta").stride()
-            slots.append(Slot(name, position, shape, parameter.dtype, offset, size, strides))
+            slots.append(ParameterSpan(name, position, shape, parameter.dtype, offset, size, strides))
         closed.extend(open_.values())
         devices = {parameter.device for _, parameter in named}
         on_cpu = devices <= {CPU}
@@ -237,7 +237,7 @@ def gradient_dtype(dtype: torch.dtype) -> torch.dtype | None:
 class _Parameters(Sequence[BucketParameter[Tensor]]):
     """Made on demand: a bucket may hold thousands, and most strategies look at none."""
 
-    def __init__(self, slots: tuple[Slot, ...], flat: Tensor) -> None:
+    def __init__(self, slots: tuple[ParameterSpan, ...], flat: Tensor) -> None:
         self._slots = slots
         self._flat = flat
 
@@ -259,14 +259,14 @@ class _Parameters(Sequence[BucketParameter[Tensor]]):
         return BucketParameter(slot.name, slot.shape, view)
 
 
-def _bucket(index: int, slots: list[Slot], *, in_place: bool) -> BucketLayout:
+def _bucket(index: int, slots: list[ParameterSpan], *, in_place: bool) -> BucketLayout:
     dtype, size = gradient_dtype(slots[0].dtype), _end(slots)
     assert dtype is not None
     in_place = in_place and size >= LARGE * len(slots) and all(slot.dtype == dtype for slot in slots)
     return BucketLayout(index, dtype, size, (*slots[:-1], replace(slots[-1], padding=0)), in_place)
 
 
-def _end(slots: Sequence[Slot]) -> int:
+def _end(slots: Sequence[ParameterSpan]) -> int:
     return slots[-1].offset + slots[-1].size if slots else 0
 
 
@@ -285,7 +285,7 @@ def _zeros(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     return torch.zeros(size, dtype=dtype, device=device)
 
 
-def _real(slot: Slot, grad: Tensor) -> Tensor:
+def _real(slot: ParameterSpan, grad: Tensor) -> Tensor:
     """A gradient as flat reals."""
     if grad.layout != torch.strided:
         raise ConfigurationError(
@@ -303,7 +303,7 @@ def _real(slot: Slot, grad: Tensor) -> Tensor:
     return grad.flatten()
 
 
-def _shaped(slot: Slot, flat: Tensor) -> Tensor:
+def _shaped(slot: ParameterSpan, flat: Tensor) -> Tensor:
     """Its part of a contiguous bucket. One call of torch costs more than the numbers of a small parameter."""
     if slot.dtype.is_complex:
         pairs = flat.narrow(0, slot.offset, slot.size).clone()  # a view would need an even offset

@@ -12,7 +12,7 @@ from orch_core.contracts.errors import ViewBroken
 PATIENCE_S = 600.0  # for a device or a collective
 
 
-class Errands:
+class CallbackQueue:
     def __init__(self) -> None:
         self.sock, self._bell = socket.socketpair()
         self.sock.setblocking(False)

@@ -28,7 +28,7 @@ from torch import Tensor
 from orch_core.contracts.errors import MalformedMessage, ViewBroken
 from orch_core.dataplane.tensors.buffer_pool import empty, empty_once
 from orch_core.dataplane.tensors.dtypes import DTYPES, name_of
-from orch_core.dataplane.wire.callback_queue import Errands
+from orch_core.dataplane.wire.callback_queue import CallbackQueue
 from orch_core.dataplane.wire.spin_wait import Spinning, has_cores_for
 from orch_core.dataplane.wire.tcp import (
     CAN_READ,
@@ -59,7 +59,7 @@ OFFERED = (
 OFFERED_FROM = 64 * 1024  # bytes
 BLOB_LIMIT = 1 << 40  # bytes of a blob's tensors, where the caller sets no lower limit
 
-End: TypeAlias = Sender | Receiver | Errands
+End: TypeAlias = Sender | Receiver | CallbackQueue
 
 
 class LinkLost(ViewBroken):
@@ -116,7 +116,7 @@ class Group:
         self._lock = threading.Lock()  # abort must not shut down a descriptor that close has freed
         self._aborted = False
         self._closed = False
-        self._errands: Errands | None = None
+        self._callbacks: CallbackQueue | None = None
         self._at_abort: list[Callable[[], None]] = []
         self._waits: list[tuple[int, int]] = []
         is_here = all(link.neighbour for link in links.values())
@@ -133,13 +133,13 @@ class Group:
         return self._aborted
 
     @property
-    def errands(self) -> Errands:
+    def callbacks(self) -> CallbackQueue:
         """Ask for them first while nobody is in :meth:`run`."""
-        if self._errands is None:
-            self._errands = Errands()
-            self._ends.append(self._errands)
-            self.at_abort(self._errands.ring)
-        return self._errands
+        if self._callbacks is None:
+            self._callbacks = CallbackQueue()
+            self._ends.append(self._callbacks)
+            self.at_abort(self._callbacks.ring)
+        return self._callbacks
 
     def at_abort(self, act: Callable[[], None]) -> None:
         """Have it called when the view ends, in any thread, and perhaps several times."""
@@ -283,7 +283,7 @@ class Group:
             raise ViewBroken("the group of this view is closed")
 
     def _pump(self, end: End) -> None:
-        if isinstance(end, Errands):
+        if isinstance(end, CallbackQueue):
             end.pump()
             return
         try:
@@ -309,11 +309,13 @@ class Group:
         for fd, end in by_fd.items():
             poll.register(fd, select.POLLOUT if isinstance(end, Sender) else select.POLLIN)
         began = time.perf_counter_ns()
-        spinning = self._spinning if self._errands is None or not self._errands.pending else None  # a thread computes
+        spinning = (
+            self._spinning if self._callbacks is None or not self._callbacks.pending else None
+        )  # a thread computes
         ready = () if spinning is None else spinning.until(lambda: poll.poll(0))
         while not (ready := ready or poll.poll(LOOK_AFTER_MS)):
             for end in blocked:
-                if isinstance(end, Errands):
+                if isinstance(end, CallbackQueue):
                     end.check()
                 elif isinstance(end, Sender) and (why := unreachable(end.sock)):
                     raise LinkLost(end.peer, why, silent=True)

@@ -19,7 +19,7 @@ not a member yet is asked by SIGTERM, and killed if it does not end.
 
 After the end of training nobody is replaced: a worker that dies in the rest of the script is not started again while
 another one still runs it. If all of them die there, the leader has the job train again, for exactly as many steps
-(`Document.end_at`).
+(`ClusterState.end_at`).
 
 Where there are several agents, each starts only the lives that the document assigns to it. An agent's id belongs to its
 job folder, whose lock it holds, so there is one agent of an id at a time. What an earlier agent of this id had started
@@ -32,8 +32,8 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import TypeAlias
 
-from orch_core.contracts.cluster_state import Document, Ending, Failure, LifeState
-from orch_core.contracts.ids import AgentId, Made, PlaceId, WorkerId, place_and_life, worker_id
+from orch_core.contracts.cluster_state import ClusterState, Ending, Failure, IncarnationState
+from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.protocol.exit_phrases import how_it_ended
 from orch_core.protocol.leader.slot_assignment import is_superseded
@@ -73,7 +73,7 @@ class Process:
     failed: bool = False  # it left a failure record
     stuck: bool = False  # it was killed for that
     stopped: bool = False  # SIGSTOP, a debugger, a frozen cgroup
-    joined: Made | None = None  # where training stood when it became a member
+    joined: GlobalStep | None = None  # where training stood when it became a member
     steps: int = 0  # for which it was a member
     left: bool = False  # on purpose
     doomed_at: float | None = None  # since when the document shows it as gone, although it lives
@@ -126,22 +126,24 @@ class Verdict:
     next_look: float | None = None
 
 
-def observe(processes: Iterable[Process], document: Document | None, step: Made, now: float) -> tuple[Process, ...]:
+def observe(
+    processes: Iterable[Process], cluster_state: ClusterState | None, step: GlobalStep, now: float
+) -> tuple[Process, ...]:
     """Write into each process what the document says about it. `step`: how far training is."""
-    if document is None:
+    if cluster_state is None:
         return tuple(processes)
-    return tuple(_observe(process, document, step, now) for process in processes)
+    return tuple(_observe(process, cluster_state, step, now) for process in processes)
 
 
-def inherited(document: Document, agent: AgentId, now: float) -> tuple[Process, ...]:
+def inherited(cluster_state: ClusterState, agent: AgentId, now: float) -> tuple[Process, ...]:
     """What an agent takes over when it starts: lives that an earlier agent of its id may have started. They have died
-    with it, as workers do. `document`: from before the agent has offered anything."""
-    mine = [worker_id(a.place, a.life) for a in document.assignments if a.agent == agent]
+    with it, as workers do. `cluster_state`: from before the agent has offered anything."""
+    mine = [worker_id(a.place, a.life) for a in cluster_state.assignments if a.agent == agent]
     return tuple(Process(worker, 0, now, exited_at=now, exit_code=-signal.SIGKILL) for worker in mine)
 
 
 def reconcile(
-    document: Document | None,
+    cluster_state: ClusterState | None,
     spec: JobSpec,
     processes: Sequence[Process],
     now: float,
@@ -156,21 +158,23 @@ def reconcile(
     living = [p for p in processes if p.alive]
     if intent is Intent.KILL:
         return Verdict(tuple(Kill(p.pid) for p in living))
-    if document is not None and document.status.final:
+    if cluster_state is not None and cluster_state.status.final:
         return _end(living, now)
-    if _stopped_early(document, intent):
-        holds_state = document is not None and document.living_members
+    if _stopped_early(cluster_state, intent):
+        holds_state = cluster_state is not None and cluster_state.living_members
         return _end(living, now, patience_s=max(TERM_S, spec.grace_s) if holds_state else TERM_S)
     if intent is Intent.END:
         return _end(living, now, until)
-    allowed = None if agent is None else _allowed(document, agent)
+    allowed = None if agent is None else _allowed(cluster_state, agent)
     verdicts = [
-        _place(place, document, spec, processes, now, intent, heard_at, None if allowed is None else allowed[place])
-        for place in _places(document, spec)
+        _place(
+            place, cluster_state, spec, processes, now, intent, heard_at, None if allowed is None else allowed[place]
+        )
+        for place in _places(cluster_state, spec)
         if allowed is None or place in allowed
     ]
-    verdicts += [_superseded(p, document) for p in living]
-    verdicts += [_surplus(p, document, spec, now) for p in living]
+    verdicts += [_superseded(p, cluster_state) for p in living]
+    verdicts += [_surplus(p, cluster_state, spec, now) for p in living]
     verdicts += [_doomed(p, now) for p in living]
     if intent is Intent.LEAVE:
         verdicts.append(Verdict(tuple(Signal(p.pid, signal.SIGTERM) for p in living if p.asked_at is None)))
@@ -184,50 +188,52 @@ def reconcile(
 
 def prune(processes: Sequence[Process], now: float) -> tuple[Process, ...]:
     """Forget lives that no rule asks for any more: a job may run for months."""
-    newest = dict(sorted(place_and_life(p.worker) for p in processes))
+    newest = dict(sorted(slot_and_incarnation(p.worker) for p in processes))
 
     def is_needed(process: Process) -> bool:
-        place, life = place_and_life(process.worker)
+        place, life = slot_and_incarnation(process.worker)
         return process.exited_at is None or life == newest[place] or now - process.exited_at < WINDOW_S
 
     return tuple(p for p in processes if is_needed(p))
 
 
-def _observe(process: Process, document: Document, step: Made, now: float) -> Process:
+def _observe(process: Process, cluster_state: ClusterState, step: GlobalStep, now: float) -> Process:
     if not process.alive:
-        explained = not process.left and process.exit_code == 0 and _has_left(process.worker, document)
+        explained = not process.left and process.exit_code == 0 and _has_left(process.worker, cluster_state)
         return replace(process, left=True) if explained else process
-    mine = next((p for p in document.places if p.worker == process.worker), None)
-    if mine is not None and mine.state in (LifeState.MEMBER, LifeState.LEAVING):
+    mine = next((p for p in cluster_state.places if p.worker == process.worker), None)
+    if mine is not None and mine.state in (IncarnationState.MEMBER, IncarnationState.LEAVING):
         joined = step if process.joined is None else process.joined
         process = replace(process, joined=joined, steps=max(process.steps, step - joined))
-    if not process.left and _has_left(process.worker, document):
+    if not process.left and _has_left(process.worker, cluster_state):
         process = replace(process, left=True)
-    if process.doomed_at is None and not process.ended and _is_gone(process.worker, document):
+    if process.doomed_at is None and not process.ended and _is_gone(process.worker, cluster_state):
         process = replace(process, doomed_at=now)
     return process
 
 
-def _has_left(worker: WorkerId, document: Document) -> bool:
-    mine = next((p for p in document.places if p.worker == worker), None)
+def _has_left(worker: WorkerId, cluster_state: ClusterState) -> bool:
+    mine = next((p for p in cluster_state.places if p.worker == worker), None)
     if mine is None:
         return False
-    return mine.state is LifeState.LEAVING or (mine.state is LifeState.GONE and mine.ended is Ending.LEFT)
+    return mine.state is IncarnationState.LEAVING or (mine.state is IncarnationState.GONE and mine.ended is Ending.LEFT)
 
 
-def _is_gone(worker: WorkerId, document: Document) -> bool:
-    place, life = place_and_life(worker)
-    mine = next((p for p in document.places if p.id == place), None)
-    if mine is not None and place_and_life(mine.worker)[1] > life:
+def _is_gone(worker: WorkerId, cluster_state: ClusterState) -> bool:
+    place, life = slot_and_incarnation(worker)
+    mine = next((p for p in cluster_state.places if p.id == place), None)
+    if mine is not None and slot_and_incarnation(mine.worker)[1] > life:
         return True
-    return worker in document.dead or (mine is not None and mine.worker == worker and mine.state is LifeState.GONE)
+    return worker in cluster_state.dead or (
+        mine is not None and mine.worker == worker and mine.state is IncarnationState.GONE
+    )
 
 
-def _stopped_early(document: Document | None, intent: Intent) -> bool:
+def _stopped_early(cluster_state: ClusterState | None, intent: Intent) -> bool:
     """Asked to end while nobody trains: there is no step to finish. Where members are too few, they hold a state."""
-    asked = intent in (Intent.DRAIN, Intent.LEAVE) or (document is not None and bool(document.stop))
-    idle = document is None or document.view is None or document.status is JobStatus.WAITING
-    return asked and idle and (document is None or document.finished is None)
+    asked = intent in (Intent.DRAIN, Intent.LEAVE) or (cluster_state is not None and bool(cluster_state.stop))
+    idle = cluster_state is None or cluster_state.view is None or cluster_state.status is JobStatus.WAITING
+    return asked and idle and (cluster_state is None or cluster_state.finished is None)
 
 
 def _end(living: Sequence[Process], now: float, until: float = 0.0, patience_s: float = TERM_S) -> Verdict:
@@ -246,15 +252,15 @@ def _end(living: Sequence[Process], now: float, until: float = 0.0, patience_s: 
     return Verdict(tuple(actions), next_look=min(looks, default=None))
 
 
-def _places(document: Document | None, spec: JobSpec) -> list[PlaceId]:
-    if document is not None:
-        return list(document.seats)
-    return [PlaceId(f"{kind}{i}") for kind, count in (("w", spec.workers), ("s", spec.servers)) for i in range(count)]
+def _places(cluster_state: ClusterState | None, spec: JobSpec) -> list[SlotId]:
+    if cluster_state is not None:
+        return list(cluster_state.seats)
+    return [SlotId(f"{kind}{i}") for kind, count in (("w", spec.workers), ("s", spec.servers)) for i in range(count)]
 
 
 def _place(
-    place: PlaceId,
-    document: Document | None,
+    place: SlotId,
+    cluster_state: ClusterState | None,
     spec: JobSpec,
     processes: Sequence[Process],
     now: float,
@@ -262,47 +268,49 @@ def _place(
     heard_at: float | None,
     allowed: int | None,
 ) -> Verdict:
-    lives = sorted((p for p in processes if place_and_life(p.worker)[0] == place), key=lambda p: p.started_at)
+    lives = sorted((p for p in processes if slot_and_incarnation(p.worker)[0] == place), key=lambda p: p.started_at)
     if any(p.alive for p in lives):
         return Verdict()
     last = lives[-1] if lives else None
     if last is not None and last.failed and is_failure(last.exit_code):
         return Verdict()  # the leader ends the job
-    if document is not None and document.finished is not None:
+    if cluster_state is not None and cluster_state.finished is not None:
         return Verdict()
     if last is not None and last.exit_code == 0 and not last.left:
-        return _exit_zero(last, document, intent, now, heard_at)
+        return _exit_zero(last, cluster_state, intent, now, heard_at)
     unheard = last is not None and last.exited_at is not None and heard_at is not None and heard_at < last.exited_at
     if last is not None and last.exit_code == 0 and unheard:
         return Verdict()  # it may have ended because training has: the document that says so may not have arrived yet
     used = _used_restarts(lives, now)
     if last is not None and used > spec.max_restarts:
         return Verdict(failure=_used_up(last, spec))
-    if intent is not Intent.RUN or (document is not None and document.stop):
+    if intent is not Intent.RUN or (cluster_state is not None and cluster_state.stop):
         return Verdict()
     due = _due(lives)
     if now < due:
         return Verdict(next_look=due)
-    life = _next_life(place, lives, document)
+    life = _next_life(place, lives, cluster_state)
     if allowed is not None and allowed < life:
         return Verdict()  # the leader has not heard yet how the last one ended
     return Verdict((Start(worker_id(place, allowed or life)),))
 
 
-def _allowed(document: Document | None, agent: AgentId) -> Mapping[PlaceId, int]:
+def _allowed(cluster_state: ClusterState | None, agent: AgentId) -> Mapping[SlotId, int]:
     """The places that are assigned to this agent, and the life that it may start in each."""
-    return {} if document is None else {a.place: a.life for a in document.assignments if a.agent == agent}
+    return {} if cluster_state is None else {a.place: a.life for a in cluster_state.assignments if a.agent == agent}
 
 
-def _superseded(process: Process, document: Document | None) -> Verdict:
+def _superseded(process: Process, cluster_state: ClusterState | None) -> Verdict:
     """No leader had heard of it when its place went to another agent."""
-    if document is None or not is_superseded(process.worker, document):
+    if cluster_state is None or not is_superseded(process.worker, cluster_state):
         return Verdict()
     return Verdict((Kill(process.pid),))
 
 
-def _exit_zero(last: Process, document: Document | None, intent: Intent, now: float, heard_at: float | None) -> Verdict:
-    if intent is not Intent.RUN or (document is not None and document.stop):
+def _exit_zero(
+    last: Process, cluster_state: ClusterState | None, intent: Intent, now: float, heard_at: float | None
+) -> Verdict:
+    if intent is not Intent.RUN or (cluster_state is not None and cluster_state.stop):
         return Verdict()
     assert last.exited_at is not None
     due = last.exited_at + EXPLAIN_S
@@ -346,21 +354,21 @@ def _due(lives: Sequence[Process]) -> float:
     return lives[-1].exited_at + min(FIRST_DELAY_S * 2.0 ** min(in_a_row - 2, 16), LONGEST_DELAY_S)
 
 
-def _next_life(place: PlaceId, lives: Sequence[Process], document: Document | None) -> int:
-    known = [place_and_life(p.worker)[1] for p in lives]
-    if document is not None:
-        known += [place_and_life(p.worker)[1] for p in document.places if p.id == place]
+def _next_life(place: SlotId, lives: Sequence[Process], cluster_state: ClusterState | None) -> int:
+    known = [slot_and_incarnation(p.worker)[1] for p in lives]
+    if cluster_state is not None:
+        known += [slot_and_incarnation(p.worker)[1] for p in cluster_state.places if p.id == place]
     return max(known, default=0) + 1
 
 
-def _surplus(process: Process, document: Document | None, spec: JobSpec, now: float) -> Verdict:
+def _surplus(process: Process, cluster_state: ClusterState | None, spec: JobSpec, now: float) -> Verdict:
     """A life that is told to leave before it is a member. No member waits for it."""
-    if document is None:
-        away, member = place_and_life(process.worker)[0] not in _places(None, spec), False
+    if cluster_state is None:
+        away, member = slot_and_incarnation(process.worker)[0] not in _places(None, spec), False
     else:
-        mine = next((p for p in document.places if p.worker == process.worker), None)
-        away = document.sends_away(process.worker)
-        member = mine is not None and mine.state not in (LifeState.STARTING, LifeState.READY)
+        mine = next((p for p in cluster_state.places if p.worker == process.worker), None)
+        away = cluster_state.sends_away(process.worker)
+        member = mine is not None and mine.state not in (IncarnationState.STARTING, IncarnationState.READY)
     if not away or member:
         return Verdict()
     if process.asked_at is None:
@@ -378,33 +386,33 @@ def _doomed(process: Process, now: float) -> Verdict:
     return Verdict((Kill(process.pid),), next_look=now + DOOMED_S)
 
 
-def unburied(processes: tuple[Process, ...], document: Document | None) -> tuple[Process, ...]:
+def unburied(processes: tuple[Process, ...], cluster_state: ClusterState | None) -> tuple[Process, ...]:
     """The living, the newest life of each place, and every dead one that the document does not show as gone.
 
     A death is repeated until it is written down, under a new leader, too. A place's newest life stays, so that the end
     of the whole job can be read off one report.
     """
-    newest: dict[PlaceId, int] = {}
+    newest: dict[SlotId, int] = {}
     for process in processes:
-        place, life = place_and_life(process.worker)
+        place, life = slot_and_incarnation(process.worker)
         newest[place] = max(newest.get(place, 0), life)
-    gone = _gone(document)
+    gone = _gone(cluster_state)
 
     def is_needed(process: Process) -> bool:
-        place, life = place_and_life(process.worker)
+        place, life = slot_and_incarnation(process.worker)
         return process.alive or life == newest[place] or not gone(process.worker)
 
     return tuple(p for p in processes if is_needed(p))
 
 
-def _gone(document: Document | None) -> Callable[[WorkerId], bool]:
-    if document is None:
+def _gone(cluster_state: ClusterState | None) -> Callable[[WorkerId], bool]:
+    if cluster_state is None:
         return lambda _: False
-    lives = {p.id: (place_and_life(p.worker)[1], p.state) for p in document.places}
+    lives = {p.id: (slot_and_incarnation(p.worker)[1], p.state) for p in cluster_state.places}
 
     def is_gone(worker: WorkerId) -> bool:
-        place, life = place_and_life(worker)
-        known, state = lives.get(place, (0, LifeState.STARTING))
-        return known > life or (known == life and state is LifeState.GONE)
+        place, life = slot_and_incarnation(worker)
+        known, state = lives.get(place, (0, IncarnationState.STARTING))
+        return known > life or (known == life and state is IncarnationState.GONE)
 
     return is_gone

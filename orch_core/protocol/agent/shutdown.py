@@ -7,7 +7,7 @@ Pure: times are seconds of the agent's clock.
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from orch_core.contracts.cluster_state import Document, Failure
+from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.job import JobStatus
 from orch_core.protocol.agent.children import Intent
 
@@ -52,17 +52,22 @@ class Closing:
         if own and self.own is None:
             self.own = failure
 
-    def judge_coordinators(self, failure: Failure | None, document: Document | None, now: float) -> tuple[bool, bool]:
+    def judge_coordinators(
+        self, failure: Failure | None, cluster_state: ClusterState | None, now: float
+    ) -> tuple[bool, bool]:
         """`failure`: why no majority of them can run here. Returns whether that is news in a job that trains, and
         whether the job has to fail. Training goes on without coordinators, so there is time to clear a full disk. But
         no job begins without them."""
         if failure is None:
             self._without_coordinators_since = None
             return False, False
-        trains, is_news = document is not None and document.view is not None, self._without_coordinators_since is None
+        trains, is_news = (
+            cluster_state is not None and cluster_state.view is not None,
+            self._without_coordinators_since is None,
+        )
         since = self._without_coordinators_since = now if is_news else self._without_coordinators_since
         assert since is not None
-        is_through = document is not None and document.finished is not None
+        is_through = cluster_state is not None and cluster_state.finished is not None
         fails = self.own is None and not is_through and (not trains or now - since >= COORDINATORLESS_S)
         return is_news and trains, fails
 
@@ -88,7 +93,7 @@ class Closing:
         """For the leader."""
         return self.own if self.own is not None and self._can_be_told(self.own) else None
 
-    def intent(self, document: Document | None, now: float) -> Intent:
+    def intent(self, cluster_state: ClusterState | None, now: float) -> Intent:
         if self.is_killed:
             return Intent.KILL
         failed_at = self._failed_at
@@ -106,37 +111,42 @@ class Closing:
         if self._is_leaderless(asked_at, now):
             return Intent.END
         # The present step may take longer than there is time. Then workers save the state from before it.
-        trains = document is None or document.finished is None
+        trains = cluster_state is None or cluster_state.finished is None
         return Intent.END if trains and now - asked_at >= self.grace_s / 2 else Intent.DRAIN
 
-    def is_over(self, document: Document | None, now: float, *, busy: bool) -> bool:
+    def is_over(self, cluster_state: ClusterState | None, now: float, *, busy: bool) -> bool:
         """`busy`: a worker of this host lives or is being born."""
         if busy:
             self._idle_since = None
             return False
         self._idle_since = now if self._idle_since is None else self._idle_since
-        if (document is not None and document.status.final) or self.intent(document, now) in (Intent.END, Intent.KILL):
+        if (cluster_state is not None and cluster_state.status.final) or self.intent(cluster_state, now) in (
+            Intent.END,
+            Intent.KILL,
+        ):
             return True
-        asked = self.is_asked or (document is not None and bool(document.stop))
-        trained = document is not None and document.view is not None
+        asked = self.is_asked or (cluster_state is not None and bool(cluster_state.stop))
+        trained = cluster_state is not None and cluster_state.view is not None
         if asked and not trained:
             return True
-        ends = asked or self._failed_at is not None or (document is not None and document.finished is not None)
+        ends = (
+            asked or self._failed_at is not None or (cluster_state is not None and cluster_state.finished is not None)
+        )
         return ends and now - self._idle_since >= FINAL_S
 
-    def status(self, document: Document | None, failure: Failure | None) -> JobStatus:
+    def status(self, cluster_state: ClusterState | None, failure: Failure | None) -> JobStatus:
         """How the job has ended here. `failure`: what it has failed of, if it has."""
         if self.interrupted_at is not None and failure is not None and failure.at >= self.interrupted_at:
             return JobStatus.INTERRUPTED  # it failed because it was interrupted
-        if document is not None and document.status.final:
-            return document.status
+        if cluster_state is not None and cluster_state.status.final:
+            return cluster_state.status
         if self._signals:
             return JobStatus.INTERRUPTED
-        if failure is not None or document is None:
+        if failure is not None or cluster_state is None:
             return JobStatus.FAILED
-        if document.stop:
-            return JobStatus.INTERRUPTED if document.stop == "interrupted" else JobStatus.STOPPED
-        return JobStatus.FINISHED if document.finished is not None else JobStatus.FAILED
+        if cluster_state.stop:
+            return JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
+        return JobStatus.FINISHED if cluster_state.finished is not None else JobStatus.FAILED
 
     def _is_leaderless(self, since: float, now: float) -> bool:
         """There was no leader for some time, although one was needed."""

@@ -12,7 +12,7 @@ would have come anyway.
 from dataclasses import replace
 from itertools import pairwise
 
-from orch_core.contracts.cluster_state import Document, LifeState
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import UNHEARD
@@ -23,75 +23,84 @@ HURRY_S = 0.5  # between two orders where all members are about to go
 QUIET_S = 3600.0  # the same failure is reported once in this time
 
 
-def take_in(document: Document, observed: Observed, wall: float) -> Document:
+def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
     """Name the checkpoints that members have completed, and say why others are missing."""
     statuses = [heard.status for heard in observed.workers.values()]
     for name, number in sorted((s.saved for s in statuses if s.saved is not None), key=lambda saved: saved[1]):
-        if name not in document.checkpoints and number >= document.saved:
-            names = (*(known for known in document.checkpoints if known != UNHEARD), name)[-NAMES_KEPT:]
-            document = replace(document, checkpoints=names, saved=number)
-            document = document.told(wall, "checkpoint", f"checkpoint {name} is complete")
+        if name not in cluster_state.checkpoints and number >= cluster_state.saved:
+            names = (*(known for known in cluster_state.checkpoints if known != UNHEARD), name)[-NAMES_KEPT:]
+            cluster_state = replace(cluster_state, checkpoints=names, saved=number)
+            cluster_state = cluster_state.told(wall, "checkpoint", f"checkpoint {name} is complete")
     for status in statuses:
-        if status.unsaved is not None and document.saved < status.unsaved[0] > document.unsaved:
-            document = replace(document, unsaved=status.unsaved[0])
+        if status.unsaved is not None and cluster_state.saved < status.unsaved[0] > cluster_state.unsaved:
+            cluster_state = replace(cluster_state, unsaved=status.unsaved[0])
             text = f"{status.worker} could not write its part of a checkpoint: {status.unsaved[1]}"
-            document = _complain(document, wall, text)
+            cluster_state = _complain(cluster_state, wall, text)
         for text in status.warnings:
-            document = _complain(document, wall, text, "checkpoint-warning")
-    if document.job.checkpoint and document.formed and not document.checkpoints and not document.living_members:
-        document = replace(document, checkpoints=(UNHEARD,))  # the last member may have saved the state before it went
-    return document
+            cluster_state = _complain(cluster_state, wall, text, "checkpoint-warning")
+    if (
+        cluster_state.job.checkpoint
+        and cluster_state.formed
+        and not cluster_state.checkpoints
+        and not cluster_state.living_members
+    ):
+        cluster_state = replace(
+            cluster_state, checkpoints=(UNHEARD,)
+        )  # the last member may have saved the state before it went
+    return cluster_state
 
 
-def order(document: Document, wall: float) -> tuple[Document, float | None]:
+def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float | None]:
     """The document with a new order if one is due, and when the next one is (Unix time)."""
-    view, job = document.view, document.job
+    view, job = cluster_state.view, cluster_state.job
     if job.checkpoint_every_steps:
-        return document, None  # members know by themselves
-    if not job.checkpoint or view is None or document.formed != view.number or document.first_step_at is None:
-        return document, None
-    hurries = _all_leave(document)
-    due = max(document.save_at, document.first_step_at) + (HURRY_S if hurries else job.checkpoint_every_s)
-    if document.save > max(document.saved, document.unsaved):
-        if not _somebody_has_gone(document):
+        return cluster_state, None  # members know by themselves
+    if not job.checkpoint or view is None or cluster_state.formed != view.number or cluster_state.first_step_at is None:
+        return cluster_state, None
+    hurries = _all_leave(cluster_state)
+    due = max(cluster_state.save_at, cluster_state.first_step_at) + (HURRY_S if hurries else job.checkpoint_every_s)
+    if cluster_state.save > max(cluster_state.saved, cluster_state.unsaved):
+        if not _somebody_has_gone(cluster_state):
             if wall < due:
-                return document, due
+                return cluster_state, due
             if hurries:
-                return document, None
+                return cluster_state, None
             late = f"a checkpoint takes longer than the {job.checkpoint_every_s:g} s between two of them"
-            return _complain(document, wall, f"{late}: the next one waits for it"), None  # the same words each time
+            return _complain(
+                cluster_state, wall, f"{late}: the next one waits for it"
+            ), None  # the same words each time
         due = wall
     if wall < due:
-        return document, due
-    return _ordered(document, wall), wall + job.checkpoint_every_s
+        return cluster_state, due
+    return _ordered(cluster_state, wall), wall + job.checkpoint_every_s
 
 
-def order_now(document: Document, wall: float) -> Document:
+def order_now(cluster_state: ClusterState, wall: float) -> ClusterState:
     """A user asks for one. Raises ConfigurationError if the job cannot write checkpoints."""
-    if not document.job.checkpoint:
+    if not cluster_state.job.checkpoint:
         raise ConfigurationError("this job writes no checkpoints: it runs with --checkpoint off")
-    return replace(_ordered(document, wall), revision=document.revision + 1)
+    return replace(_ordered(cluster_state, wall), revision=cluster_state.revision + 1)
 
 
-def _ordered(document: Document, wall: float) -> Document:
-    number = ViewNumber(0) if document.view is None else document.view.number
-    return replace(document, save=max(document.save, document.saved) + 1, save_at=wall, save_in=number)
+def _ordered(cluster_state: ClusterState, wall: float) -> ClusterState:
+    number = ViewNumber(0) if cluster_state.view is None else cluster_state.view.number
+    return replace(cluster_state, save=max(cluster_state.save, cluster_state.saved) + 1, save_at=wall, save_in=number)
 
 
-def _all_leave(document: Document) -> bool:
+def _all_leave(cluster_state: ClusterState) -> bool:
     """Several members were told to end, and none can: each has optimizer state that the others lack. They may be killed
     soon, so they write one checkpoint after the other."""
-    leaving = {place.worker for place in document.places if place.state is LifeState.LEAVING}
-    return len(document.living_members) > 1 and leaving.issuperset(document.living_members)
+    leaving = {place.worker for place in cluster_state.places if place.state is IncarnationState.LEAVING}
+    return len(cluster_state.living_members) > 1 and leaving.issuperset(cluster_state.living_members)
 
 
-def _somebody_has_gone(document: Document) -> bool:
+def _somebody_has_gone(cluster_state: ClusterState) -> bool:
     """Whether a member has left the view since the newest order."""
-    changes = (change for change in pairwise(document.views) if change[1].number > document.save_in)
+    changes = (change for change in pairwise(cluster_state.views) if change[1].number > cluster_state.save_in)
     return any(not {*before.workers} <= {*after.workers} for before, after in changes)
 
 
-def _complain(document: Document, wall: float, text: str, kind: str = "checkpoint-failed") -> Document:
+def _complain(cluster_state: ClusterState, wall: float, text: str, kind: str = "checkpoint-failed") -> ClusterState:
     """Add an event, but not the same one every minute."""
-    known = {event.text for event in document.events if event.kind == kind and event.at > wall - QUIET_S}
-    return document if text in known else document.told(wall, kind, text)
+    known = {event.text for event in cluster_state.events if event.kind == kind and event.at > wall - QUIET_S}
+    return cluster_state if text in known else cluster_state.told(wall, kind, text)

@@ -20,128 +20,133 @@ evict C              a coordinator's log is gone for ever, and a new one takes i
 from collections.abc import Mapping
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import Document, LifeState, Place
-from orch_core.contracts.cursor import Cut
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Slot
+from orch_core.contracts.cursor import Resharding
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import MAIN, PlaceId, WorkerId, is_server, place_and_life, worker_order
+from orch_core.contracts.ids import MAIN, SlotId, WorkerId, is_server, slot_and_incarnation, worker_order
 
-Changed = tuple[Document, str]
+Changed = tuple[ClusterState, str]
 
 
-def carry_out(document: Document, name: str, args: Mapping[str, str]) -> Changed | None:
+def carry_out(cluster_state: ClusterState, name: str, args: Mapping[str, str]) -> Changed | None:
     """The changed document, and the event's text. None if nothing has to change. Raises ConfigurationError."""
-    if document.finished is not None or document.status.final:
+    if cluster_state.finished is not None or cluster_state.status.final:
         raise ConfigurationError(f"training is over: it is too late to {name}")
-    if document.stop and name != "evict":
+    if cluster_state.stop and name != "evict":
         raise ConfigurationError(f"the job ends after this step: it is too late to {name}")
     match name:
         case "scale":
-            return _scale(document, args.get("workers", ""))
+            return _scale(cluster_state, args.get("workers", ""))
         case "drain":
-            return _drain(document, args.get("worker", ""), replaced=args.get("replace") == "yes")
+            return _drain(cluster_state, args.get("worker", ""), replaced=args.get("replace") == "yes")
         case "evict":
             if coordinator := args.get("coordinator"):
-                return document, f"the log of coordinator {coordinator} is declared lost: a new coordinator replaces it"
-            return _evict(document, args.get("worker", ""))
+                return (
+                    cluster_state,
+                    f"the log of coordinator {coordinator} is declared lost: a new coordinator replaces it",
+                )
+            return _evict(cluster_state, args.get("worker", ""))
     raise ConfigurationError(f"there is no command {name!r}")
 
 
-def _scale(document: Document, text: str) -> Changed | None:
+def _scale(cluster_state: ClusterState, text: str) -> Changed | None:
     try:
         wanted = int(text)
     except ValueError as error:
         raise ConfigurationError(f"scale to a number of workers, not to {text!r}") from error
-    low, high = document.job.min_workers, document.job.max_workers
+    low, high = cluster_state.job.min_workers, cluster_state.job.max_workers
     if wanted < low:
         raise ConfigurationError(f"{wanted} is less than the job's --min-workers {low}")
     if wanted > high:
         raise ConfigurationError(f"{wanted} is more than the job's --max-workers {high}")
-    cut = document.cut or Cut(0, document.job.shards)
-    if not document.job.fixed_shards and wanted != cut.shards:
-        document = replace(document, cut=Cut(cut.number + 1, wanted))
-    elif wanted == document.wanted:
+    cut = cluster_state.cut or Resharding(0, cluster_state.job.shards)
+    if not cluster_state.job.fixed_shards and wanted != cut.shards:
+        cluster_state = replace(cluster_state, cut=Resharding(cut.number + 1, wanted))
+    elif wanted == cluster_state.wanted:
         return None
-    if wanted == document.wanted:
-        return document, f"each batch is now cut into {wanted} shards, one per worker"
-    seats = list(document.worker_seats)[:wanted]
-    lowest = (PlaceId(f"w{i}") for i in range(wanted + len(seats)))
+    if wanted == cluster_state.wanted:
+        return cluster_state, f"each batch is now cut into {wanted} shards, one per worker"
+    seats = list(cluster_state.worker_seats)[:wanted]
+    lowest = (SlotId(f"w{i}") for i in range(wanted + len(seats)))
     seats += [place for place in lowest if place not in seats][: wanted - len(seats)]
-    return _seated(document, seats), f"scaled from {document.wanted} to {wanted}"
+    return _seated(cluster_state, seats), f"scaled from {cluster_state.wanted} to {wanted}"
 
 
-def _drain(document: Document, worker: str, *, replaced: bool) -> Changed | None:
-    place = _find(document, worker)
-    if place is None or place.state is LifeState.GONE or document.sends_away(place.worker):
+def _drain(cluster_state: ClusterState, worker: str, *, replaced: bool) -> Changed | None:
+    place = _find(cluster_state, worker)
+    if place is None or place.state is IncarnationState.GONE or cluster_state.sends_away(place.worker):
         return None
-    if _is_last_holder(document, place.worker):
+    if _is_last_holder(cluster_state, place.worker):
         raise ConfigurationError(f"{place.worker} is the only worker that has the state, so it cannot leave")
     if replaced:
-        changed = replace(document, draining=(*document.draining, place.worker))
+        changed = replace(cluster_state, draining=(*cluster_state.draining, place.worker))
         return changed, f"{place.worker} is drained and replaced"
     if is_server(place.id):
-        changed = replace(document, drained=(*document.drained, place.id))
+        changed = replace(cluster_state, drained=(*cluster_state.drained, place.id))
         changed = replace(changed, draining=(*changed.draining, place.worker))
         return changed, f"{place.worker} is drained: the job continues with one server less"
-    left, low = document.wanted - 1, document.job.min_workers
+    left, low = cluster_state.wanted - 1, cluster_state.job.min_workers
     if left < low:
         raise ConfigurationError(
             f"without {place.worker} there would be {left} workers, and the job's --min-workers is {low}; "
             "add --replace to start a new worker in its place"
         )
     if place.id != MAIN:
-        return _seated(document, [s for s in document.worker_seats if s != place.id]), f"{place.worker} is drained"
-    emptied = document.worker_seats[-1]
-    changed = _seated(document, list(document.worker_seats[:-1]))
+        return _seated(
+            cluster_state, [s for s in cluster_state.worker_seats if s != place.id]
+        ), f"{place.worker} is drained"
+    emptied = cluster_state.worker_seats[-1]
+    changed = _seated(cluster_state, list(cluster_state.worker_seats[:-1]))
     changed = replace(changed, draining=tuple(sorted({*changed.draining, place.worker}, key=worker_order)))
     return changed, f"{place.worker}, the main worker, is drained and replaced, and {emptied} is removed instead of it"
 
 
-def _evict(document: Document, worker: str) -> Changed | None:
-    place = _find(document, worker)
-    if place is None or place.state is LifeState.GONE or place.worker in document.dead:
+def _evict(cluster_state: ClusterState, worker: str) -> Changed | None:
+    place = _find(cluster_state, worker)
+    if place is None or place.state is IncarnationState.GONE or place.worker in cluster_state.dead:
         return None
-    return replace(document, dead=(*document.dead, place.worker)), f"{place.worker} is declared dead"
+    return replace(cluster_state, dead=(*cluster_state.dead, place.worker)), f"{place.worker} is declared dead"
 
 
-def _find(document: Document, name: str) -> Place | None:
+def _find(cluster_state: ClusterState, name: str) -> Slot | None:
     """The place whose life this is; None if a later life has followed it. Raises ConfigurationError if there was
     none."""
-    for place in document.places:
+    for place in cluster_state.places:
         if name in (place.id, place.worker):
             return place
         if _is_earlier(name, place):
             return None
-    known = ", ".join(p.worker for p in document.places if p.state is not LifeState.GONE) or "none yet"
+    known = ", ".join(p.worker for p in cluster_state.places if p.state is not IncarnationState.GONE) or "none yet"
     raise ConfigurationError(f"there is no worker {name!r}; there are: {known}")
 
 
-def _is_earlier(name: str, place: Place) -> bool:
+def _is_earlier(name: str, place: Slot) -> bool:
     try:
-        place_id, life = place_and_life(WorkerId(name))
+        slot_id, life = slot_and_incarnation(WorkerId(name))
     except ValueError:
         return False
-    return place_id == place.id and 0 < life < place_and_life(place.worker)[1]
+    return slot_id == place.id and 0 < life < slot_and_incarnation(place.worker)[1]
 
 
-def _is_last_holder(document: Document, worker: WorkerId) -> bool:
-    view = document.view
+def _is_last_holder(cluster_state: ClusterState, worker: WorkerId) -> bool:
+    view = cluster_state.view
     present = () if view is None else view.workers
-    holders = [w for w in document.formed_members if w in present and w not in document.dead]
-    staying = [w for w in holders if not document.sends_away(w)]
+    holders = [w for w in cluster_state.formed_members if w in present and w not in cluster_state.dead]
+    staying = [w for w in holders if not cluster_state.sends_away(w)]
     return worker in holders and staying in ([], [worker])
 
 
-def _seated(document: Document, seats: list[PlaceId]) -> Document:
+def _seated(cluster_state: ClusterState, seats: list[SlotId]) -> ClusterState:
     """`seats`: the places that should be filled, but for servers. Present lives of other places are told to leave by
     name, so that they go even if their place is wanted again before they have gone."""
     highest = max((_index(place) for place in seats), default=-1)
-    servers = [place for place in document.drained if is_server(place)]
-    drained = (*(PlaceId(f"w{i}") for i in range(highest + 1) if f"w{i}" not in seats), *servers)
-    others = [p for p in document.places if p.id not in seats and not is_server(p.id)]
-    leaving = [p.worker for p in others if p.state is not LifeState.GONE]
-    draining = sorted({*document.draining, *leaving}, key=worker_order)
-    return replace(document, wanted=len(seats), drained=drained, draining=tuple(draining))
+    servers = [place for place in cluster_state.drained if is_server(place)]
+    drained = (*(SlotId(f"w{i}") for i in range(highest + 1) if f"w{i}" not in seats), *servers)
+    others = [p for p in cluster_state.places if p.id not in seats and not is_server(p.id)]
+    leaving = [p.worker for p in others if p.state is not IncarnationState.GONE]
+    draining = sorted({*cluster_state.draining, *leaving}, key=worker_order)
+    return replace(cluster_state, wanted=len(seats), drained=drained, draining=tuple(draining))
 
 
-def _index(place: PlaceId) -> int:
+def _index(place: SlotId) -> int:
     return int(place[1:])

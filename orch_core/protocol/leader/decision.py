@@ -20,9 +20,9 @@ barrier part from every member, so nobody outside the view can be further.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from orch_core.contracts.cluster_state import Document, Ending, Failure, LifeState, Place, View, amended
-from orch_core.contracts.cursor import Cut
-from orch_core.contracts.ids import MAIN, Made, Term, WorkerId, place_and_life, workers_in
+from orch_core.contracts.cluster_state import ClusterState, Ending, Failure, IncarnationState, Slot, View, amended
+from orch_core.contracts.cursor import Resharding
+from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
 from orch_core.protocol.leader import checkpoint_schedule, commands, hang_detector, log_recovery, replica_events
@@ -38,8 +38,8 @@ __all__ = [
     "Observed",
     "command",
     "decide",
-    "first_document",
     "hear",
+    "initial_cluster_state",
     "next_run",
     "progress",
     "took_over",
@@ -55,70 +55,73 @@ STARTS_KEPT = 100  # in a document's lineage: clients know the last one
 class NextDocument:
     """A new document to commit, or nothing; and when to look again even if nothing is heard."""
 
-    document: Document | None
+    cluster_state: ClusterState | None
     look_again_at: float | None = None
 
 
-def first_document(spec: JobSpec, wall: float) -> Document:
+def initial_cluster_state(spec: JobSpec, wall: float) -> ClusterState:
     """The document of a job that has just been started."""
-    cut = Cut(1, spec.shards) if spec.resume and spec.fixed_shards else None  # where the resumed one had others
-    return Document(job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=cut)
+    cut = Resharding(1, spec.shards) if spec.resume and spec.fixed_shards else None  # where the resumed one had others
+    return ClusterState(job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=cut)
 
 
-def next_run(document: Document, spec: JobSpec, started_at: float) -> Document | None:
+def next_run(cluster_state: ClusterState, spec: JobSpec, started_at: float) -> ClusterState | None:
     """The first document of a run that goes on where this one has ended; None: it has not, or nobody wants to go on.
 
     `started_at`: of the coordinator that leads. One that has seen the end itself is about to go, too. A job that has
     finished only goes on if a person says so, because a platform would start it for ever. Lives are never started
     twice: processes of the ended run may still be alive where nobody hears them.
     """
-    if not (document.had_ended(started_at) and spec.resume):
+    if not (cluster_state.had_ended(started_at) and spec.resume):
         return None
-    if document.status is JobStatus.FINISHED and spec.auto_resume:
+    if cluster_state.status is JobStatus.FINISHED and spec.auto_resume:
         return None
-    gone = tuple(replace(p, state=LifeState.GONE, why="its run has ended", ended=Ending.LEFT) for p in document.places)
-    first = first_document(spec, started_at)
+    gone = tuple(
+        replace(p, state=IncarnationState.GONE, why="its run has ended", ended=Ending.LEFT)
+        for p in cluster_state.places
+    )
+    first = initial_cluster_state(spec, started_at)
     return replace(
         first,
         places=gone,
-        assignments=document.assignments,
-        lineage=document.lineage,
-        revision=document.revision,
+        assignments=cluster_state.assignments,
+        lineage=cluster_state.lineage,
+        revision=cluster_state.revision,
     )
 
 
-def took_over(document: Document, term: Term, wall: float, name: str = "") -> Document:
+def took_over(cluster_state: ClusterState, term: Term, wall: float, name: str = "") -> ClusterState:
     """The first thing a new leader writes. `name`: its own, if there is no other coordinator; see `log_recovery`."""
     if name:
-        before = log_recovery.mark(document) if document.revision else ()
-        document = replace(document, lineage=(*before, (name, 0))[-STARTS_KEPT:])
-    if document.term == 0:
-        return replace(document, term=term, revision=document.revision + 1)
-    changed = replace(document, term=term, leader_changes=document.leader_changes + 1)
-    return _bump(document, changed.told(wall, "leader", f"a new leader has taken over in term {term}"))
+        before = log_recovery.mark(cluster_state) if cluster_state.revision else ()
+        cluster_state = replace(cluster_state, lineage=(*before, (name, 0))[-STARTS_KEPT:])
+    if cluster_state.term == 0:
+        return replace(cluster_state, term=term, revision=cluster_state.revision + 1)
+    changed = replace(cluster_state, term=term, leader_changes=cluster_state.leader_changes + 1)
+    return _bump(cluster_state, changed.told(wall, "leader", f"a new leader has taken over in term {term}"))
 
 
-def command(document: Document, name: str, args: Mapping[str, str], wall: float) -> Document:
+def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wall: float) -> ClusterState:
     """Carry out what a person asked for. Idempotent. Raises ConfigurationError for what makes no sense."""
     match name:
         case "stop":
             how = args.get("how", "stopped")
-            return document if document.stop else _bump(document, stop(document, how, wall))
+            return cluster_state if cluster_state.stop else _bump(cluster_state, stop(cluster_state, how, wall))
         case "checkpoint":
-            return checkpoint_schedule.order_now(document, wall)
-    changed = commands.carry_out(document, name, args)
+            return checkpoint_schedule.order_now(cluster_state, wall)
+    changed = commands.carry_out(cluster_state, name, args)
     if changed is None:
-        return document
+        return cluster_state
     new, text = changed
-    return _bump(document, new.told(wall, name, text))
+    return _bump(cluster_state, new.told(wall, name, text))
 
 
-def decide(document: Document, observed: Observed, now: float, wall: float) -> NextDocument:
+def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextDocument:
     """The next document, if there is a reason for one. `now`: the judge's clock, `wall`: Unix time; seconds."""
-    if document.status.final:
+    if cluster_state.status.final:
         return NextDocument(None)
     new = checkpoint_schedule.take_in(
-        take_in(hang_detector.tell(document, observed, wall), observed, wall), observed, wall
+        take_in(hang_detector.tell(cluster_state, observed, wall), observed, wall), observed, wall
     )
     again: float | None = None
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
@@ -133,42 +136,42 @@ def decide(document: Document, observed: Observed, now: float, wall: float) -> N
     else:
         new, again = next_view(new, observed, now, wall)
         new = form(new, observed, wall)
-        new = replica_events.watch(watch(document, new, observed, now, wall), observed, now, wall)
+        new = replica_events.watch(watch(cluster_state, new, observed, now, wall), observed, now, wall)
         new = _stop(_disagreement(new, observed, now, wall), observed)
         new, next_stuck = hang_detector.find(new, observed, now, wall)
         new, due = checkpoint_schedule.order(new, wall)
         next_save = None if due is None else now + due - wall
         again = min((t for t in (again, next_stuck, next_save) if t is not None), default=None)
     new = amended(new, status=_status(new), places=places(new, observed))
-    gone = {p.worker for p in new.places if p.state is LifeState.GONE}
+    gone = {p.worker for p in new.places if p.state is IncarnationState.GONE}
     new = amended(new, draining=tuple(w for w in new.draining if w not in gone))
     new, loss_at = assign(new, observed, now, wall, trained=_all_done(new, observed))
     looks = [at for at in (again, loss_at) if at is not None]
-    return NextDocument(_bump(document, new) if new != document else None, min(looks, default=None))
+    return NextDocument(_bump(cluster_state, new) if new != cluster_state else None, min(looks, default=None))
 
 
-def _saves_until(document: Document, failure: Failure, observed: Observed) -> float:
+def _saves_until(cluster_state: ClusterState, failure: Failure, observed: Observed) -> float:
     """A worker whose script has failed saves the state before the job ends. Unix time; 0: nobody does."""
-    statuses = [heard.status for worker, heard in observed.workers.items() if worker not in document.dead]
+    statuses = [heard.status for worker, heard in observed.workers.items() if worker not in cluster_state.dead]
     saving = any(status.is_saving and status.failure is not None for status in statuses)
     return failure.at + SAVING_S if saving else 0.0
 
 
-def progress(document: Document, observed: Observed, now: float) -> Progress:
+def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Progress:
     """What is shown to people but not worth a commit. `now`: seconds of the judge's clock."""
-    statuses = [h.status for w, h in observed.workers.items() if w not in document.dead]
-    members = document.view.workers if document.view else ()
+    statuses = [h.status for w, h in observed.workers.items() if w not in cluster_state.dead]
+    members = cluster_state.view.workers if cluster_state.view else ()
     ahead = max(
         (s for s in statuses if s.applied is not None), key=lambda s: (s.applied, s.worker in members), default=None
     )
-    step = Made(0)
+    step = GlobalStep(0)
     if ahead is not None and ahead.applied is not None:
         step = ahead.made
-    if document.finished is not None:
-        step = document.finished.steps
-    by_worker, unheard = {s.worker: s for s in statuses}, unheard_members(document, observed, now)
+    if cluster_state.finished is not None:
+        step = cluster_state.finished.steps
+    by_worker, unheard = {s.worker: s for s in statuses}, unheard_members(cluster_state, observed, now)
     # A script may evaluate after its loops, and end at once.
-    told = statuses if document.finished is None else [h.status for h in observed.workers.values()]
+    told = statuses if cluster_state.finished is None else [h.status for h in observed.workers.values()]
     evaluated = max(told, key=lambda s: (s.evaluated_at or -1, len(s.evaluated)), default=None)
     return Progress(
         step=step,
@@ -176,74 +179,84 @@ def progress(document: Document, observed: Observed, now: float) -> Progress:
         means=ahead.means if ahead else {},
         samples_per_s=ahead.samples_per_s if ahead else 0.0,
         steps_per_s=ahead.steps_per_s if ahead else 0.0,
-        first_step_at=document.first_step_at,
-        workers=tuple(_worker_progress(p, by_worker.get(p.worker), document.view, unheard) for p in document.filled),
+        first_step_at=cluster_state.first_step_at,
+        workers=tuple(
+            _worker_progress(p, by_worker.get(p.worker), cluster_state.view, unheard) for p in cluster_state.filled
+        ),
         training=next((s.training for s in statuses if s.training is not None), None),
         cursor=ahead.cursor if ahead else None,
         evaluated=evaluated.evaluated if evaluated else {},
         evaluated_at=evaluated.evaluated_at if evaluated else None,
-        agents=heard_agents(document, observed, now),
-        unhosted=unhosted(document, observed, now),
+        agents=heard_agents(cluster_state, observed, now),
+        unhosted=unhosted(cluster_state, observed, now),
     )
 
 
-def _all_done(document: Document, observed: Observed) -> bool:
+def _all_done(cluster_state: ClusterState, observed: Observed) -> bool:
     """Every member of the present view has finished its loops, after the same number of steps."""
-    view = document.view
-    if view is None or any(w in document.dead for w in view.workers):
+    view = cluster_state.view
+    if view is None or any(w in cluster_state.dead for w in view.workers):
         return False
     done = [s.done if (s := observed.status(w)) and s.phase is Phase.DONE else None for w in view.workers]
     steps = {d.steps if d else None for d in done}
     return None not in steps and len(steps) == 1
 
 
-def _main_is_to_come(document: Document, observed: Observed, now: float) -> bool:
+def _main_is_to_come(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
     """The main worker is not a member yet, but will be. The end of training waits for it, because code after the loops
     may run on it only."""
-    view = document.view
-    if document.stop or view is None or MAIN not in document.seats:
+    view = cluster_state.view
+    if cluster_state.stop or view is None or MAIN not in cluster_state.seats:
         return False
-    if any(place_and_life(w)[0] == MAIN for w in view.workers):
+    if any(slot_and_incarnation(w)[0] == MAIN for w in view.workers):
         return False
-    return has_agent(MAIN, document, observed, now) or can_make_room(document, observed, now)
+    return has_agent(MAIN, cluster_state, observed, now) or can_make_room(cluster_state, observed, now)
 
 
-def _finish(document: Document, observed: Observed, now: float, wall: float) -> Document:
-    view = document.view
+def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    view = cluster_state.view
     assert view is not None
-    if document.finished is None:
+    if cluster_state.finished is None:
         statuses = [s for w in view.workers if (s := observed.status(w)) is not None]
         results = {s.worker: s.done for s in statuses if s.done is not None}
         first, result = next(iter(results.items()))
         for worker, other in results.items():
             if other.digest != result.digest:
-                return _drifted(document, first, worker, result.steps, wall)
-        document = replace(document, finished=result).told(
+                return _drifted(cluster_state, first, worker, result.steps, wall)
+        cluster_state = replace(cluster_state, finished=result).told(
             wall,
             "finished",
             f"training ended after {result.steps} steps",
         )
-    if document.finished is not None and _end_is_lost(document):
-        steps, cursor = document.finished.steps, document.finished.cursor
-        again = replace(document, finished=None, end_at=steps if cursor is None else cursor.step(steps))
+    if cluster_state.finished is not None and _end_is_lost(cluster_state):
+        steps, cursor = cluster_state.finished.steps, cluster_state.finished.cursor
+        again = replace(cluster_state, finished=None, end_at=steps if cursor is None else cursor.step(steps))
         text = (
             f"all workers died before the script had ended, and the final state with them: {steps} steps are run again"
         )
         return again.told(wall, "restart", text)
     reports = [(r, agent) for r, agent in observed.reports() if r.state is not ProcessState.EXITED]
     running = any(now <= max(silent_at(r.worker, observed), agent.at + STALL_S) for r, agent in reports)
-    if running or not document.ended or not any(True for _ in observed.reports()):
-        return document
-    how = {"interrupted": JobStatus.INTERRUPTED, "stopped": JobStatus.STOPPED}.get(document.stop, JobStatus.FINISHED)
-    return replace(document, status=how).told(wall, "ended", f"the job is {how}")
+    if running or not cluster_state.ended or not any(True for _ in observed.reports()):
+        return cluster_state
+    how = {"interrupted": JobStatus.INTERRUPTED, "stopped": JobStatus.STOPPED}.get(
+        cluster_state.stop, JobStatus.FINISHED
+    )
+    return replace(cluster_state, status=how).told(wall, "ended", f"the job is {how}")
 
 
-def _end_is_lost(document: Document) -> bool:
+def _end_is_lost(cluster_state: ClusterState) -> bool:
     """The final state is gone with the last member: workers that still run have started too late to have it."""
-    return document.view is not None and not document.ended and all(w in document.dead for w in document.view.workers)
+    return (
+        cluster_state.view is not None
+        and not cluster_state.ended
+        and all(w in cluster_state.dead for w in cluster_state.view.workers)
+    )
 
 
-def _drifted(document: Document, one: WorkerId, other: WorkerId, step: Made, wall: float) -> Document:
+def _drifted(
+    cluster_state: ClusterState, one: WorkerId, other: WorkerId, step: GlobalStep, wall: float
+) -> ClusterState:
     failure = Failure(
         worker=other,
         kind="drift",
@@ -254,10 +267,10 @@ def _drifted(document: Document, one: WorkerId, other: WorkerId, step: Made, wal
         step=step,
         at=wall,
     )
-    return replace(document, failure=failure, status=JobStatus.FAILED)
+    return replace(cluster_state, failure=failure, status=JobStatus.FAILED)
 
 
-def _disagreement(document: Document, observed: Observed, now: float, wall: float) -> Document:
+def _disagreement(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
     """Handle two members whose scripts are at different places, or of which one has left its loops while the other is
     in the next step.
 
@@ -268,14 +281,14 @@ def _disagreement(document: Document, observed: Observed, now: float, wall: floa
     A member that exchanges state before the next step may leave its loop there, too. But it may also wait for ever for
     what only the one that has left could send.
     """
-    view = document.view
-    if view is None or document.failure is not None:
-        return document
-    statuses = [s for w in view.workers if (s := observed.status(w)) and w not in document.dead]
+    view = cluster_state.view
+    if view is None or cluster_state.failure is not None:
+        return cluster_state
+    statuses = [s for w in view.workers if (s := observed.status(w)) and w not in cluster_state.dead]
     for one in statuses:
         other = next((s for s in statuses if s.worker == one.astray), None)
         if other is not None and (came := latest_newcomer(view.workers, one, other)) is not None:
-            return _put_out(document, came, wall)
+            return _put_out(cluster_state, came, wall)
     for gone in statuses:
         if gone.left is None:
             continue
@@ -283,36 +296,36 @@ def _disagreement(document: Document, observed: Observed, now: float, wall: floa
             waits = other.exchanges and now < observed.workers[other.worker].moved_at + EXCHANGE_S
             if other.entered == gone.left + 1 and other.left is None and not waits:
                 if (came := latest_newcomer(view.workers, gone, other)) is not None:
-                    return _put_out(document, came, wall)
-                last = Made(gone.made - 1)
+                    return _put_out(cluster_state, came, wall)
+                last = GlobalStep(gone.made - 1)
                 message = (
                     f"{gone.worker} left its loops after step {last}, but {other.worker} continued: base that "
                     "decision on run.step, batch.means or objects given to run.keep, which are equal on all workers, "
                     "or call run.stop(); and call run.evaluate() on all workers, not only where run.is_main is true"
                 )
                 failure = Failure(gone.worker, "configuration", message, step=last, exit_code=2)
-                return replace(document, failure=failure, status=JobStatus.FAILED)
-    return document
+                return replace(cluster_state, failure=failure, status=JobStatus.FAILED)
+    return cluster_state
 
 
-def _stop(document: Document, observed: Observed) -> Document:
+def _stop(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     """``run.stop()`` after a step ends training with that step if all members call it there; else one of them is in the
     next step already, and training ends with that.
 
     Only what members say in this view counts. A follower asks where the members were before: they have gone on since,
     and so will its own script."""
-    view = document.view
-    if view is None or document.end_at is not None:
-        return document
-    known = (observed.status(w) for w in view.workers if w not in document.dead)
+    view = cluster_state.view
+    if view is None or cluster_state.end_at is not None:
+        return cluster_state
+    known = (observed.status(w) for w in view.workers if w not in cluster_state.dead)
     statuses = [s if s is not None and s.opened == view.number else None for s in known]
     last = max((s.stops for s in statuses if s is not None and s.stops is not None), default=None)
     if last is None:
-        return document
+        return cluster_state
     if all(s is not None and (s.stops == last or (s.phase is Phase.DONE and s.applied == last)) for s in statuses):
-        return replace(document, end_at=last + 1)
+        return replace(cluster_state, end_at=last + 1)
     goes_on = any(s is not None and s.entered is not None and s.entered > last for s in statuses)
-    return replace(document, end_at=last + 2) if goes_on else document
+    return replace(cluster_state, end_at=last + 2) if goes_on else cluster_state
 
 
 def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> WorkerId | None:
@@ -320,23 +333,23 @@ def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> Wor
     return max((s.worker for s in statuses if s.newcomer), key=members.index, default=None)
 
 
-def _put_out(document: Document, worker: WorkerId, wall: float) -> Document:
+def _put_out(cluster_state: ClusterState, worker: WorkerId, wall: float) -> ClusterState:
     text = f"{worker} is replaced: it joined within an epoch, and its script is at another point than the others'"
-    return replace(document, dead=(*document.dead, worker)).told(wall, "evict", text, worker)
+    return replace(cluster_state, dead=(*cluster_state.dead, worker)).told(wall, "evict", text, worker)
 
 
-def _status(document: Document) -> JobStatus:
-    if document.status.final:
-        return document.status
-    view = document.view
+def _status(cluster_state: ClusterState) -> JobStatus:
+    if cluster_state.status.final:
+        return cluster_state.status
+    view = cluster_state.view
     if view is None:
         return JobStatus.STARTING
-    living = [w for w in view.workers if w not in document.dead]
-    return JobStatus.RUNNING if workers_in(living) >= max(1, document.job.min_workers) else JobStatus.WAITING
+    living = [w for w in view.workers if w not in cluster_state.dead]
+    return JobStatus.RUNNING if workers_in(living) >= max(1, cluster_state.job.min_workers) else JobStatus.WAITING
 
 
 def _worker_progress(
-    place: Place, status: WorkerStatus | None, view: View | None, unheard: Sequence[WorkerId]
+    place: Slot, status: WorkerStatus | None, view: View | None, unheard: Sequence[WorkerId]
 ) -> WorkerProgress:
     step = None
     if status is not None and status.applied is not None:
@@ -344,11 +357,11 @@ def _worker_progress(
     doing = status.doing if status else "starting"
     if status is not None and status.computing is not None:
         doing = f"computing shard {status.computing} of step {status.made}"
-    if place.state is LifeState.LEAVING:
+    if place.state is IncarnationState.LEAVING:
         doing = "leaves as soon as another worker has the state"
     if place.worker in unheard:
         doing = f"is not heard: {way_out(place.worker)}"
-    gone = place.state is LifeState.GONE
+    gone = place.state is IncarnationState.GONE
     return WorkerProgress(
         id=place.worker,
         pid=None if gone else place.pid,  # by now it may belong to another process
@@ -364,5 +377,5 @@ def _worker_progress(
     )
 
 
-def _bump(old: Document, new: Document) -> Document:
+def _bump(old: ClusterState, new: ClusterState) -> ClusterState:
     return replace(new, revision=old.revision + 1)

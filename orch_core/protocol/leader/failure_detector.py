@@ -17,8 +17,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, TypeVar
 
-from orch_core.contracts.cluster_state import Document, View
-from orch_core.contracts.ids import BEFORE_FIRST_STEP, AgentId, CoordinatorId, Made, Step, WorkerId
+from orch_core.contracts.cluster_state import ClusterState, View
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, AgentId, CoordinatorId, GlobalStep, Step, WorkerId
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_core.protocol.exit_phrases import how_it_ended
 from orch_core.protocol.sharding.optimizer_holdings import lost, nothing
@@ -215,9 +215,9 @@ def death_of(worker: WorkerId, observed: Observed) -> str:
     return f"{worker} {end_of(found[0]) if found and known else 'is dead'}"
 
 
-def leaves(worker: WorkerId, document: Document, observed: Observed) -> bool:
+def leaves(worker: WorkerId, cluster_state: ClusterState, observed: Observed) -> bool:
     status = observed.status(worker)
-    return document.sends_away(worker) or (status is not None and status.leaving)
+    return cluster_state.sends_away(worker) or (status is not None and status.leaving)
 
 
 class Stand(NamedTuple):
@@ -227,9 +227,9 @@ class Stand(NamedTuple):
     evaluations: int
 
     @property
-    def made(self) -> Made:
+    def made(self) -> GlobalStep:
         """Steps of the script."""
-        return Made(self.step - self.evaluations)
+        return GlobalStep(self.step - self.evaluations)
 
 
 def stand_of(status: WorkerStatus) -> Stand:
@@ -237,14 +237,14 @@ def stand_of(status: WorkerStatus) -> Stand:
     return Stand(step, 0 if status.cursor is None else min(step, status.cursor.evaluations))
 
 
-def reached(document: Document, observed: Observed) -> Stand:
+def reached(cluster_state: ClusterState, observed: Observed) -> Stand:
     """How far training has come, by the document and the statuses: a new leader may not have heard the newest ones.
 
     Steps that are computed again do not count before a view is formed: those lost are the difference to what was
     reached before.
     """
-    known = Stand(document.reached, document.reached_evaluations)
-    if document.loses_steps:
+    known = Stand(cluster_state.reached, cluster_state.reached_evaluations)
+    if cluster_state.loses_steps:
         return known
-    members = {*document.formed_members, *(document.view.workers if document.view else ())}
+    members = {*cluster_state.formed_members, *(cluster_state.view.workers if cluster_state.view else ())}
     return max([known, *(stand_of(s) for w in members if (s := observed.status(w)) and s.applied is not None)])

@@ -21,7 +21,7 @@ there was no step, and where each worker is.
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import Document, Failure, Stuck, View, amended
+from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck, View, amended
 from orch_core.contracts.ids import Shard, Step, WorkerId
 from orch_core.contracts.status import Phase, ProcessState, Stacks, WorkerStatus
 from orch_core.protocol.leader.failure_detector import Heard, Observed, is_stale
@@ -33,35 +33,35 @@ STACKS_S = 3.0  # if the agent has not sent the stacks by then, the event is pub
 Where = tuple[Step, Shard | None]  # None: between two steps, `Step` is the next one
 
 
-def tell(document: Document, observed: Observed, wall: float) -> Document:
+def tell(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
     """Publish an event for each newly stuck worker, as soon as its agent has sent its stacks or has nothing to send."""
     entries = []
-    for entry in document.stuck:
+    for entry in cluster_state.stuck:
         stacks, is_over = _stacks(entry, observed)
         if not entry.told and (is_over or wall - entry.at >= STACKS_S):
             entry = replace(entry, told=True, frame=stacks.frame)
             text = _text(entry, stacks)
-            document = document.told(wall, "stuck", text, entry.worker, step=entry.made, stacks=stacks.text)
+            cluster_state = cluster_state.told(wall, "stuck", text, entry.worker, step=entry.made, stacks=stacks.text)
         entries.append(entry)
-    return amended(document, stuck=tuple(entries))
+    return amended(cluster_state, stuck=tuple(entries))
 
 
-def find(document: Document, observed: Observed, now: float, wall: float) -> tuple[Document, float | None]:
+def find(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> tuple[ClusterState, float | None]:
     """The document with the workers that are stuck now, and when to look again."""
-    view = document.view
-    entries = [e for e in document.stuck if _is_still(e, document, observed, now)]
+    view = cluster_state.view
+    entries = [e for e in cluster_state.stuck if _is_still(e, cluster_state, observed, now)]
     looks = [now + e.at + STACKS_S - wall for e in entries if not e.told]
-    if view is not None and document.formed == view.number:
-        for worker, due in _waited_for(document, view, observed, now):
+    if view is not None and cluster_state.formed == view.number:
+        for worker, due in _waited_for(cluster_state, view, observed, now):
             if any(e.worker == worker for e in entries):
                 continue
             if now < due:
                 looks.append(due)
                 continue
-            entries.append(_entry(worker, document, observed, now, wall))
-        document, due_alone = _judge_the_last(document, view, observed, now)
+            entries.append(_entry(worker, cluster_state, observed, now, wall))
+        cluster_state, due_alone = _judge_the_last(cluster_state, view, observed, now)
         looks += [] if due_alone is None else [due_alone]
-    return amended(document, stuck=tuple(entries)), min(looks, default=None)
+    return amended(cluster_state, stuck=tuple(entries)), min(looks, default=None)
 
 
 def where(heard: Heard[WorkerStatus], observed: Observed, now: float) -> Where | None:
@@ -82,9 +82,11 @@ def _is_mute(worker: WorkerId, observed: Observed, now: float) -> bool:
     return found is not None and found[0].state is ProcessState.RUNNING and is_stale(worker, observed, now)
 
 
-def _waited_for(document: Document, view: View, observed: Observed, now: float) -> Iterator[tuple[WorkerId, float]]:
+def _waited_for(
+    cluster_state: ClusterState, view: View, observed: Observed, now: float
+) -> Iterator[tuple[WorkerId, float]]:
     """Members in the user's code for which others wait, and when each of them counts as stuck."""
-    living = [h for w in view.workers if w not in document.dead and (h := observed.workers.get(w)) is not None]
+    living = [h for w in view.workers if w not in cluster_state.dead and (h := observed.workers.get(w)) is not None]
     for heard in living:
         place = where(heard, observed, now)
         if place is None:
@@ -92,7 +94,7 @@ def _waited_for(document: Document, view: View, observed: Observed, now: float) 
         waiting = [other for other in living if _waits_in(other, view, observed, now, place[0])]
         if waiting:
             since = max(heard.moved_at, min((other.moved_at for other in waiting), default=0.0))
-            yield heard.status.worker, since + _patience_s(document, waiting)
+            yield heard.status.worker, since + _patience_s(cluster_state, waiting)
 
 
 def _waits_in(heard: Heard[WorkerStatus], view: View, observed: Observed, now: float, step: Step) -> bool:
@@ -103,14 +105,14 @@ def _waits_in(heard: Heard[WorkerStatus], view: View, observed: Observed, now: f
     return is_in and is_there and where(heard, observed, now) is None
 
 
-def _patience_s(document: Document, waiting: Iterable[Heard[WorkerStatus]]) -> float:
-    if document.job.step_timeout_s is not None:
-        return document.job.step_timeout_s
+def _patience_s(cluster_state: ClusterState, waiting: Iterable[Heard[WorkerStatus]]) -> float:
+    if cluster_state.job.step_timeout_s is not None:
+        return cluster_state.job.step_timeout_s
     steps_s = [PATIENCE_STEPS / h.status.steps_per_s for h in waiting if h.status.steps_per_s]
     return max([PATIENCE_S, *steps_s, *(h.longest_s for h in waiting)])
 
 
-def _entry(worker: WorkerId, document: Document, observed: Observed, now: float, wall: float) -> Stuck:
+def _entry(worker: WorkerId, cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> Stuck:
     heard = observed.workers[worker]
     place = where(heard, observed, now)
     assert place is not None
@@ -120,38 +122,40 @@ def _entry(worker: WorkerId, document: Document, observed: Observed, now: float,
         shard=place[1],
         at=wall,
         for_s=round(now - heard.moved_at, 1),
-        replaced=document.job.step_timeout_s is not None,
+        replaced=cluster_state.job.step_timeout_s is not None,
         made=heard.status.made,
     )
 
 
-def _is_still(entry: Stuck, document: Document, observed: Observed, now: float) -> bool:
-    view = document.view
-    if view is None or entry.worker not in view.workers or entry.worker in document.dead:
+def _is_still(entry: Stuck, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    view = cluster_state.view
+    if view is None or entry.worker not in view.workers or entry.worker in cluster_state.dead:
         return False
     heard = observed.workers.get(entry.worker)  # None: a new leader has not heard it yet
     return heard is None or where(heard, observed, now) == (entry.step, entry.shard)
 
 
-def _judge_the_last(document: Document, view: View, observed: Observed, now: float) -> tuple[Document, float | None]:
+def _judge_the_last(
+    cluster_state: ClusterState, view: View, observed: Observed, now: float
+) -> tuple[ClusterState, float | None]:
     """Fail the job if the only member that is left is stuck on a shard that has held up another one before."""
-    living = [w for w in view.workers if w not in document.dead]
+    living = [w for w in view.workers if w not in cluster_state.dead]
     heard = observed.workers.get(living[0]) if len(living) == 1 else None
     place = where(heard, observed, now) if heard is not None else None
-    timeout_s = document.job.step_timeout_s
+    timeout_s = cluster_state.job.step_timeout_s
     if heard is None or place is None or timeout_s is None:
-        return document, None
+        return cluster_state, None
     made, shard = heard.status.made, place[1]
-    earlier = [d.worker for d in document.deaths if d.stuck and (d.step, d.shard) == (made, shard)]
+    earlier = [d.worker for d in cluster_state.deaths if d.stuck and (d.step, d.shard) == (made, shard)]
     if not earlier:
-        return document, None
+        return cluster_state, None
     if now < heard.moved_at + timeout_s:
-        return document, heard.moved_at + timeout_s
+        return cluster_state, heard.moved_at + timeout_s
     message = (
         f"{living[0]}, the last worker that has the state, hangs in shard {shard} of step {made}, as "
         f"{', '.join(earlier)} did: check its samples, and what the script waits for there"
     )
-    return replace(document, failure=Failure(living[0], "poison", message, step=made, shard=shard)), None
+    return replace(cluster_state, failure=Failure(living[0], "poison", message, step=made, shard=shard)), None
 
 
 def _stacks(entry: Stuck, observed: Observed) -> tuple[Stacks, bool]:

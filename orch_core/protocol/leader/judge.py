@@ -13,8 +13,8 @@ The judge's clock
 from collections.abc import Callable, Collection
 from typing import TypeAlias
 
-from orch_core.contracts.cluster_state import Document
-from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, place_and_life
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
 from orch_core.protocol.leader.decision import NextDocument
 from orch_core.protocol.leader.failure_detector import Heard, Observed, hear
@@ -28,7 +28,7 @@ SHORTEST_S = 0.001
 HEARD_LIMIT = 1024  # processes
 
 Clock: TypeAlias = Callable[[], float]
-Decide: TypeAlias = Callable[[Document, Observed, float, float], NextDocument]
+Decide: TypeAlias = Callable[[ClusterState, Observed, float, float], NextDocument]
 
 
 class JudgeClock:
@@ -52,7 +52,7 @@ class Judge:
     def __init__(self, clock: Clock, decide: Decide, *, alone: bool) -> None:
         """`alone`: there is no other coordinator."""
         self.alone = alone
-        self.document: Document | None = None  # the newest one that is committed
+        self.cluster_state: ClusterState | None = None  # the newest one that is committed
         self.workers: dict[WorkerId, Heard[WorkerStatus]] = {}
         self.agents: dict[AgentId, Heard[AgentStatus]] = {}
         self.observed = Observed(self.workers, self.agents)
@@ -87,10 +87,10 @@ class Judge:
         self._posted[sender] = status
         return True
 
-    def remind(self, client: str, document: Document) -> None:
+    def remind(self, client: str, cluster_state: ClusterState) -> None:
         """A client has a document that this leader does not know."""
-        assert self.document is not None
-        self._memory.hear(client, document, self.document, self.now)
+        assert self.cluster_state is not None
+        self._memory.hear(client, cluster_state, self.cluster_state, self.now)
 
     def hear(self, unheard: Collection[CoordinatorId] = (), refused: Collection[CoordinatorId] = ()) -> bool:
         """Wake up, and take in what was posted. Whether it says anything new. The arguments: see `Observed`."""
@@ -107,31 +107,34 @@ class Judge:
         self.observed = Observed(self.workers, self.agents, unheard=frozenset(unheard), refused=frozenset(refused))
         return news
 
-    def recall(self, wall: float, name: str) -> Document | None:
+    def recall(self, wall: float, name: str) -> ClusterState | None:
         """The next document if the log of the only coordinator was lost: from what the clients know."""
-        assert self.document is not None
-        return self._memory.recall(self.document, self.observed, self.now, wall, name)
+        assert self.cluster_state is not None
+        return self._memory.recall(self.cluster_state, self.observed, self.now, wall, name)
 
     def listens(self) -> bool:
         """Nothing may be decided yet, and no command carried out."""
-        assert self.document is not None
+        assert self.cluster_state is not None
         self._again = self.now
-        return self._memory.listens(self.document, self.observed, self.now)
+        return self._memory.listens(self.cluster_state, self.observed, self.now)
 
-    def decide(self, wall: float) -> Document | None:
+    def decide(self, wall: float) -> ClusterState | None:
         """The next document, if there is a reason for one."""
-        assert self.document is not None
-        decision = self._decide(self.document, self.observed, self.now, wall)
+        assert self.cluster_state is not None
+        decision = self._decide(self.cluster_state, self.observed, self.now, wall)
         self._again = decision.look_again_at
-        return decision.document
+        return decision.cluster_state
 
-    def committed(self, document: Document) -> None:
+    def committed(self, cluster_state: ClusterState) -> None:
         """Drop the statuses of processes that are gone for good."""
-        self.document = document
-        view = document.view
-        present = {p.worker for p in document.places} | {*document.formed_members, *(view.workers if view else ())}
-        known = {p.id for p in document.places}
-        for worker in [w for w in self.workers if w not in present and place_and_life(w)[0] in known]:
+        self.cluster_state = cluster_state
+        view = cluster_state.view
+        present = {p.worker for p in cluster_state.places} | {
+            *cluster_state.formed_members,
+            *(view.workers if view else ()),
+        }
+        known = {p.id for p in cluster_state.places}
+        for worker in [w for w in self.workers if w not in present and slot_and_incarnation(w)[0] in known]:
             del self.workers[worker]
-        for agent in forgotten(document, self.observed, self.now):
+        for agent in forgotten(cluster_state, self.observed, self.now):
             del self.agents[agent]

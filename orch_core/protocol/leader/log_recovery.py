@@ -33,7 +33,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Protocol, TypeAlias
 
-from orch_core.contracts.cluster_state import Cause, Document
+from orch_core.contracts.cluster_state import Cause, ClusterState
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobStatus
 from orch_core.protocol.leader.failure_detector import Observed, silent_at
@@ -51,21 +51,21 @@ class Memory:
     def __init__(self, *, alone: bool) -> None:
         """`alone`: there is no other coordinator. With others nothing is ever recalled."""
         self.alone = alone
-        self._known: dict[str, Document] = {}
+        self._known: dict[str, ClusterState] = {}
         self._since = 0.0
         self._sent: set[str] = set()  # who has sent any
 
-    def hear(self, client: str, document: Document, own: Document, now: float) -> None:
+    def hear(self, client: str, cluster_state: ClusterState, own: ClusterState, now: float) -> None:
         """`own`: the leader's. Clients of an earlier run of the job are none of this: that run had ended, or has no
         start in common with this one."""
         self._sent.add(client)
-        if not self.alone or knows(mark(own), mark(document)) or document.had_ended(own.started_at):
+        if not self.alone or knows(mark(own), mark(cluster_state)) or cluster_state.had_ended(own.started_at):
             return
-        if own.view is None or dict(mark(own)).keys() & dict(mark(document)).keys():
+        if own.view is None or dict(mark(own)).keys() & dict(mark(cluster_state)).keys():
             self._since = self._since if self._known else now
-            self._known[client] = document
+            self._known[client] = cluster_state
 
-    def listens(self, own: Document, observed: Observed, now: float) -> bool:
+    def listens(self, own: ClusterState, observed: Observed, now: float) -> bool:
         """Nothing may be decided yet: somebody has sent a document, or may do so."""
         if not self.alone:
             return False
@@ -77,7 +77,7 @@ class Memory:
             for worker, heard in observed.workers.items()
         )
 
-    def recall(self, own: Document, observed: Observed, now: float, wall: float, name: str) -> Document | None:
+    def recall(self, own: ClusterState, observed: Observed, now: float, wall: float, name: str) -> ClusterState | None:
         """The document to go on with, if there is another one, when everybody had the time to send theirs. `name`:
         nobody else's."""
         if self._known and now >= self._since + COLLECT_S:
@@ -118,11 +118,13 @@ def _together(marks: Iterable[Mark]) -> dict[str, int]:
     return starts
 
 
-def recall(own: Document, known: Collection[Document], observed: Observed, wall: float, name: str) -> Document:
+def recall(
+    own: ClusterState, known: Collection[ClusterState], observed: Observed, wall: float, name: str
+) -> ClusterState:
     """The newest of the known documents, as the next one after `own`."""
     newest = _newest([*known, own] if own.view is not None else known)
     text = "the only coordinator had lost its log, and goes on from what the workers and agents know"
-    document = replace(
+    cluster_state = replace(
         newest,
         lineage=(*_together(map(mark, (*known, own))).items(), (name, 0)),
         revision=max(newest.revision, own.revision) + 1,
@@ -132,50 +134,54 @@ def recall(own: Document, known: Collection[Document], observed: Observed, wall:
     ).told(wall, "recalled", text)
     view = newest.view
     if view is None:
-        return document
+        return cluster_state
     last = max(d.view.number for d in (*known, own) if d.view is not None)
     unused = ViewNumber(last + VIEWS + zlib.crc32(name.encode()) % VIEWS)  # others may do the same
-    document = replace(document, forgotten=(view.number, unused))
-    if document.finished is not None or document.status.final:
-        return document
-    begins = view.fresh and document.formed != view.number
-    members = tuple(member for member in view.members if member.worker not in document.dead)
+    cluster_state = replace(cluster_state, forgotten=(view.number, unused))
+    if cluster_state.finished is not None or cluster_state.status.final:
+        return cluster_state
+    begins = view.fresh and cluster_state.formed != view.number
+    members = tuple(member for member in view.members if member.worker not in cluster_state.dead)
     reason = "the coordinator had lost its log, and makes sure that all are here"
-    return install(document, members or view.members, Cause.BROKEN, reason, observed, wall, fresh=begins)
+    return install(cluster_state, members or view.members, Cause.BROKEN, reason, observed, wall, fresh=begins)
 
 
-def _newest(known: Collection[Document]) -> Document:
+def _newest(known: Collection[ClusterState]) -> ClusterState:
     """Two of them may have gone different ways. Then all workers were together in one that does not wait for any."""
-    marks = [mark(document) for document in known]
+    marks = [mark(cluster_state) for cluster_state in known]
     last = [d for d in known if not any(knows(other, mark(d)) and not knows(mark(d), other) for other in marks)]
     return max(last, key=lambda d: (d.view is not None, d.forgotten is None, d.revision, len(d.events)))
 
 
-def gather(document: Document, observed: Observed, wall: float) -> tuple[Document, float | None]:
+def gather(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple[ClusterState, float | None]:
     """Until all living members are in the view that followed, and when to look again (Unix time)."""
-    view = document.view
+    view = cluster_state.view
     assert view is not None
-    living = document.living_members
+    living = cluster_state.living_members
     if not living:
-        if not document.assignments:
-            return replace(document, forgotten=None), None
-        if document.stop:
-            how = JobStatus.INTERRUPTED if document.stop == "interrupted" else JobStatus.STOPPED
-            return replace(document, status=how), None
+        if not cluster_state.assignments:
+            return replace(cluster_state, forgotten=None), None
+        if cluster_state.stop:
+            how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
+            return replace(cluster_state, status=how), None
         text = "all workers have died since the only coordinator lost its log: start the job again with --resume"
-        return _told_once(document, wall, text), None
+        return _told_once(cluster_state, wall, text), None
     away = [w for w in living if (status := observed.status(w)) is None or status.view != view.number]
     if not away:
-        return replace(document, forgotten=None), None
-    due = document.started_at + view.at_s + LATE_S
+        return replace(cluster_state, forgotten=None), None
+    due = cluster_state.started_at + view.at_s + LATE_S
     if wall < due:
-        return document, due
+        return cluster_state, due
     text = (
         f"the only coordinator had lost its log, and {away[0]} does not answer: it may train elsewhere, so nobody goes "
         f"on without it. If you know that it is dead, type orch evict {away[0]} --dead"
     )
-    return _told_once(document, wall, text), None
+    return _told_once(cluster_state, wall, text), None
 
 
-def _told_once(document: Document, wall: float, text: str) -> Document:
-    return document if any(event.text == text for event in document.events) else document.told(wall, "waiting", text)
+def _told_once(cluster_state: ClusterState, wall: float, text: str) -> ClusterState:
+    return (
+        cluster_state
+        if any(event.text == text for event in cluster_state.events)
+        else cluster_state.told(wall, "waiting", text)
+    )

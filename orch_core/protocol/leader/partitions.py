@@ -10,8 +10,8 @@ Processes on the other side can commit nothing, and report the loss of the leade
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from orch_core.contracts.cluster_state import Document, Partition
-from orch_core.contracts.ids import PlaceId, WorkerId, place_and_life, worker_order
+from orch_core.contracts.cluster_state import ClusterState, Partition
+from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, worker_order
 from orch_core.protocol.leader.failure_detector import (
     SILENCE_S,
     Observed,
@@ -33,34 +33,42 @@ class _Seen:
     worker: WorkerId | None = None
 
 
-def watch(before: Document, document: Document, observed: Observed, now: float, wall: float) -> Document:
+def watch(
+    before: ClusterState, cluster_state: ClusterState, observed: Observed, now: float, wall: float
+) -> ClusterState:
     """The document with the partitions that have begun or healed. `before`: the document when `observed` was heard."""
-    known, present = {p.ends for p in document.partitions}, list(_seen(before, observed, now))
+    known, present = {p.ends for p in cluster_state.partitions}, list(_seen(before, observed, now))
     for seen in present:
-        if seen.ends in known or len(document.partitions) >= OPEN_LIMIT:
+        if seen.ends in known or len(cluster_state.partitions) >= OPEN_LIMIT:
             continue
-        opened = (*document.partitions, Partition(seen.ends, wall))
-        document = replace(document, partitions=opened).told(wall, "partition", seen.text, seen.worker, ends=seen.ends)
+        opened = (*cluster_state.partitions, Partition(seen.ends, wall))
+        cluster_state = replace(cluster_state, partitions=opened).told(
+            wall, "partition", seen.text, seen.worker, ends=seen.ends
+        )
         known.add(seen.ends)
-        if seen.worker is not None and document.view is not None and seen.worker in document.view.workers:
+        if seen.worker is not None and cluster_state.view is not None and seen.worker in cluster_state.view.workers:
             waits = f"the job waits for {seen.worker}, because it may be the last worker that has the state"
-            document = document.told(wall, "waiting", f"{waits}; {way_out(seen.worker)}", seen.worker)
-    for partition in document.partitions:
+            cluster_state = cluster_state.told(wall, "waiting", f"{waits}; {way_out(seen.worker)}", seen.worker)
+    for partition in cluster_state.partitions:
         if partition.ends in {seen.ends for seen in present}:
             continue
-        if (text := _healed(partition, document, observed)) is not None:
+        if (text := _healed(partition, cluster_state, observed)) is not None:
             took_s = round(wall - partition.since, 3)
-            left = tuple(p for p in document.partitions if p is not partition)
+            left = tuple(p for p in cluster_state.partitions if p is not partition)
             told = f"{text} after {took_s:.1f} s"
-            document = replace(document, partitions=left).told(wall, "healed", told, took_s=took_s, ends=partition.ends)
-    return document
+            cluster_state = replace(cluster_state, partitions=left).told(
+                wall, "healed", told, took_s=took_s, ends=partition.ends
+            )
+    return cluster_state
 
 
-def unheard_members(document: Document, observed: Observed, now: float) -> Sequence[WorkerId]:
+def unheard_members(cluster_state: ClusterState, observed: Observed, now: float) -> Sequence[WorkerId]:
     """Those of which nothing arrives, and no agent knows why."""
-    members = document.view.workers if document.view is not None else ()
+    members = cluster_state.view.workers if cluster_state.view is not None else ()
     return [
-        w for w in members if w not in document.dead and now >= silent_at(w, observed) and not is_stopped(w, observed)
+        w
+        for w in members
+        if w not in cluster_state.dead and now >= silent_at(w, observed) and not is_stopped(w, observed)
     ]
 
 
@@ -69,17 +77,17 @@ def way_out(worker: WorkerId) -> str:
     return f"if you know that it is dead, type orch evict {worker} --dead"
 
 
-def _seen(document: Document, observed: Observed, now: float) -> Iterable[_Seen]:
-    view, unheard = document.view, unheard_members(document, observed, now)
+def _seen(cluster_state: ClusterState, observed: Observed, now: float) -> Iterable[_Seen]:
+    view, unheard = cluster_state.view, unheard_members(cluster_state, observed, now)
     for worker in unheard:
-        host = next((f" on {p.host}" for p in document.places if p.worker == worker and p.host), "")
+        host = next((f" on {p.host}" for p in cluster_state.places if p.worker == worker and p.host), "")
         text = f"{worker}{host} has not reported for {SILENCE_S:.0f} s: its network or its host has failed"
-        yield _Seen((place_and_life(worker)[0],), text, worker)
+        yield _Seen((slot_and_incarnation(worker)[0],), text, worker)
     if view is not None:
-        for pair in broken_pairs(view, observed, {*document.dead, *unheard}):
+        for pair in broken_pairs(view, observed, {*cluster_state.dead, *unheard}):
             if all(_speaks(worker, observed, now) for worker in pair):
                 one, other = sorted(pair, key=worker_order)
-                ends = (place_and_life(one)[0], place_and_life(other)[0])
+                ends = (slot_and_incarnation(one)[0], slot_and_incarnation(other)[0])
                 yield _Seen(ends, f"{one} and {other} cannot reach each other")
     for replica in sorted(observed.unheard):
         yield _Seen(
@@ -91,16 +99,16 @@ def _speaks(worker: WorkerId, observed: Observed, now: float) -> bool:
     return worker in observed.workers and doubtful_until(worker, observed, now) is None
 
 
-def _healed(partition: Partition, document: Document, observed: Observed) -> str | None:
+def _healed(partition: Partition, cluster_state: ClusterState, observed: Observed) -> str | None:
     """What has healed, or None while it has not. A partition also ends when its place is not wanted any more."""
-    places = [PlaceId(end) for end in partition.ends if end in {p.id for p in document.places}]
+    places = [SlotId(end) for end in partition.ends if end in {p.id for p in cluster_state.places}]
     if not places:
         return None if set(partition.ends) & observed.unheard else f"coordinator {partition.ends[0]} answers again"
-    seats, view = document.seats, document.view
+    seats, view = cluster_state.seats, cluster_state.view
     if any(place not in seats for place in places):
         return f"{' and '.join(partition.ends)}: the partition ended with the removal of a worker"
-    whole = view is not None and document.formed == view.number
-    present = {place_and_life(worker)[0] for worker in view.workers} if view is not None else set()
+    whole = view is not None and cluster_state.formed == view.number
+    present = {slot_and_incarnation(worker)[0] for worker in view.workers} if view is not None else set()
     if not whole or not present.issuperset(places):
         return None
     return f"{places[0]} is back" if len(places) == 1 else f"{' and '.join(places)} can reach each other again"

@@ -3,24 +3,26 @@ replaced."""
 
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import Document
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.protocol.leader.failure_detector import Observed
 
 SETTLED_S = 2.0  # by then a new leader has heard from all coordinators that live
 
 
-def watch(document: Document, observed: Observed, now: float, wall: float) -> Document:
+def watch(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
     """The document with the coordinators that are refused now, and with those that count again."""
-    for replica in sorted(observed.refused.difference(document.refused)):
+    for replica in sorted(observed.refused.difference(cluster_state.refused)):
         text = (
             f"coordinator {replica} has started without its log, so it has no vote: restore its folder, or, if that is "
             f"lost for good, run `orch evict {replica} --dead`"
         )
-        document = replace(document, refused=(*document.refused, replica)).told(wall, "refused", text)
+        cluster_state = replace(cluster_state, refused=(*cluster_state.refused, replica)).told(wall, "refused", text)
     if now - observed.leading_since < SETTLED_S:
-        return document
-    for replica in document.refused:
+        return cluster_state
+    for replica in cluster_state.refused:
         if replica not in observed.refused | observed.unheard:
-            left = tuple(other for other in document.refused if other != replica)
-            document = replace(document, refused=left).told(wall, "healed", f"coordinator {replica} has a vote again")
-    return document
+            left = tuple(other for other in cluster_state.refused if other != replica)
+            cluster_state = replace(cluster_state, refused=left).told(
+                wall, "healed", f"coordinator {replica} has a vote again"
+            )
+    return cluster_state

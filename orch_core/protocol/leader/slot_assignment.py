@@ -26,8 +26,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import Assignment, Document, Ending, LifeState, Place, amended
-from orch_core.contracts.ids import MAIN, AgentId, PlaceId, WorkerId, place_and_life
+from orch_core.contracts.cluster_state import Assignment, ClusterState, Ending, IncarnationState, Slot, amended
+from orch_core.contracts.ids import MAIN, AgentId, SlotId, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import AgentProgress, Offer
 from orch_core.protocol.leader.failure_detector import STALL_S, TICK_S, Observed
 
@@ -38,65 +38,69 @@ CLAIM_S = 2 * LOST_S  # a place that has been another agent's for this long stay
 
 
 def assign(
-    document: Document, observed: Observed, now: float, wall: float, *, trained: bool = False
-) -> tuple[Document, float | None]:
+    cluster_state: ClusterState, observed: Observed, now: float, wall: float, *, trained: bool = False
+) -> tuple[ClusterState, float | None]:
     """The document with its places assigned to agents, and when to look again. `now`: seconds of the judge's clock;
     `wall`: Unix time. `trained`: all members have left their loops."""
     offers = _offers(observed, now)
-    if not (offers or document.assignments) or document.finished is not None or document.failure is not None:
-        return document, None
-    held, lives = {a.place: a for a in document.assignments}, {p.id: p for p in document.places}
-    waiting, load = _waiting(document, offers, observed, now)
-    for place in {*document.seats} - {*waiting}:
+    if (
+        not (offers or cluster_state.assignments)
+        or cluster_state.finished is not None
+        or cluster_state.failure is not None
+    ):
+        return cluster_state, None
+    held, lives = {a.place: a for a in cluster_state.assignments}, {p.id: p for p in cluster_state.places}
+    waiting, load = _waiting(cluster_state, offers, observed, now)
+    for place in {*cluster_state.seats} - {*waiting}:
         held[place] = amended(held[place], life=max(held[place].life, _next_life(lives.get(place))))
-    chosen = _share_out(waiting, document.seats, held, offers, load)
+    chosen = _share_out(waiting, cluster_state.seats, held, offers, load)
     again = _next_loss(observed, now)
     if MAIN in waiting and MAIN not in chosen:
         until = now if trained else _main_waits_until(held, observed, now)
         if now < until:
             again = min(until, math.inf if again is None else again)
         else:
-            document, agent = _make_room(document, held, offers, wall)
+            cluster_state, agent = _make_room(cluster_state, held, offers, wall)
             chosen |= {} if agent is None else {MAIN: agent}
     for place, agent in chosen.items():
         newest = lives.get(place)
         skipped = held[place].life if place in held else 0
         held[place] = Assignment(place, agent, max(_life(newest), skipped) + 1)
-        document = _forsaken(document, newest).told(
+        cluster_state = _forsaken(cluster_state, newest).told(
             wall, "assigned", f"{place} is assigned to host {_host(agent, observed)}"
         )
     assignments = tuple(sorted(held.values(), key=lambda a: int(a.place[1:])))
-    return replace(document, assignments=assignments), None if again == math.inf else again
+    return replace(cluster_state, assignments=assignments), None if again == math.inf else again
 
 
-def has_agent(place: PlaceId, document: Document, observed: Observed, now: float) -> bool:
+def has_agent(place: SlotId, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
     """Whether a worker can be started in this place: its agent is not lost, or there is only one agent, which fills all
     places."""
-    return not document.assignments or any(
-        a.place == place and now <= _lost_at(a.agent, observed) for a in document.assignments
+    return not cluster_state.assignments or any(
+        a.place == place and now <= _lost_at(a.agent, observed) for a in cluster_state.assignments
     )
 
 
-def can_make_room(document: Document, observed: Observed, now: float) -> bool:
+def can_make_room(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
     """For the main worker, if its host is lost and no other one comes."""
-    return _giving(document, {a.place: a for a in document.assignments}, _offers(observed, now)) is not None
+    return _giving(cluster_state, {a.place: a for a in cluster_state.assignments}, _offers(observed, now)) is not None
 
 
-def unhosted(document: Document, observed: Observed, now: float) -> int:
+def unhosted(cluster_state: ClusterState, observed: Observed, now: float) -> int:
     """How many workers wait for a host. An agent that is the only one fills all places."""
     if any(heard.status.offer is None for heard in observed.agents.values()):
         return 0
-    return len(_waiting(document, _offers(observed, now), observed, now)[0])
+    return len(_waiting(cluster_state, _offers(observed, now), observed, now)[0])
 
 
 def _waiting(
-    document: Document, offers: Mapping[AgentId, Offer], observed: Observed, now: float
-) -> tuple[Sequence[PlaceId], Counter[AgentId]]:
+    cluster_state: ClusterState, offers: Mapping[AgentId, Offer], observed: Observed, now: float
+) -> tuple[Sequence[SlotId], Counter[AgentId]]:
     """The places that need an agent, and how many of the others each one has."""
-    held, lives = {a.place: a for a in document.assignments}, {p.id: p for p in document.places}
+    held, lives = {a.place: a for a in cluster_state.assignments}, {p.id: p for p in cluster_state.places}
     load: Counter[AgentId] = Counter()
     waiting = []
-    for place in document.seats:
+    for place in cluster_state.seats:
         current = held.get(place)
         if current is None or _is_free(current, lives.get(place), offers, load, observed, now):
             waiting.append(place)
@@ -106,12 +110,12 @@ def _waiting(
 
 
 def _share_out(
-    waiting: Sequence[PlaceId],
-    seats: Sequence[PlaceId],
-    held: Mapping[PlaceId, Assignment],
+    waiting: Sequence[SlotId],
+    seats: Sequence[SlotId],
+    held: Mapping[SlotId, Assignment],
     offers: Mapping[AgentId, Offer],
     load: Counter[AgentId],
-) -> dict[PlaceId, AgentId]:
+) -> dict[SlotId, AgentId]:
     """An agent for each place that one has named, and for as many of the others as there is room for.
 
     All agents are used to the same extent. Each gets places that follow each other, after one that it has if possible.
@@ -134,7 +138,7 @@ def _share_out(
     return chosen
 
 
-def _main_waits_until(held: Mapping[PlaceId, Assignment], observed: Observed, now: float) -> float:
+def _main_waits_until(held: Mapping[SlotId, Assignment], observed: Observed, now: float) -> float:
     """Until then another host may come for it."""
     if any(heard.status.coming and now <= _lost_at(agent, observed) for agent, heard in observed.agents.items()):
         return math.inf
@@ -142,41 +146,43 @@ def _main_waits_until(held: Mapping[PlaceId, Assignment], observed: Observed, no
 
 
 def _make_room(
-    document: Document, held: dict[PlaceId, Assignment], offers: Mapping[AgentId, Offer], wall: float
-) -> tuple[Document, AgentId | None]:
+    cluster_state: ClusterState, held: dict[SlotId, Assignment], offers: Mapping[AgentId, Offer], wall: float
+) -> tuple[ClusterState, AgentId | None]:
     """The agent of the highest place, once that is empty. Before that, the worker there is asked to leave."""
-    giving = _giving(document, held, offers)
+    giving = _giving(cluster_state, held, offers)
     if giving is None:
-        return document, None
-    newest = _newest(giving.place, document)
-    if newest is None or newest.state is LifeState.GONE:
+        return cluster_state, None
+    newest = _newest(giving.place, cluster_state)
+    if newest is None or newest.state is IncarnationState.GONE:
         held[giving.place] = replace(giving, agent=NOBODY)
-        return document, giving.agent
-    if newest.worker not in document.draining:
+        return cluster_state, giving.agent
+    if newest.worker not in cluster_state.draining:
         text = f"{newest.worker} makes room for the main worker, {MAIN}, whose host is lost"
-        document = replace(document, draining=(*document.draining, newest.worker)).told(wall, "drain", text)
-    return document, None
+        cluster_state = replace(cluster_state, draining=(*cluster_state.draining, newest.worker)).told(
+            wall, "drain", text
+        )
+    return cluster_state, None
 
 
 def _giving(
-    document: Document, held: Mapping[PlaceId, Assignment], offers: Mapping[AgentId, Offer]
+    cluster_state: ClusterState, held: Mapping[SlotId, Assignment], offers: Mapping[AgentId, Offer]
 ) -> Assignment | None:
     """The highest place whose agent could run the main worker instead. The last member cannot leave before that has
     started, and so does not count."""
-    for place in reversed(document.worker_seats):
-        mine, newest = held.get(place), _newest(place, document)
+    for place in reversed(cluster_state.worker_seats):
+        mine, newest = held.get(place), _newest(place, cluster_state)
         if place == MAIN or mine is None or mine.agent not in offers or offers[mine.agent].places:
             continue
-        worker = None if newest is None or newest.state is LifeState.GONE else newest.worker
-        if offers[mine.agent].workers and (worker is None or {*document.living_members} - {worker}):
+        worker = None if newest is None or newest.state is IncarnationState.GONE else newest.worker
+        if offers[mine.agent].workers and (worker is None or {*cluster_state.living_members} - {worker}):
             return mine
     return None
 
 
-def heard_agents(document: Document, observed: Observed, now: float) -> tuple[AgentProgress, ...]:
+def heard_agents(cluster_state: ClusterState, observed: Observed, now: float) -> tuple[AgentProgress, ...]:
     """Those that are not lost, and do not leave."""
-    seats = document.seats
-    held = Counter(a.agent for a in document.assignments if a.place in seats)
+    seats = cluster_state.seats
+    held = Counter(a.agent for a in cluster_state.assignments if a.place in seats)
     offers = _offers(observed, now)
     return tuple(
         AgentProgress(_host(agent, observed), _room(offer), held[agent])
@@ -185,29 +191,29 @@ def heard_agents(document: Document, observed: Observed, now: float) -> tuple[Ag
     )
 
 
-def conflict(document: Document, agent: AgentId, places: Collection[PlaceId]) -> Assignment | None:
+def conflict(cluster_state: ClusterState, agent: AgentId, places: Collection[SlotId]) -> Assignment | None:
     """A place that `agent` names and another one fills."""
-    return next((a for a in document.assignments if a.place in places and a.agent != agent), None)
+    return next((a for a in cluster_state.assignments if a.place in places and a.agent != agent), None)
 
 
-def forgotten(document: Document, observed: Observed, now: float) -> Collection[AgentId]:
+def forgotten(cluster_state: ClusterState, observed: Observed, now: float) -> Collection[AgentId]:
     """Agents that have been lost for long and have no place. A job may run for months, and each start of `orch worker`
     may be a new agent."""
-    held = {a.agent for a in document.assignments}
+    held = {a.agent for a in cluster_state.assignments}
     offering = [agent for agent, heard in observed.agents.items() if heard.status.offer is not None]
     return [agent for agent in offering if agent not in held and now > _lost_at(agent, observed) + STALL_S]
 
 
-def is_superseded(worker: WorkerId, document: Document) -> bool:
+def is_superseded(worker: WorkerId, cluster_state: ClusterState) -> bool:
     """Its number was skipped, and the document does not know it: nobody had heard it when its place was reassigned."""
-    place, life = place_and_life(worker)
-    assigned = next((a.life for a in document.assignments if a.place == place), 0)
-    return life < assigned and all(p.worker != worker for p in document.places)
+    place, life = slot_and_incarnation(worker)
+    assigned = next((a.life for a in cluster_state.assignments if a.place == place), 0)
+    return life < assigned and all(p.worker != worker for p in cluster_state.places)
 
 
 def _is_free(
     current: Assignment,
-    newest: Place | None,
+    newest: Slot | None,
     offers: Mapping[AgentId, Offer],
     load: Mapping[AgentId, int],
     observed: Observed,
@@ -215,10 +221,10 @@ def _is_free(
 ) -> bool:
     """Whether the place may go to another agent."""
     lost = now > _lost_at(current.agent, observed)
-    if newest is None or newest.state is LifeState.GONE:
+    if newest is None or newest.state is IncarnationState.GONE:
         offer = offers.get(current.agent)
         return lost or (offer is not None and load[current.agent] >= _room(offer))
-    waits = newest.state in (LifeState.STARTING, LifeState.READY)
+    waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
     return lost and waits and now > _last_word(newest.worker, observed) + LOST_S
 
 
@@ -228,30 +234,30 @@ def _lost_at(agent: AgentId, observed: Observed) -> float:
     return max(heard.at if heard is not None else observed.leading_since, observed.leading_since) + LOST_S
 
 
-def _forsaken(document: Document, newest: Place | None) -> Document:
+def _forsaken(cluster_state: ClusterState, newest: Slot | None) -> ClusterState:
     """A life that was not a member yet is lost with its agent. If it is heard again, it no longer belongs to the
     job."""
-    if newest is None or newest.state is LifeState.GONE:
-        return document
-    gone = replace(newest, state=LifeState.GONE, why="lost with its host", ended=Ending.DIED)
-    return replace(document, places=tuple(gone if p.id == gone.id else p for p in document.places))
+    if newest is None or newest.state is IncarnationState.GONE:
+        return cluster_state
+    gone = replace(newest, state=IncarnationState.GONE, why="lost with its host", ended=Ending.DIED)
+    return replace(cluster_state, places=tuple(gone if p.id == gone.id else p for p in cluster_state.places))
 
 
 def _host(agent: AgentId, observed: Observed) -> str:
     return observed.agents[agent].status.host
 
 
-def _newest(place: PlaceId, document: Document) -> Place | None:
-    return next((p for p in document.places if p.id == place), None)
+def _newest(place: SlotId, cluster_state: ClusterState) -> Slot | None:
+    return next((p for p in cluster_state.places if p.id == place), None)
 
 
-def _life(newest: Place | None) -> int:
-    return 0 if newest is None else place_and_life(newest.worker)[1]
+def _life(newest: Slot | None) -> int:
+    return 0 if newest is None else slot_and_incarnation(newest.worker)[1]
 
 
-def _next_life(newest: Place | None) -> int:
+def _next_life(newest: Slot | None) -> int:
     """The life that an agent may start in a place that it has already."""
-    return _life(newest) + (newest is None or newest.state is LifeState.GONE)
+    return _life(newest) + (newest is None or newest.state is IncarnationState.GONE)
 
 
 def _offers(observed: Observed, now: float) -> Mapping[AgentId, Offer]:

@@ -15,7 +15,7 @@ A view is *formed* when each member was in the last formed view or has reported,
 and at least one has reported so. That all of them were in the last formed view is not enough: the only one that has not
 left may just have died, and a worker that was leaving would exit with the last state.
 
-A member *leaves* because the document says so (`Document.sends_away`, after `orch scale` or `orch drain`) or because
+A member *leaves* because the document says so (`ClusterState.sends_away`, after `orch scale` or `orch drain`) or because
 it has got SIGTERM. In the latter case its place stays wanted, and a new life follows. The worker confirms in its status
 that it leaves.
 
@@ -36,12 +36,20 @@ members report, like any other; and so is the first one of a resumed job, in whi
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from orch_core.contracts.cluster_state import VIEWS_KEPT, Cause, Document, Failure, LifeState, View, ViewMember
+from orch_core.contracts.cluster_state import (
+    VIEWS_KEPT,
+    Cause,
+    ClusterState,
+    Failure,
+    IncarnationState,
+    View,
+    ViewMember,
+)
 from orch_core.contracts.ids import (
     Step,
     ViewNumber,
     WorkerId,
-    place_and_life,
+    slot_and_incarnation,
     worker_order,
     workers_in,
 )
@@ -75,33 +83,35 @@ BLAMELESS_MAX_S = 1.0  # ... doubled each time in a row up to this, in case a li
 BLAME_S = STALE_S  # ... and after this long if a member may be to blame: by then all were heard, or are stale
 
 
-def next_view(document: Document, observed: Observed, now: float, wall: float) -> tuple[Document, float | None]:
-    view = document.view
-    waiting = ready(document, observed)
+def next_view(
+    cluster_state: ClusterState, observed: Observed, now: float, wall: float
+) -> tuple[ClusterState, float | None]:
+    view = cluster_state.view
+    waiting = ready(cluster_state, observed)
     if view is None:
-        if document.stop:
-            how = JobStatus.INTERRUPTED if document.stop == "interrupted" else JobStatus.STOPPED
-            return replace(document, status=how), None
-        return _begin(document, waiting, observed, now, wall)
-    change = _removals(document, view, observed, now)
+        if cluster_state.stop:
+            how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
+            return replace(cluster_state, status=how), None
+        return _begin(cluster_state, waiting, observed, now, wall)
+    change = _removals(cluster_state, view, observed, now)
     stay = [m for m in view.members if m.worker not in change.out]
-    if not stay and document.stop:
-        how = JobStatus.INTERRUPTED if document.stop == "interrupted" else JobStatus.STOPPED
-        return replace(document, status=how), None
+    if not stay and cluster_state.stop:
+        how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
+        return replace(cluster_state, status=how), None
     lacking = change.out and lost(s.owned for m in stay if (s := observed.status(m.worker)) and s.applied is not None)
-    if (change.restart or lacking) and (back := _on_their_way(document, view, observed)):
+    if (change.restart or lacking) and (back := _on_their_way(cluster_state, view, observed)):
         stay = [*back, *stay]  # if another member turns out to be further, these give way: see `_removals`
         change = replace(change, out={**change.out, **{m.worker: f"{m.worker} has not left yet" for m in back}})
     if not stay:
-        return _start(document, waiting, observed, now, wall, "all workers had died")
-    room = len(document.seats) - sum(not leaves(m.worker, document, observed) for m in stay)
-    new = joiners(document, observed, stay, max(0, room), now, wall)
+        return _start(cluster_state, waiting, observed, now, wall, "all workers had died")
+    room = len(cluster_state.seats) - sum(not leaves(m.worker, cluster_state, observed) for m in stay)
+    new = joiners(cluster_state, observed, stay, max(0, room), now, wall)
     reasons = list(change.out.values())
     cause = change.cause
-    if cause is None and new and document.formed == view.number:
+    if cause is None and new and cluster_state.formed == view.number:
         cause = Cause.JOIN
     if cause is None:
-        return document, change.again
+        return cluster_state, change.again
     reasons += [f"{m.worker} joins" for m in new]
     if cause is Cause.BROKEN:
         reasons.insert(0, "a connection broke, but all workers are alive")
@@ -109,11 +119,13 @@ def next_view(document: Document, observed: Observed, now: float, wall: float) -
         reasons.append(f"{', '.join(change.leaving)} leaves as soon as others have taken over what only it has")
     members, joined = (*stay, *new), len(new)
     reason = "; ".join(reasons)
-    nobody_found_one = view.fresh and not view.rereads and document.formed != view.number
-    may_be_saved = bool(document.checkpoints or (document.job.checkpoint and document.formed))  # by the last member
+    nobody_found_one = view.fresh and not view.rereads and cluster_state.formed != view.number
+    may_be_saved = bool(
+        cluster_state.checkpoints or (cluster_state.job.checkpoint and cluster_state.formed)
+    )  # by the last member
     rereads = change.restart and may_be_saved and not nobody_found_one
-    document = install(
-        *(document, members, cause, reason, observed, wall),
+    cluster_state = install(
+        *(cluster_state, members, cause, reason, observed, wall),
         fresh=change.restart,
         joined=joined,
         rereads=rereads,
@@ -123,23 +135,25 @@ def next_view(document: Document, observed: Observed, now: float, wall: float) -
         gone = f"only {', '.join(change.out)} had the optimizer state of {count} parameter{'s' * (count > 1)}"
         then = (
             "continue from the newest checkpoint"
-            if document.named_checkpoints
+            if cluster_state.named_checkpoints
             else "start from the beginning, because there is no checkpoint"
         )
-        document = document.told(wall, "lost", f"{gone}: all workers {then}")
-    return document, change.again
+        cluster_state = cluster_state.told(wall, "lost", f"{gone}: all workers {then}")
+    return cluster_state, change.again
 
 
 def _begin(
-    document: Document, ready: list[ViewMember], observed: Observed, now: float, wall: float
-) -> tuple[Document, float | None]:
+    cluster_state: ClusterState, ready: list[ViewMember], observed: Observed, now: float, wall: float
+) -> tuple[ClusterState, float | None]:
     """The first view. Its members may have read a checkpoint."""
     begins = max((stand_of(observed.workers[m.worker].status) for m in ready), default=Stand(Step(0), 0))
     if not begins.step:
-        return _start(document, ready, observed, now, wall, "the first view")
+        return _start(cluster_state, ready, observed, now, wall, "the first view")
     reason = f"the first view, which continues from a checkpoint with step {begins.made}"
-    document = replace(document, reached=begins.step, reached_evaluations=begins.evaluations, resumed_at=begins.made)
-    return _start(document, ready, observed, now, wall, reason)
+    cluster_state = replace(
+        cluster_state, reached=begins.step, reached_evaluations=begins.evaluations, resumed_at=begins.made
+    )
+    return _start(cluster_state, ready, observed, now, wall, reason)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,51 +167,55 @@ class _Change:
     leaving: tuple[WorkerId, ...] = ()  # they stay until the others have taken over what only they have
 
 
-def _on_their_way(document: Document, view: View, observed: Observed) -> list[ViewMember]:
+def _on_their_way(cluster_state: ClusterState, view: View, observed: Observed) -> list[ViewMember]:
     """Workers that were left out and have not gone: the view without them is not formed, so they still hold a state."""
     return [
         ViewMember(p.worker, s.address if (s := observed.status(p.worker)) else p.address)
-        for p in document.places
-        if p.state is LifeState.LEAVING and p.worker not in view.workers and p.worker not in document.dead
+        for p in cluster_state.places
+        if p.state is IncarnationState.LEAVING and p.worker not in view.workers and p.worker not in cluster_state.dead
     ]
 
 
 def _start(
-    document: Document, ready: list[ViewMember], observed: Observed, now: float, wall: float, reason: str
-) -> tuple[Document, float | None]:
+    cluster_state: ClusterState, ready: list[ViewMember], observed: Observed, now: float, wall: float, reason: str
+) -> tuple[ClusterState, float | None]:
     """A view without a predecessor: when all workers are ready, or when enough are and no other has come for a
     while. If there are checkpoints and none of these workers has read the newest one, another one may."""
     if not ready:
-        return document, None
-    if document.checkpoints not in ((), (UNHEARD,)) and all(
+        return cluster_state, None
+    if cluster_state.checkpoints not in ((), (UNHEARD,)) and all(
         observed.workers[m.worker].status.applied is None for m in ready
     ):
-        if len(ready) < len(document.seats):
+        if len(ready) < len(cluster_state.seats):
             tell_at = max(observed.workers[m.worker].phase_since for m in ready) + START_PATIENCE_S
-            return (document, tell_at) if now < tell_at else (_waiting_for_all(document, wall), None)
+            return (cluster_state, tell_at) if now < tell_at else (_waiting_for_all(cluster_state, wall), None)
         statuses = [observed.workers[m.worker].status for m in ready]
         unread = next((status.unread for status in statuses if status.unread), "")
-        if unread or (document.job.resume and not document.job.auto_resume):
+        if unread or (cluster_state.job.resume and not cluster_state.job.auto_resume):
             failure = _nothing_to_resume(ready[0].worker, unread, wall)
-            return replace(document, failure=failure, status=JobStatus.FAILED), None
-    if len(ready) < len(document.seats):
+            return replace(cluster_state, failure=failure, status=JobStatus.FAILED), None
+    if len(ready) < len(cluster_state.seats):
         patience = max(observed.workers[m.worker].phase_since for m in ready) + START_PATIENCE_S
         statuses = [observed.workers[m.worker].status for m in ready]
-        if document.checkpoints and all(s.applied is None or s.read_older for s in statuses):
+        if cluster_state.checkpoints and all(s.applied is None or s.read_older for s in statuses):
             patience += NEWEST_PATIENCE_S
-        if now < patience or workers_in(m.worker for m in ready) < document.job.min_workers:
-            return document, patience if now < patience else None
-    first = document.view is None
+        if now < patience or workers_in(m.worker for m in ready) < cluster_state.job.min_workers:
+            return cluster_state, patience if now < patience else None
+    first = cluster_state.view is None
     cause = Cause.START if first else Cause.RESTART
-    members = tuple(ready[: len(document.seats)])
+    members = tuple(ready[: len(cluster_state.seats)])
     found = any(observed.workers[m.worker].status.applied is not None for m in members)
-    return install(document, members, cause, reason, observed, wall, fresh=True, rereads=found), None
+    return install(cluster_state, members, cause, reason, observed, wall, fresh=True, rereads=found), None
 
 
-def _waiting_for_all(document: Document, wall: float) -> Document:
+def _waiting_for_all(cluster_state: ClusterState, wall: float) -> ClusterState:
     """Say it once."""
-    text = f"waiting for all {len(document.seats)} workers: the host of one that is missing may have a checkpoint"
-    return document if any(event.text == text for event in document.events) else document.told(wall, "waiting", text)
+    text = f"waiting for all {len(cluster_state.seats)} workers: the host of one that is missing may have a checkpoint"
+    return (
+        cluster_state
+        if any(event.text == text for event in cluster_state.events)
+        else cluster_state.told(wall, "waiting", text)
+    )
 
 
 def _nothing_to_resume(worker: WorkerId, unread: str, wall: float) -> Failure:
@@ -209,23 +227,23 @@ def _nothing_to_resume(worker: WorkerId, unread: str, wall: float) -> Failure:
     return Failure(worker, "configuration", message, exit_code=2, at=wall)
 
 
-def _has_successor(worker: WorkerId, document: Document) -> bool:
+def _has_successor(worker: WorkerId, cluster_state: ClusterState) -> bool:
     """Whether a new life of its place follows. If all holders of the state leave, one of them stays until a new life
     has taken the state over. That must not be one whose own place the new life would fill: a place has one life at a
     time."""
-    return place_and_life(worker)[0] in document.seats
+    return slot_and_incarnation(worker)[0] in cluster_state.seats
 
 
-def _removals(document: Document, view: View, observed: Observed, now: float) -> _Change:
+def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: float) -> _Change:
     """Which members must leave the present view, and why: the keep rule at the top of this file."""
-    out: dict[WorkerId, str] = {w: death_of(w, observed) for w in view.workers if w in document.dead}
+    out: dict[WorkerId, str] = {w: death_of(w, observed) for w in view.workers if w in cluster_state.dead}
     cause = Cause.DEATH if out else None
     living = [w for w in view.workers if w not in out]
     # If a worker that was leaving is back in this view, membership of the formed view proves nothing until this one is
     # formed.
-    leavers = {p.worker for p in document.places if p.state is LifeState.LEAVING}
-    anew = document.begins_anew and not leavers.isdisjoint(living)
-    keepers = {w for w in living if w in document.formed_members and not anew}
+    leavers = {p.worker for p in cluster_state.places if p.state is IncarnationState.LEAVING}
+    anew = cluster_state.begins_anew and not leavers.isdisjoint(living)
+    keepers = {w for w in living if w in cluster_state.formed_members and not anew}
     restart = False
     if not keepers:
         keepers = _furthest({w for w in living if holds_state(w, observed)}, observed)
@@ -249,7 +267,7 @@ def _removals(document: Document, view: View, observed: Observed, now: float) ->
         out[loser] = reason
         keepers.discard(loser)
         cause = cause or Cause.UNREACHABLE
-    replaced = {w for w in keepers if leaves(w, document, observed) and _has_successor(w, document)}
+    replaced = {w for w in keepers if leaves(w, cluster_state, observed) and _has_successor(w, cluster_state)}
     held_up: list[WorkerId] = []
     hand_over_until: list[float] = []
     for worker in () if restart or anew else living:
@@ -257,7 +275,7 @@ def _removals(document: Document, view: View, observed: Observed, now: float) ->
         others = keepers - {worker} - (set() if worker in replaced else replaced)
         if worker not in out and status is not None and status.leaving and others:
             present = set(living) - set(out)
-            until = _hands_over_until(worker, present, document, observed, now)
+            until = _hands_over_until(worker, present, cluster_state, observed, now)
             if until is not None or not can_be_spared(worker, present, view, observed):
                 hand_over_until += [] if until is None else [until]
                 held_up.append(worker)
@@ -270,13 +288,13 @@ def _removals(document: Document, view: View, observed: Observed, now: float) ->
     again = min((silent_at(w, observed) for w in living if w not in out and w not in silent), default=None)
     again = min((t for t in (again, judged_at, *hand_over_until) if t is not None), default=None)
     if cause is None:
-        cause, blameless = _blameless(document, view, observed, now, accused=judged_at is not None)
+        cause, blameless = _blameless(cluster_state, view, observed, now, accused=judged_at is not None)
         again = min((t for t in (again, blameless) if t is not None), default=None)
     return _Change(out, cause, restart and cause is not None, again, tuple(held_up))
 
 
 def _hands_over_until(
-    worker: WorkerId, present: set[WorkerId], document: Document, observed: Observed, now: float
+    worker: WorkerId, present: set[WorkerId], cluster_state: ClusterState, observed: Observed, now: float
 ) -> float | None:
     """Until when a leaving member stays for the strategy state of its shards, which goes to other members with them.
     None: it has none, nobody else stays, or nobody trains. The state is not worth being killed for, so after SIGTERM
@@ -284,10 +302,10 @@ def _hands_over_until(
     heard = observed.workers[worker]
     statuses = [status for member in present if (status := observed.status(member))]
     trains = any(status.phase is Phase.TRAINING and not status.paused for status in statuses)
-    stays = any(member != worker and not leaves(member, document, observed) for member in present)
+    stays = any(member != worker and not leaves(member, cluster_state, observed) for member in present)
     if not heard.status.has_shard_state or not trains or not stays:
         return None
-    patience_s = HAND_OVER_S if document.sends_away(worker) else document.job.grace_s / 4
+    patience_s = HAND_OVER_S if cluster_state.sends_away(worker) else cluster_state.job.grace_s / 4
     until = (now if heard.leaving_since is None else heard.leaving_since) + patience_s
     return until if now < until else None
 
@@ -342,7 +360,7 @@ def _pair_losers(
 
 
 def _blameless(
-    document: Document, view: View, observed: Observed, now: float, *, accused: bool
+    cluster_state: ClusterState, view: View, observed: Observed, now: float, *, accused: bool
 ) -> tuple[Cause | None, float | None]:
     """If a view broke and no member is responsible, it is replaced by one with the same members, after a longer wait
     each time.
@@ -358,7 +376,7 @@ def _blameless(
     if not since:
         return None, None
     in_a_row = 0
-    for earlier in reversed(document.views):
+    for earlier in reversed(cluster_state.views):
         if earlier.cause is not Cause.BROKEN or earlier.at_step != view.at_step:
             break
         in_a_row += 1
@@ -377,7 +395,7 @@ def _unheard_ends(view: View, observed: Observed) -> set[WorkerId]:
 
 
 def install(
-    document: Document,
+    cluster_state: ClusterState,
     members: tuple[ViewMember, ...],
     cause: Cause,
     reason: str,
@@ -388,71 +406,71 @@ def install(
     joined: int = 0,
     rereads: bool = False,
     leaving: tuple[WorkerId, ...] = (),
-) -> Document:
-    number = _next_number(document)
-    stands = reached(document, observed)
+) -> ClusterState:
+    number = _next_number(cluster_state)
+    stands = reached(cluster_state, observed)
     workers = tuple(m.worker for m in members)
     begins = workers if number == 1 and not stands.step else ()  # else the job is resumed
-    origin = begins if fresh else document.view.origin if document.view else ()
+    origin = begins if fresh else cluster_state.view.origin if cluster_state.view else ()
     view = View(
         number=number,
         members=members,
         cause=Cause.RESTART if fresh and number > 1 else cause,
         reason=reason,
         at_step=stands.made,
-        at_s=round(wall - document.started_at, 3),
+        at_s=round(wall - cluster_state.started_at, 3),
         fresh=fresh,
         origin=origin,
         joined=joined,
-        shards=(document.cut.shards if document.cut else document.job.shards) if fresh else 0,
+        shards=(cluster_state.cut.shards if cluster_state.cut else cluster_state.job.shards) if fresh else 0,
         leaving=leaving,
         rereads=rereads,
     )
-    document = replace(
-        document,
-        views=(*document.views, view)[-VIEWS_KEPT:],
-        views_total=document.views_total + 1,
+    cluster_state = replace(
+        cluster_state,
+        views=(*cluster_state.views, view)[-VIEWS_KEPT:],
+        views_total=cluster_state.views_total + 1,
         reached=stands.step,
         reached_evaluations=stands.evaluations,
     )
     text = f"view {number}: {', '.join(workers)} ({reason})"
-    return document.told(wall, "view", text, view=number, step=view.at_step)
+    return cluster_state.told(wall, "view", text, view=number, step=view.at_step)
 
 
-def _next_number(document: Document) -> ViewNumber:
-    last = 0 if document.view is None else document.view.number
-    return ViewNumber(max(last, document.forgotten[1] if document.forgotten is not None else 0) + 1)
+def _next_number(cluster_state: ClusterState) -> ViewNumber:
+    last = 0 if cluster_state.view is None else cluster_state.view.number
+    return ViewNumber(max(last, cluster_state.forgotten[1] if cluster_state.forgotten is not None else 0) + 1)
 
 
-def form(document: Document, observed: Observed, wall: float) -> Document:
-    view = document.view
-    if view is None or document.formed == view.number:
-        return document
+def form(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    view = cluster_state.view
+    if view is None or cluster_state.formed == view.number:
+        return cluster_state
     statuses = {w: observed.status(w) for w in view.workers}
     first = view.number == 1 and bool(view.origin)
     if not first and not any(s is not None and s.opened == view.number for s in statuses.values()):
-        return document  # a leaving worker waits until a member has reported that it holds the state
+        return cluster_state  # a leaving worker waits until a member has reported that it holds the state
     for worker in view.workers:
         status = statuses[worker]
         reported = status is not None and status.opened == view.number
-        if not (first or reported or (not view.fresh and worker in document.formed_members)):
-            return document
-    lost, stands = 0, Stand(document.reached, document.reached_evaluations)
-    if document.loses_steps:
+        if not (first or reported or (not view.fresh and worker in cluster_state.formed_members)):
+            return cluster_state
+    lost, stands = 0, Stand(cluster_state.reached, cluster_state.reached_evaluations)
+    if cluster_state.loses_steps:
         begins = min(_begins(s) for s in statuses.values() if s is not None and s.opened == view.number)
         lost, stands = max(0, stands.made - begins.made), begins
-    document = replace(
-        document,
+    cluster_state = replace(
+        cluster_state,
         formed=view.number,
         formed_members=view.workers,
-        lost_steps=document.lost_steps + lost,
+        lost_steps=cluster_state.lost_steps + lost,
         reached=stands.step,
         reached_evaluations=stands.evaluations,
     )
     if lost:
         text = f"all workers that had the newest state have died: {lost} steps are lost and computed again"
-        document = document.told(wall, "lost", text, view=view.number)
-    return document.told(wall, "formed", f"view {view.number} is formed", view=view.number)
+        cluster_state = cluster_state.told(wall, "lost", text, view=view.number)
+    return cluster_state.told(wall, "formed", f"view {view.number} is formed", view=view.number)
 
 
 def _begins(status: WorkerStatus) -> Stand:

@@ -11,7 +11,7 @@ from itertools import pairwise
 
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, is_server
 
-Deal = tuple[tuple[Shard, ...], ...]  # by member, in the view's order
+ShardAssignment = tuple[tuple[Shard, ...], ...]  # by member, in the view's order
 MARGIN_PERCENT = 15  # the member that takes longest must save at least this much, or the deal stays
 IN_A_ROW = 3  # this many barriers in a row must call for the change: noise does not
 SETTLED, SETTLED_MAX = 8, 64  # steps between two changes, doubled each time; a member's first known cost ends the wait
@@ -58,7 +58,7 @@ def carriers(workers: Sequence[WorkerId], leaving: Collection[WorkerId] = (), ho
     return [member for member in able if workers[member] not in leaving] or able
 
 
-def among(able: Sequence[int], dealt: Deal, members: int) -> Deal:
+def among(able: Sequence[int], dealt: ShardAssignment, members: int) -> ShardAssignment:
     """A deal among some of the members, as one of all."""
     spread: list[tuple[Shard, ...]] = [()] * members
     for member, carried in zip(able, dealt, strict=True):
@@ -66,7 +66,7 @@ def among(able: Sequence[int], dealt: Deal, members: int) -> Deal:
     return tuple(spread)
 
 
-def deal(members: int, shards: int) -> Deal:
+def deal(members: int, shards: int) -> ShardAssignment:
     """Contiguous ranges, as even as can be. Members beyond the number of shards carry none: they are hot spares.
 
     The sum of a contiguous range takes at most 2 log2 V partials, V being the number of shards.
@@ -76,7 +76,7 @@ def deal(members: int, shards: int) -> Deal:
     return _ranges([hi - lo for lo, hi in pairwise(cuts)] + [0] * (members - carriers))
 
 
-def weighted(costs: Sequence[int], shards: int) -> Deal:
+def weighted(costs: Sequence[int], shards: int) -> ShardAssignment:
     """The deal in which the slowest member is through as early as possible. `costs`: of a pass of each member, in
     microseconds; 0: not known yet.
 
@@ -92,22 +92,22 @@ def weighted(costs: Sequence[int], shards: int) -> Deal:
     return _ranges(counts)
 
 
-def fluid(present: Deal, costs: Sequence[int], shards: int) -> Deal:
+def fluid(present: ShardAssignment, costs: Sequence[int], shards: int) -> ShardAssignment:
     """The present deal, or the weighted one if the slowest member is clearly faster with that."""
     other = weighted(costs, shards)
     return other if 100 * _longest(other, costs) <= (100 - MARGIN_PERCENT) * _longest(present, costs) else present
 
 
-def begun(costs: Sequence[int], shards: int) -> Deal:
+def begun(costs: Sequence[int], shards: int) -> ShardAssignment:
     """A view's first deal for whole steps: it holds from the step after the open one."""
     return fluid(weighted([1 if cost else 0 for cost in costs], shards), costs, shards)
 
 
-def _longest(dealt: Deal, costs: Sequence[int]) -> int:
+def _longest(dealt: ShardAssignment, costs: Sequence[int]) -> int:
     return max((len(shards) * cost for shards, cost in zip(dealt, costs, strict=True)), default=0)
 
 
-def _ranges(counts: Sequence[int]) -> Deal:
+def _ranges(counts: Sequence[int]) -> ShardAssignment:
     dealt, at = [], 0
     for count in counts:
         dealt.append(tuple(Shard(v) for v in range(at, at + count)))
@@ -115,7 +115,7 @@ def _ranges(counts: Sequence[int]) -> Deal:
     return tuple(dealt)
 
 
-def redeal(positions: Sequence[Position], open_step: Step, shards: int) -> Deal:
+def redeal(positions: Sequence[Position], open_step: Step, shards: int) -> ShardAssignment:
     """The deal of the step that is open when a view starts.
 
     Partials stay with the members that hold them, and shards that are being computed or promised with their workers
@@ -148,7 +148,7 @@ def redeal(positions: Sequence[Position], open_step: Step, shards: int) -> Deal:
 
 
 def moves_at_start(
-    workers: Sequence[WorkerId], positions: Sequence[Position], dealt: Deal, open_step: Step
+    workers: Sequence[WorkerId], positions: Sequence[Position], dealt: ShardAssignment, open_step: Step
 ) -> tuple[Move, ...]:
     """Which shards' state must travel before the open step of a new view."""
     if open_step == 0:
@@ -179,7 +179,7 @@ def _state_at(position: Position, open_step: Step) -> tuple[Shard, ...]:
     return tuple(shard for partial in position.partials for shard in partial)
 
 
-def moves_between(workers: Sequence[WorkerId], before: Deal, after: Deal) -> tuple[Move, ...]:
+def moves_between(workers: Sequence[WorkerId], before: ShardAssignment, after: ShardAssignment) -> tuple[Move, ...]:
     """Which shards' state must travel between two steps of one view."""
     source = {shard: worker for worker, carried in zip(workers, before, strict=True) for shard in carried}
     return tuple(
@@ -202,15 +202,15 @@ def start_of(positions: Mapping[WorkerId, Position], *, fresh: bool) -> Step | N
     return BEFORE_FIRST_STEP if best is None and fresh else best
 
 
-class Deals:
+class ShardAssignments:
     """The deals of one view, step by step, as its members go through it together."""
 
     def __init__(
         self,
         workers: Sequence[WorkerId],
         step: Step,
-        first: Deal,
-        later: Deal,
+        first: ShardAssignment,
+        later: ShardAssignment,
         moves: Sequence[Move],
         leaving: Collection[WorkerId] = (),
         hosts: Sequence[str] = (),
@@ -228,7 +228,7 @@ class Deals:
         self._longest = -1
         self._age, self._rest = 0, SETTLED
 
-    def dealt(self, step: Step) -> Deal:
+    def dealt(self, step: Step) -> ShardAssignment:
         """The deal of a step that is open or to come, as far as is known."""
         return self._deals.get(step, self._later)
 

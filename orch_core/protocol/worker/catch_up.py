@@ -26,7 +26,7 @@ from enum import Enum
 from typing import Any, TypeAlias
 
 from orch_core.contracts.cluster_state import View
-from orch_core.contracts.ids import PlaceId, Step, ViewNumber, WorkerId, place_and_life, worker_order
+from orch_core.contracts.ids import SlotId, Step, ViewNumber, WorkerId, slot_and_incarnation, worker_order
 
 KEPT_RESULTS = 1024  # steps
 KEPT_BYTES = 1 << 30  # of results that are not sent yet; always at least KEPT_LEAST steps
@@ -113,23 +113,23 @@ class Backlog:
 class Drops:
     """How often followers of each place were dropped since the place was last in a view."""
 
-    _times: Counter[PlaceId] = field(default_factory=Counter)
+    _times: Counter[SlotId] = field(default_factory=Counter)
 
-    def add(self, follower: WorkerId) -> None:
-        self._times[place_and_life(follower)[0]] += 1
+    def add(self, joiner: WorkerId) -> None:
+        self._times[slot_and_incarnation(joiner)[0]] += 1
 
     def forget(self, members: Collection[WorkerId]) -> None:
         """These workers have joined."""
         for worker in members:
-            self._times.pop(place_and_life(worker)[0], None)
+            self._times.pop(slot_and_incarnation(worker)[0], None)
 
-    def outpaced(self, follower: WorkerId) -> bool:
+    def outpaced(self, joiner: WorkerId) -> bool:
         """It cannot keep up, and should join as it is."""
-        return self._times[place_and_life(follower)[0]] >= TRIES
+        return self._times[slot_and_incarnation(joiner)[0]] >= TRIES
 
 
 @dataclass(slots=True)
-class Follower:
+class Joiner:
     """The joining worker's end: which member it asks, and whether any can still feed it."""
 
     me: WorkerId

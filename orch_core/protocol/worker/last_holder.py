@@ -18,7 +18,7 @@ checkpoints of their run, and not only for those that the document names (`contr
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from orch_core.contracts.cluster_state import Document, LifeState
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState
 from orch_core.contracts.ids import WorkerId
 from orch_core.protocol.worker.member import Member
 
@@ -29,10 +29,10 @@ TOLD_S = 1.0  # a leader that names a checkpoint within this time has heard of i
 AGAIN_S = 1.0  # between two attempts to save the state
 
 
-def has_successor(document: Document, me: WorkerId) -> bool:
+def has_successor(cluster_state: ClusterState, me: WorkerId) -> bool:
     """Another worker is starting, which may take the state over."""
-    waits = (LifeState.STARTING, LifeState.READY)
-    return any(place.worker != me and place.pid is not None and place.state in waits for place in document.places)
+    waits = (IncarnationState.STARTING, IncarnationState.READY)
+    return any(place.worker != me and place.pid is not None and place.state in waits for place in cluster_state.places)
 
 
 def saves_alone_at(

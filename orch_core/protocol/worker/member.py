@@ -28,14 +28,14 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal, NamedTuple, TypeAlias
 
-from orch_core.contracts.cluster_state import Document, Ending, LifeState, View
+from orch_core.contracts.cluster_state import ClusterState, Ending, IncarnationState, View
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, workers_in
 from orch_core.protocol.sharding.optimizer_holdings import lost
 from orch_core.protocol.sharding.shard_assignment import (
-    Deal,
-    Deals,
     Move,
     Position,
+    ShardAssignment,
+    ShardAssignments,
     among,
     begun,
     carriers,
@@ -79,8 +79,8 @@ class Plan:
     lagging: tuple[WorkerId, ...]  # they lack its sums, too: the feeder sends everything
     feeder: WorkerId | None  # a holder that keeps the sums, or else the first of those `behind`
     without_state: tuple[WorkerId, ...]  # the donor sends them State(step)
-    first_deal: Deal  # of `step`
-    next_deal: Deal  # of the steps after it, until costs say otherwise
+    first_assignment: ShardAssignment  # of `step`
+    next_assignment: ShardAssignment  # of the steps after it, until costs say otherwise
     first_moves: tuple[Move, ...] = ()  # before `step`
     min_workers: int = 1
     stores: tuple[int, ...] = ()  # each member's, from its hello
@@ -96,7 +96,7 @@ class Plan:
     @property
     def shards(self) -> int:
         """Into which the batch of `step` is cut."""
-        return sum(len(carried) for carried in self.first_deal)
+        return sum(len(carried) for carried in self.first_assignment)
 
     def index_of(self, worker: WorkerId | None) -> int:
         """Its index in the view."""
@@ -112,10 +112,16 @@ class Plan:
         """Their indices in the view."""
         return tuple(self.view.workers.index(worker) for worker in workers)
 
-    def deals(self) -> Deals:
+    def deals(self) -> ShardAssignments:
         view = self.view
-        return Deals(
-            view.workers, self.step, self.first_deal, self.next_deal, self.first_moves, view.leaving, view.hosts
+        return ShardAssignments(
+            view.workers,
+            self.step,
+            self.first_assignment,
+            self.next_assignment,
+            self.first_moves,
+            view.leaving,
+            view.hosts,
         )
 
     @property
@@ -128,11 +134,11 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class DocumentSeen:
+class ClusterStateSeen:
     """The leader has published it. `is_outdated`: this worker has looked for a state among older checkpoints only.
     `done`: its script has finished its loops."""
 
-    document: Document
+    cluster_state: ClusterState
     is_outdated: bool = False
     done: bool = False
 
@@ -220,7 +226,7 @@ class Tick:
 
 
 Event: TypeAlias = (
-    DocumentSeen
+    ClusterStateSeen
     | ViewSeen
     | FormedSeen
     | GroupClosed
@@ -329,7 +335,7 @@ class Member:
         if self._state == "over":
             return []
         match event:
-            case DocumentSeen():
+            case ClusterStateSeen():
                 return self._read(event, now)
             case ViewSeen(view):
                 return self._see(view, now)
@@ -377,27 +383,27 @@ class Member:
 
     # a document comes
 
-    def _read(self, seen: DocumentSeen, now: float) -> list[Effect]:
-        document, effects = seen.document, list[Effect]()
-        place = next((place for place in document.places if place.worker == self.me), None)
+    def _read(self, seen: ClusterStateSeen, now: float) -> list[Effect]:
+        cluster_state, effects = seen.cluster_state, list[Effect]()
+        place = next((place for place in cluster_state.places if place.worker == self.me), None)
         state = None if place is None else place.state
         out = "" if place is None else f"{self.me} is not part of the job any more: {place.why}"
-        if place is not None and state is LifeState.GONE and place.ended is not Ending.LEFT:
+        if place is not None and state is IncarnationState.GONE and place.ended is not Ending.LEFT:
             return self._exit(EVICTED, out)  # even if it wanted to leave
-        if state is LifeState.LEAVING and self.view is not None and not self.leaving:
+        if state is IncarnationState.LEAVING and self.view is not None and not self.leaving:
             effects += self.handle(Leave(), now)  # before a view without this worker, which is no eviction then
-        if document.view is not None:
-            effects += self.handle(ViewSeen(document.view), now)
+        if cluster_state.view is not None:
+            effects += self.handle(ViewSeen(cluster_state.view), now)
         if self.view is None and seen.is_outdated:
             return effects + self._exit(EVICTED, "there is a newer checkpoint than the one that it has read")
-        if document.formed is not None:
-            effects += self.handle(FormedSeen(document.formed), now)
-        if state is LifeState.GONE:
+        if cluster_state.formed is not None:
+            effects += self.handle(FormedSeen(cluster_state.formed), now)
+        if state is IncarnationState.GONE:
             return effects + self._exit(0 if self.leaving else EVICTED, out)
-        if state is LifeState.LEAVING and not self.leaving:
+        if state is IncarnationState.LEAVING and not self.leaving:
             effects += self.handle(Leave(), now)
-        if document.finished is not None:
-            effects += self.handle(Ended(done=seen.done, gone=bool(document.ended)), now)
+        if cluster_state.finished is not None:
+            effects += self.handle(Ended(done=seen.done, gone=bool(cluster_state.ended)), now)
         return effects
 
     def _exit(self, code: int, reason: str) -> list[Effect]:
@@ -648,8 +654,8 @@ def make_plan(
         lagging=standing.lagging,
         feeder=standing.feeder,
         without_state=tuple(w for w in view.workers if positions[w].applied is None),
-        first_deal=first,
-        next_deal=later,
+        first_assignment=first,
+        next_assignment=later,
         first_moves=moves_at_start(view.workers, ordered, first, step),
         min_workers=min_workers,
         owned=tuple("" if p.applied is None else p.owned for p in ordered),

@@ -6,7 +6,7 @@ from typing import Protocol
 from orch_core.contracts.ids import Step, WorkerId, worker_order
 from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.catch_up import Follower
+from orch_core.protocol.worker.catch_up import Joiner
 from orch_core.protocol.worker.member import Member
 
 
@@ -27,13 +27,13 @@ class Script(Protocol):
     def level(self) -> bool: ...
 
 
-def phase_of(member: Member, script: Script, follower: Follower | None, *, ready: bool, done: bool) -> Phase:
-    """`follower`: if it follows, or has followed. `ready`, `done`: what the script has announced."""
+def phase_of(member: Member, script: Script, joiner: Joiner | None, *, ready: bool, done: bool) -> Phase:
+    """`joiner`: if it follows, or has followed. `ready`, `done`: what the script has announced."""
     if done or not ready:
         return Phase.DONE if done else Phase.STARTING
     if member.view is not None:
         return Phase.TRAINING
-    waits = follower is not None and follower.needs_feeding(level=script.level)
+    waits = joiner is not None and joiner.needs_feeding(level=script.level)
     return Phase.FOLLOWING if waits else Phase.READY
 
 

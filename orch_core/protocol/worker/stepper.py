@@ -36,11 +36,11 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, TypeAlias
 
-from orch_core.contracts.cluster_state import Document
-from orch_core.contracts.cursor import NO_CUT, Cut
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.cursor import NO_CUT, Resharding
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
 from orch_core.protocol.sharding.optimizer_holdings import nothing
-from orch_core.protocol.sharding.shard_assignment import Deal, Deals, Move, Position
+from orch_core.protocol.sharding.shard_assignment import Move, Position, ShardAssignment, ShardAssignments
 from orch_core.protocol.sharding.summation_tree import maximal
 from orch_core.protocol.worker.member import Plan
 
@@ -185,7 +185,7 @@ class Reduce:
     """All shards of this member have contributed: run the rounds and the barrier, and apply the results."""
 
     step: Step
-    deal: Deal
+    deal: ShardAssignment
     index: int  # of this member in the deal
 
 
@@ -231,14 +231,14 @@ class Instructions:
 
     stop: bool = False
     end_at: int | None = None
-    cut: Cut | None = None
+    cut: Resharding | None = None
     save: int = 0
     restore: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, document: Document) -> "Instructions":
-        restore = () if document.living_members else document.checkpoints
-        return cls(bool(document.stop), document.end_at, document.cut, document.save, restore)
+    def of(cls, cluster_state: ClusterState) -> "Instructions":
+        restore = () if cluster_state.living_members else cluster_state.checkpoints
+        return cls(bool(cluster_state.stop), cluster_state.end_at, cluster_state.cut, cluster_state.save, restore)
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,11 +265,11 @@ class Stepper:
     ended_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended the step that was applied last
     keeps: bool = False  # that step's sums, for a follower
     stateful: bool = False  # the strategy keeps state for each shard
-    dealt_anew: bool = False  # the step that was applied last has changed the deal
+    reassigned: bool = False  # the step that was applied last has changed the deal
     level: bool = False  # it follows, and has caught up with the members once
     held_back: bool = False  # it follows, and is not to join yet
     stop_asked: bool = False  # the members are to end at one step
-    ordered: Cut = NO_CUT  # the newest order to cut batches anew that it has heard
+    ordered: Resharding = NO_CUT  # the newest order to cut batches anew that it has heard
     save: int = 0  # the newest order to write a checkpoint that it has heard
     restore: tuple[str, ...] = ()  # checkpoints to go on from
     looked: str = ""  # the newest one that there was when it looked for one that is good
@@ -286,7 +286,7 @@ class Stepper:
     _ahead: tuple[Shard, ...] = ()  # dealt to it in the open step, after the pass that began last
     _shard_state: tuple[Shard, ...] = ()  # shards whose strategy state is here, as of State(applied + 1)
     _took: deque[int] = field(default_factory=lambda: deque(maxlen=PASSES_KEPT))  # microseconds
-    _deals: Deals | None = None
+    _deals: ShardAssignments | None = None
     _offered: tuple[Plan, Payload] | None = None
     _open: bool = False  # a group is: the newest plan's, taken or only offered
     _given: bool = False  # to everybody who needs something from this member in the present view
@@ -561,7 +561,13 @@ class Stepper:
         self._hold_if_complete()
 
     def take(
-        self, step: Step, *, stateful: bool, over: str, cut: Cut | None = None, ended_in: ViewNumber = ViewNumber(0)
+        self,
+        step: Step,
+        *,
+        stateful: bool,
+        over: str,
+        cut: Resharding | None = None,
+        ended_in: ViewNumber = ViewNumber(0),
     ) -> bool:
         """State(`step`) came from a member of the view. False: that view is over, and nothing of this may be kept.
 
@@ -581,7 +587,7 @@ class Stepper:
         *,
         stateful: bool,
         over: str,
-        cut: Cut | None = None,
+        cut: Resharding | None = None,
         ended_in: ViewNumber = ViewNumber(0),
         shard_state: tuple[Shard, ...] = (),
         owned: str = "",
@@ -598,7 +604,7 @@ class Stepper:
             self.owned = owned or nothing(self.owned)
 
     def restored(
-        self, step: Step, *, stateful: bool, cut: Cut, shard_state: tuple[Shard, ...], owned: str = ""
+        self, step: Step, *, stateful: bool, cut: Resharding, shard_state: tuple[Shard, ...], owned: str = ""
     ) -> bool:
         """As :meth:`go_on_from`, for a checkpoint. False: nothing of it may be kept. Others may have begun while it was
         read, and a hello has already said that there is no state here, or a newer one has come."""
@@ -646,7 +652,7 @@ class Stepper:
         costs: Sequence[int],
         *,
         stop: bool,
-        cut: Cut | None = None,
+        cut: Resharding | None = None,
         ended_in: ViewNumber = ViewNumber(0),
         keeps: bool = False,
     ) -> bool:
@@ -670,7 +676,7 @@ class Stepper:
         *,
         stop: bool,
         now: float,
-        cut: Cut | None = None,
+        cut: Resharding | None = None,
         ended_in: ViewNumber = ViewNumber(0),
     ) -> None:
         """As :meth:`apply`, for results that came outside the view. Always allowed: the position includes them."""
@@ -679,21 +685,21 @@ class Stepper:
         self._shard_state, self.ended_in, self.keeps = (), ended_in, False
         self._leave_inner(step, costs, stop=stop, cut=cut)
 
-    def _leave_inner(self, step: Step, costs: Sequence[int], *, stop: bool, cut: Cut | None) -> None:
+    def _leave_inner(self, step: Step, costs: Sequence[int], *, stop: bool, cut: Resharding | None) -> None:
         assert step == self.next_step, f"step {step} was applied after {self.applied}"
         self.stage, self.applied = Stage.OUTER, step
         self._held, self._ahead, self._summed_in = set(), (), ViewNumber(0)
         if stop:
             self.over = "stop"
-        self.dealt_anew = self._deals is not None and self._deals.applied(step, costs)
+        self.reassigned = self._deals is not None and self._deals.applied(step, costs)
         if cut is not None and cut.number > self.cut:
             self.cut = cut.number
             if cut.shards != self.shards:
-                self._cut_anew(step, cut.shards)
+                self._reshard(step, cut.shards)
 
-    def _cut_anew(self, step: Step, shards: int) -> None:
+    def _reshard(self, step: Step, shards: int) -> None:
         """A shard of the next step is no shard of this one: it has no strategy state, and takes another time."""
-        self.shards, self.stateful, self.dealt_anew = shards, False, True
+        self.shards, self.stateful, self.reassigned = shards, False, True
         self._shard_state = self._all
         self._took.clear()
         if self._deals is not None:

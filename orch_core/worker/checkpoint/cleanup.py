@@ -36,7 +36,7 @@ def look(store: CheckpointStore, name: str) -> Checkpoint:
         return Checkpoint(name, manifests.step_of(name) or 0, is_beginning=False)
 
 
-class Stock:
+class CheckpointCleanup:
     """`run`: this run's id (:func:`manifests.run_of`). `origins`: the checkpoints with which it and earlier runs of the
     same training began."""
 

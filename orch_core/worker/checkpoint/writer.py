@@ -26,7 +26,7 @@ from torch import Tensor
 from orch_core.checkpoints import manifests, runs
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import Made, Step, ViewNumber, WorkerId
+from orch_core.contracts.ids import GlobalStep, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.buffer_pool import empty_once, room_for
@@ -36,7 +36,7 @@ from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.worker.member import Plan
 from orch_core.worker.checkpoint import cost_metrics
 from orch_core.worker.checkpoint.best_metric import Measures
-from orch_core.worker.checkpoint.cleanup import NoRoom, Stock
+from orch_core.worker.checkpoint.cleanup import CheckpointCleanup, NoRoom
 from orch_core.worker.checkpoint.notices import warnings
 from orch_core.worker.checkpoint.storage_format import Part, Stored, complete, described, load, missing, part_of, write
 from orch_core.worker.state.snapshot import Snapshot
@@ -113,7 +113,7 @@ class Checkpoints:
         self._names: Sequence[str] = ()
         self._script: Mapping[str, Any] = {}
         self._store: CheckpointStore | None = None
-        self._stock: Stock | None = None
+        self._stock: CheckpointCleanup | None = None
         self._where: int | None = None  # None: it is being opened
         self._opens = False  # ... and perhaps for longer than OPENING_S
         self._why = ""  # there is no store
@@ -431,11 +431,11 @@ class Checkpoints:
             return stored
         return None
 
-    def first_step(self, names: Sequence[str]) -> Made:
+    def first_step(self, names: Sequence[str]) -> GlobalStep:
         """With which a job begins that goes on from one of these."""
         store, there = self._listed()
         name = None if store is None else next(iter(self._in_turn(store, there, names)), None)
-        return Made(0 if name is None else manifests.step_of(name) or 0)
+        return GlobalStep(0 if name is None else manifests.step_of(name) or 0)
 
     def _in_turn(self, store: CheckpointStore, there: Sequence[str], names: Sequence[str]) -> Iterable[str]:
         """In which order to try them. If all workers of a job have died, it goes on where it was, whatever that is
@@ -569,7 +569,9 @@ class Checkpoints:
         if self._heir_of is not None and not self._inherits(store, part, *self._heir_of):
             cost.is_spare = True
             return
-        stock = self._stock = self._stock or Stock(store, self._policy.keep, self._run_id, lambda: self.origins)
+        stock = self._stock = self._stock or CheckpointCleanup(
+            store, self._policy.keep, self._run_id, lambda: self.origins
+        )
         is_first = part.writers.index == 0
         if is_first:
             stock.tidy(part.name, begins=True)
@@ -607,7 +609,7 @@ class Checkpoints:
             self._whole = name
         self._tell(saved=(name, part.save_order))
 
-    def _repeated(self, act: Callable[[], T], stock: Stock, part: Part, size: int) -> T:
+    def _repeated(self, act: Callable[[], T], stock: CheckpointCleanup, part: Part, size: int) -> T:
         """... if the disk has filled up since there was room."""
         try:
             return act()
@@ -617,7 +619,7 @@ class Checkpoints:
         self._find_room(stock, part, size, full=True)
         return act()
 
-    def _find_room(self, stock: Stock, part: Part, size: int, *, full: bool = False) -> None:
+    def _find_room(self, stock: CheckpointCleanup, part: Part, size: int, *, full: bool = False) -> None:
         """In this thread, because on a disk that hangs even the question how full it is blocks. The first member
         deletes what is not needed, and the others wait for that. Raises NoRoom."""
         if part.writers.index == 0:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from orch_core.contracts.cursor import EVALUATION, Cursor
 from orch_core.contracts.errors import OrchError
-from orch_core.contracts.ids import Made, WorkerId
+from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.dataplane.step.step_results import Decision
 
 
@@ -22,11 +22,11 @@ EVALUATES = (
 )
 
 
-def who_is_elsewhere(me: WorkerId, other: WorkerId, step: Made, here: Cursor) -> str:
+def who_is_elsewhere(me: WorkerId, other: WorkerId, step: GlobalStep, here: Cursor) -> str:
     return f"the scripts of {me} and {other} are at different points in step {step}: {me} is at {here}; {_why(here)}"
 
 
-def who_strays(results: Decision, workers: Sequence[WorkerId], step: Made) -> str:
+def who_strays(results: Decision, workers: Sequence[WorkerId], step: GlobalStep) -> str:
     """`workers`: the members of the view."""
     one, other = results.parts[0], results.parts[results.strays[0]]
     names = [workers[part.member] if part.member < len(workers) else "a worker" for part in (one, other)]
@@ -41,7 +41,7 @@ def _why(*places: Cursor | None) -> str:
 
 
 def what_differs(
-    results: Decision, entries: Sequence[str], workers: Sequence[WorkerId], step: Made, check_every: int
+    results: Decision, entries: Sequence[str], workers: Sequence[WorkerId], step: GlobalStep, check_every: int
 ) -> str:
     """`entries`: what each digest was of. `step`: whose State(step) was compared."""
     difference = results.difference

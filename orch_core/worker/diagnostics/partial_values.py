@@ -9,12 +9,12 @@ from collections.abc import Hashable
 from inspect import CO_GENERATOR
 from typing import TYPE_CHECKING, Any
 
-from orch_core.contracts.ids import Made
+from orch_core.contracts.ids import GlobalStep
 from orch_core.worker.diagnostics import own_totals
 from orch_core.worker.diagnostics.loss_reductions import Flaw, Reductions
 from orch_core.worker.diagnostics.provenance import Observer, script_frames
 from orch_core.worker.diagnostics.reproducibility import is_watched
-from orch_core.worker.loops.passes import Said
+from orch_core.worker.loops.passes import PassReport
 
 if TYPE_CHECKING:
     from orch_core.worker.loops.loops import Loops
@@ -52,13 +52,13 @@ class PartialValues:
         self._loops = loops
         self._checked: set[Hashable] = set()  # places of loops
         self._reported: set[Hashable] = set()
-        self._watched: tuple[Reductions, Said] | None = None
+        self._watched: tuple[Reductions, PassReport] | None = None
 
     @property
     def _is_on(self) -> bool:
         return self._loops.warns_of_partial_values and self._loops.steps.cursor.shards > 1
 
-    def watch_loss(self, step: Made, data: Any, said: Said | None) -> Observer | None:
+    def watch_loss(self, step: GlobalStep, data: Any, said: PassReport | None) -> Observer | None:
         """Return the observer for the operations of a pass over `data`, if this step is watched."""
         self._watched = None
         if not is_watched(step) or not self._is_on or said is None or len(said.part) < 2:

@@ -56,7 +56,7 @@ TASTED = 256  # numbers of a gradient
 _WATCHED = frozenset(10**power + later for power in range(19) for later in (0, 1))
 
 
-class Exactness:
+class Reproducibility:
     """One per worker."""
 
     def __init__(self, prepared: Prepared, news: Callable[[], News]) -> None:

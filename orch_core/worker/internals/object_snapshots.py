@@ -53,7 +53,7 @@ class _Limits:
     total_bytes: int  # of all tensors and arrays that are not small
 
 
-_EACH_TRIP = _Limits(copied=1000, followed=32, total_bytes=256 << 10)
+_EACH_ITERATION = _Limits(copied=1000, followed=32, total_bytes=256 << 10)
 _REPLAY = _Limits(copied=100_000, followed=1000, total_bytes=16 << 20)
 
 _Part: TypeAlias = "_Object | _Container | _Tensor | _Array"
@@ -89,7 +89,7 @@ class Reached:
 
     def now(self, known: Mapping[str, Any]) -> Attributes:
         """Take the snapshot with which a trip begins. `known`: the variables with which the paths begin."""
-        self._latest = self._take(known, _EACH_TRIP)
+        self._latest = self._take(known, _EACH_ITERATION)
         return self._latest
 
     def before_replay(self, known: Mapping[str, Any]) -> Attributes:

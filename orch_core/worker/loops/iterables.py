@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from orch_core.contracts.ids import Made
+from orch_core.contracts.ids import GlobalStep
 from orch_core.worker.step.stopwatch import LOSS
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ class Batches:
 class Batch:
     """One global batch. Iterating runs this worker's passes; afterwards `.grad` holds the mean. Each time is a step."""
 
-    def __init__(self, loops: "Loops", step: Made) -> None:
+    def __init__(self, loops: "Loops", step: GlobalStep) -> None:
         self._loops = loops
         self.step = step
 

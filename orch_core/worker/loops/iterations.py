@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class TripStage(Enum):
+class IterationStage(Enum):
     """Of a trip."""
 
     OVER = "there is none"
@@ -50,7 +50,7 @@ class TripStage(Enum):
     OUTER = "after its backward pass"
 
 
-class Trips:
+class Iterations:
     """The iterator of one such loop. `shares`: this worker may have to compute more than one shard of a batch."""
 
     def __init__(self, loops: "Loops", loader: "AnyLoader", *, shares: bool) -> None:
@@ -60,13 +60,13 @@ class Trips:
         self._shares = shares
         self._body: Body | None = None
         self._given = 0  # trips, as an enumerate() around this counts them
-        self._stage = TripStage.OVER
-        self._trip: _Trip | None = None
+        self._stage = IterationStage.OVER
+        self._iteration: _Iteration | None = None
         self._computed: Sequence[Tensor | None] = []  # by the body, when it has run again
-        _OPEN.trips = weakref.ref(self)
+        _OPEN.iterations = weakref.ref(self)
         _watch_backward()
 
-    def __iter__(self) -> "Trips":
+    def __iter__(self) -> "Iterations":
         return self
 
     def __next__(self) -> Any:
@@ -76,7 +76,7 @@ class Trips:
             self._act(frames.check, body.frame, (*self._variables.names, *self._carried.variables))
             self._carried.begin_loop(self._body.variables)
         elif self._body is not None and self._carried.variables:
-            self._act(self._carried.begin_trip, self._body.variables)
+            self._act(self._carried.begin_iteration, self._body.variables)
         if self._variables.names and self._body is not None:
             self._variables.read(frames.find(self._body.frame, self._variables.names))
         try:
@@ -100,17 +100,17 @@ class Trips:
         except BaseException as error:
             if not isinstance(error, StopIteration):
                 self._loops.remember(error)
-            self._stage = TripStage.OVER  # the error may keep this object alive
+            self._stage = IterationStage.OVER  # the error may keep this object alive
             raise
 
     def __del__(self) -> None:
-        if self._trip is not None:
-            self._trip.watch(None)
+        if self._iteration is not None:
+            self._iteration.watch(None)
 
     def _next(self) -> Any:
-        trip = self._trip
-        if trip is not None and self._stage in (TripStage.PASS, TripStage.LATE):
-            if self._stage is TripStage.LATE:
+        trip = self._iteration
+        if trip is not None and self._stage in (IterationStage.PASS, IterationStage.LATE):
+            if self._stage is IterationStage.LATE:
                 raise LoopError(
                     f"the script has left two trips through batch {self._steps.cursor.batch} before loss.backward(), "
                     f"while other workers have a gradient for it: give every batch a loss, {OTHER_LOOP}"
@@ -124,33 +124,33 @@ class Trips:
             left = self._steps.gradients.take()
             self._compute(trip, lambda: None)
             if self._steps.learnt:
-                self._stage = TripStage.LATE  # for the code after the backward pass
+                self._stage = IterationStage.LATE  # for the code after the backward pass
                 return trip.begin_late(left)
             self._steps.gradients.put(left)
-        self._stage = TripStage.OVER
+        self._stage = IterationStage.OVER
         batch = next(self._batches)
-        self._trip = trip = _Trip(batch, self._loops.passes_of(batch), self._steps.gradients)
-        self._stage = TripStage.PASS
+        self._iteration = trip = _Iteration(batch, self._loops.passes_of(batch), self._steps.gradients)
+        self._stage = IterationStage.PASS
         return trip.begin()
 
     def _count(self, frame: FrameType) -> None:
         """An enumerate() or a progress bar around the loader counts batches, also if this worker has joined later."""
-        assert self._trip is not None
-        number = self._loader.order.number(self._trip.passes.start)
+        assert self._iteration is not None
+        number = self._loader.order.number(self._iteration.passes.start)
         if number != self._given:
             frames.shift_count(self, frame, number - self._given)
         self._given = number + 1
 
     def backward(self, loss: Tensor | Sequence[Tensor], run: Callable[[], None]) -> None:
         """The script calls it. `run`: torch's own."""
-        trip = self._trip
-        if trip is None or self._stage in (TripStage.OVER, TripStage.OUTER):
+        trip = self._iteration
+        if trip is None or self._stage in (IterationStage.OVER, IterationStage.OUTER):
             run()  # if it reaches a prepared parameter, `Gradients` says what is wrong
-        elif self._stage is TripStage.LATE:
+        elif self._stage is IterationStage.LATE:
             trip.put_back()
             self._end(trip)
-        elif self._stage is TripStage.AGAIN:
-            self._stage = TripStage.OUTER  # an autograd function may call it, too
+        elif self._stage is IterationStage.AGAIN:
+            self._stage = IterationStage.OUTER  # an autograd function may call it, too
             run()
             self._loops.log_loss(loss)
             if self._carried.variables:
@@ -160,7 +160,7 @@ class Trips:
         else:
 
             def compute() -> None:
-                self._stage = TripStage.OUTER
+                self._stage = IterationStage.OUTER
                 run()
                 self._loops.log_loss(loss)
 
@@ -184,7 +184,7 @@ class Trips:
                 f"optimizer.step() without a closure, {OTHER_LOOP}"
             )
 
-    def _compute(self, trip: "_Trip", run: Callable[[], None]) -> None:
+    def _compute(self, trip: "_Iteration", run: Callable[[], None]) -> None:
         """The trip's own shard, and all others of this worker. Then the step is applied."""
         passes = trip.passes
         self._loops.enter(trip.batch)
@@ -205,7 +205,7 @@ class Trips:
         while shard is not None:
             assert self._body is not None
             data = passes.begin(shard)
-            self._stage = TripStage.AGAIN
+            self._stage = IterationStage.AGAIN
             with suppress(Done), passes.watched(data):
                 self._body.run(data, self._carried.give_variables())
             if self._computed:
@@ -215,14 +215,14 @@ class Trips:
             shard = passes.next()
         self._end(trip)
 
-    def _end(self, trip: "_Trip") -> None:
+    def _end(self, trip: "_Iteration") -> None:
         if self._carried.variables and self._body is not None:
             self._carried.leave_variables(self._body.variables)
         self._loops.leave(trip.passes)
-        self._stage = TripStage.OUTER
+        self._stage = IterationStage.OUTER
 
 
-class _Trip:
+class _Iteration:
     """Through one batch, with the samples of one shard."""
 
     def __init__(self, batch: Batch, passes: Passes, gradients: Gradients) -> None:
@@ -266,7 +266,7 @@ class _Trip:
 class _Open(threading.local):
     """The loop that the script's thread is in."""
 
-    trips: Callable[[], Trips | None] = staticmethod(lambda: None)
+    iterations: Callable[[], Iterations | None] = staticmethod(lambda: None)
 
 
 _OPEN = _Open()
@@ -281,11 +281,11 @@ def _watch_backward() -> None:
 
     @functools.wraps(plain)
     def backward(tensors: Tensor | Sequence[Tensor], *args: Any, **options: Any) -> None:
-        trips = _OPEN.trips()
-        if trips is None:
+        iterations = _OPEN.iterations()
+        if iterations is None:
             plain(tensors, *args, **options)
         else:
-            trips.backward(tensors, lambda: plain(tensors, *args, **options))
+            iterations.backward(tensors, lambda: plain(tensors, *args, **options))
 
     # Inside a compiled function Dynamo would trace every frame of orch that this one calls.
     untraced: Any = torch.compiler.disable(backward)

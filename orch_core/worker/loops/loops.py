@@ -28,7 +28,7 @@ from orch_core import failpoints
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_core.contracts.ids import Made, Shard, Step
+from orch_core.contracts.ids import GlobalStep, Shard, Step
 from orch_core.local.journal import OPTIMIZER, SYNC
 from orch_core.protocol.worker.stepper import REHEARSED
 from orch_core.worker.data.loader import Loader
@@ -36,8 +36,8 @@ from orch_core.worker.diagnostics.partial_values import PartialValues
 from orch_core.worker.diagnostics.reproducibility import OTHER_DATA
 from orch_core.worker.loops.evaluation import Evaluation
 from orch_core.worker.loops.iterables import Batch, Batches, Epochs
-from orch_core.worker.loops.iterations import Trips
-from orch_core.worker.loops.passes import Passes, Said
+from orch_core.worker.loops.iterations import Iterations
+from orch_core.worker.loops.passes import Passes, PassReport
 from orch_core.worker.resume.partial_epoch import PartlyRead, next_start, why_anew, why_other_kind
 from orch_core.worker.seeds import after_seed, epoch_seed, seed_all, step_seed
 from orch_core.worker.state.prepared import NamedBuffer
@@ -91,7 +91,7 @@ class Loops:
         self._next = 0  # the start of the batch after the newest one that is done
         self._left = ""  # why the loops were left, until the script has waited for the end
         self._ended = False
-        self._pass: Said | None = None  # the script is in one
+        self._pass: PassReport | None = None  # the script is in one
         self._samples_read = 0  # by this worker, in the open step
         self._learnt = False  # a pass of this worker has had a gradient
         self._watch = Stopwatch()
@@ -132,7 +132,7 @@ class Loops:
         return self._fault
 
     @property
-    def where(self) -> tuple[Made | None, Shard | None, tuple[int, ...]]:
+    def where(self) -> tuple[GlobalStep | None, Shard | None, tuple[int, ...]]:
         """Step, shard and sample indices, for the report of an exception."""
         batch = self._newest if self._session.failed else self._batch
         step = batch.step if batch is not None else None
@@ -327,7 +327,7 @@ class Loops:
     def _training(self, loader: AnyLoader) -> Training:
         assert self._count is not None
         steps = self.steps
-        extra, regular = 0, not (steps.history.irregular or steps.history.trips > 1 or self._repeats)
+        extra, regular = 0, not (steps.history.irregular or steps.history.iterations > 1 or self._repeats)
         if isinstance(loader, StreamLoader):
             return Training(
                 self._count, loader.length, loader.order.usual, loader.order.drop_last, regular, self._limit
@@ -400,7 +400,7 @@ class Loops:
             size=len(order.batch(start)),
         )
 
-    def _begin(self, start: int, trip: int = 0) -> Made | None:
+    def _begin(self, start: int, trip: int = 0) -> GlobalStep | None:
         """The next step, which goes through the batch that begins there. None: there is none in this epoch."""
         loader = self._loader
         if not self._open(start, trip):
@@ -558,8 +558,8 @@ class Loops:
         assert step is not None, "training ends between two batches only"
         batch.step = step
 
-    def begin_pass(self, shard: Shard, samples: Sequence[Any]) -> Said:
-        self._pass = Said(shard, [sample for sample in samples if type(sample) is int])
+    def begin_pass(self, shard: Shard, samples: Sequence[Any]) -> PassReport:
+        self._pass = PassReport(shard, [sample for sample in samples if type(sample) is int])
         self._session.note(self.steps.made, shard, self._pass.samples)
         return self._pass
 
@@ -591,10 +591,12 @@ class Loops:
     def _has_batch_norm(self) -> bool:
         return any(buffer.name.endswith("running_mean") for buffer in self.buffers)
 
-    def trips(self, loader: AnyLoader) -> Trips:
+    def iterations(self, loader: AnyLoader) -> Iterations:
         """The script's loop over ``run.loader``."""
         setting = self._session.setting
-        return Trips(self, loader, shares=not setting.alone or self.steps.cursor.shards > 1 or bool(setting.spec.cuts))
+        return Iterations(
+            self, loader, shares=not setting.alone or self.steps.cursor.shards > 1 or bool(setting.spec.cuts)
+        )
 
     def log_loss(self, loss: torch.Tensor | Sequence[torch.Tensor]) -> None:
         """In a pass: what it was, unless the script says so itself."""
@@ -635,7 +637,7 @@ class Loops:
 
     # ---------------------------------------------------------------- what the script says
 
-    def means(self, step: Made) -> Mapping[str, float]:
+    def means(self, step: GlobalStep) -> Mapping[str, float]:
         if self.steps.made != step + 1:
             if self.steps.made == step:
                 raise self.wrong(f"batch.means before the end of step {step}'s inner loop: read it in the outer body")

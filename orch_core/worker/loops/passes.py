@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from orch_core.contracts.ids import Made, Shard
+from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.local.journal import DATA, FORWARD, SYNC
 from orch_core.worker.data.samples import FEW, NO_SHARD, ShardSamples
 from orch_core.worker.seeds import pass_seed, seed_all
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True)
-class Said:
+class PassReport:
     """What the script says in a pass."""
 
     shard: Shard
@@ -40,13 +40,13 @@ class Said:
 class Passes:
     """Each step has new ones, from the script's inner loop to its end. `start`: where its batch begins."""
 
-    def __init__(self, loops: "Loops", loader: "AnyLoader", watch: Stopwatch, step: Made, start: int) -> None:
+    def __init__(self, loops: "Loops", loader: "AnyLoader", watch: Stopwatch, step: GlobalStep, start: int) -> None:
         self._loops, self._steps, self._loader, self._watch = loops, loops.steps, loader, watch
         self.step, self.start = step, start
         self._shards = self._steps.cursor.shards
         self._cuts = loader.cuts(start, self._shards)
         self._task: ShardSamples | None = None  # the present pass
-        self._said: Said | None = None
+        self._said: PassReport | None = None
         self._taste = 0  # of its samples
         self.read = 0  # samples, by this worker
         self.learnt = False  # a pass had a gradient

@@ -48,7 +48,7 @@ class TrainingLoader:
 
     def __iter__(self) -> Iterator[Any]:
         if torch.is_grad_enabled():
-            return self._loops.trips(self._loader)
+            return self._loops.iterations(self._loader)
         loader = self._make()
         return self._read(loader) if isinstance(loader, Loader) else loader.whole_batches(self._loops.epoch)
 

@@ -23,7 +23,7 @@ from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.optimizer_ownership import Ownership
 from orch_core.worker.state import owned_optimizer_state
 from orch_core.worker.state.prepared import Prepared
-from orch_core.worker.view.thread_bridge import Handover
+from orch_core.worker.view.thread_bridge import ControlBridge
 
 KINDS = (  # they update each parameter on its own, and keep their state by parameter
     *("SGD", "Adam", "AdamW", "NAdam", "RAdam", "Adamax", "Adagrad", "Adadelta", "RMSprop", "Rprop", "ASGD"),
@@ -39,11 +39,11 @@ class Owners:
         strategy: GradientSync[Tensor],
         name: str,
         prepared: Prepared,
-        handover: Handover,
+        bridge: ControlBridge,
         update: Callable[[], None],
     ) -> None:
         self._strategy, self._name = strategy, name
-        self._prepared, self._handover, self._update = prepared, handover, update
+        self._prepared, self._bridge, self._update = prepared, bridge, update
         self._optimizer_of = {} if _owns_everything(strategy) else _shared(prepared)
         self._parameters = list(self._optimizer_of)  # their indices among all; from here on they have their own
         self._index = {id(prepared.parameters[at]): index for index, at in enumerate(self._parameters)}
@@ -52,7 +52,7 @@ class Owners:
         self._groups: list[tuple[dict[str, Any], list[Tensor]]] = []  # of the optimizer that is being stepped
         self.touched: Sequence[int] = ()  # what has been updated and not exchanged yet, by all members together
         if self.exist:
-            with handover as stepper:
+            with bridge as stepper:
                 stepper.owned = self.all
             for index in {*self._optimizer_of.values()}:
                 optimizer = prepared.optimizers[index]
@@ -127,7 +127,7 @@ class Owners:
 
     def begin_step(self, step: Step, group: Group | None) -> None:
         """A step of the script begins: optimizer state moves to new owners, some of it each time. Raises ViewBroken."""
-        with self._handover as stepper:
+        with self._bridge as stepper:
             routes = self._ownership.begin_step(step, stepper)
         if routes is None:
             return
@@ -143,9 +143,9 @@ class Owners:
                 owned_optimizer_state.take(self._prepared, part)
 
     def _keep(self) -> None:
-        with self._handover as stepper:
+        with self._bridge as stepper:
             dropped = self._ownership.keep(stepper)
-        self._handover.tell(owned_bytes=sum(self._sizes[index] for index in self._ownership.held))
+        self._bridge.tell(owned_bytes=sum(self._sizes[index] for index in self._ownership.held))
         for index in dropped:
             at = self._parameters[index]
             self._prepared.optimizers[self._optimizer_of[at]].state.pop(self._prepared.parameters[at], None)

@@ -93,7 +93,7 @@ class CarriedValues:
         for name in self._changed(known):
             self.set(name, known[name])
 
-    def begin_trip(self, known: Values) -> None:
+    def begin_iteration(self, known: Values) -> None:
         """Raises LoopError for what the script has changed where it belongs to no shard."""
         for name in self._changed(known):
             raise LoopError(

@@ -12,9 +12,9 @@ from typing import Any, Protocol
 import msgspec
 
 from orch_core.contracts.cluster_state import Training
-from orch_core.contracts.cursor import Cursor, Cut
+from orch_core.contracts.cursor import Cursor, Resharding
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.contracts.ids import Made, Shard, Step, ViewNumber
+from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
 from orch_core.dataplane.step.barrier import STATE_LOST
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.dataplane.wire.group import Blob
@@ -46,13 +46,13 @@ class Snapshot:
     origins: tuple[str, ...] = ()
 
     @property
-    def made(self) -> Made:
+    def made(self) -> GlobalStep:
         """Steps of the script until then."""
         return self.history.cursor.made(self.step)
 
     @property
-    def cut(self) -> Cut:
-        return Cut(self.cut_order, self.history.cursor.shards)
+    def cut(self) -> Resharding:
+        return Resharding(self.cut_order, self.history.cursor.shards)
 
     @property
     def ended_in(self) -> ViewNumber:
@@ -78,7 +78,7 @@ class Snapshot:
             "cuts": [list(cut) for cut in history.cuts],
             "training": list(astuple(history.training)),
             "irregular": history.irregular,
-            "trips": history.trips,
+            "trips": history.iterations,
             "stream": msgspec.to_builtins(history.stream),
             "over": self.over,
             "means": history.means,

@@ -30,10 +30,10 @@ from orch_core import failpoints
 from orch_core.contracts.cluster_state import Finished, Training
 from orch_core.contracts.cursor import EVALUATION, GATHERING, SURVEY, UPDATE, Cursor
 from orch_core.contracts.errors import ViewBroken
-from orch_core.contracts.ids import Made, Shard, Step, place_and_life
+from orch_core.contracts.ids import GlobalStep, Shard, Step, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
-from orch_core.dataplane.reduce.rounds import Astray
-from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.reduce.rounds import CursorMismatch
+from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.wire.group import WAIT_NS, WAITS_LIMIT
 from orch_core.protocol.checkpoint.parts import alone
 from orch_core.protocol.worker.stepper import (
@@ -70,7 +70,7 @@ from orch_core.worker.step.links import Links
 from orch_core.worker.step.logged_totals import Totals
 from orch_core.worker.step.step_end import StepEnd
 from orch_core.worker.step.step_work import Work
-from orch_core.worker.view.thread_bridge import Ended, Handover
+from orch_core.worker.view.thread_bridge import ControlBridge, Ended
 
 LOOK_S = 0.02  # whether the last checkpoint is whole
 NOT_DETERMINISTIC = "the sync strategy is not deterministic"
@@ -79,7 +79,7 @@ KERNELS_VARY = "an accelerator's kernels may add in another order each time: see
 logger = logging.getLogger(__name__)
 
 
-class Steps:
+class StepDriver:
     """One per job and worker. All methods belong to the script's thread."""
 
     gradients: Gradients  # it and what ends a step are there once the prepared objects are fixed
@@ -88,21 +88,21 @@ class Steps:
     def __init__(
         self,
         spec: JobSpec,
-        handover: Handover,
+        bridge: ControlBridge,
         prepared: Prepared,
-        make_engine: Callable[[], Engine],
+        make_engine: Callable[[], GradientReducer],
         checkpoints: Checkpoints,
         carried: CarriedValues,
     ) -> None:
         self._spec = spec
-        self._handover = handover
+        self._bridge = bridge
         self._prepared = prepared
         self._make_engine = make_engine
         self._checkpoints = checkpoints
-        with handover as stepper:
+        with bridge as stepper:
             self._stepper: Stepper = stepper  # read without the lock: only this thread moves it on
-        self._state = HeldState(spec, handover, stepper, prepared, checkpoints, carried)
-        self._links = Links(handover, stepper)
+        self._state = HeldState(spec, bridge, stepper, prepared, checkpoints, carried)
+        self._links = Links(bridge, stepper)
         self.carried = carried
         self.exactness, self.epoch = self._state.exactness, self._state.epoch
         self.work = Work()
@@ -119,12 +119,12 @@ class Steps:
         return self._state.cursor
 
     @property
-    def made(self) -> Made:
+    def made(self) -> GlobalStep:
         """Steps of the script before the open or the next one."""
         return self._state.made
 
     @property
-    def resumed_at(self) -> Made:
+    def resumed_at(self) -> GlobalStep:
         """How many had been made when this worker began with a checkpoint."""
         return self._state.resumed_at
 
@@ -161,7 +161,7 @@ class Steps:
     def has_main(self) -> bool:
         """Whether the main worker is a member of the present view."""
         plan = self._stepper.plan
-        return plan is not None and any(place_and_life(worker)[0] == "w0" for worker in plan.view.workers)
+        return plan is not None and any(slot_and_incarnation(worker)[0] == "w0" for worker in plan.view.workers)
 
     @property
     def is_first(self) -> bool | None:
@@ -170,15 +170,15 @@ class Steps:
 
     def start(self, complain: Callable[[Any], Any]) -> None:
         """From now on the prepared objects are fixed. Raises ConfigurationError."""
-        prepared, state, handover = self._prepared, self._state, self._handover
+        prepared, state, bridge = self._prepared, self._state, self._bridge
         prepared.close()
         engine = state.engine = self._make_engine()
         self.started = True
         self.carried.cut(engine.shards)
         self.gradients = Gradients(prepared, complain)
-        state.owners = Owners(engine.strategy, engine.name, prepared, handover, self.update)
+        state.owners = Owners(engine.strategy, engine.name, prepared, bridge, self.update)
         self._end = StepEnd(
-            self._spec, handover, self._stepper, prepared, self.gradients, state, self._links, self._checkpoints
+            self._spec, bridge, self._stepper, prepared, self.gradients, state, self._links, self._checkpoints
         )
         names = [*prepared.names, *(buffer.name for buffer in prepared.buffers)]
         self._checkpoints.start(names, models=prepared.layout(), options=options_of(prepared))
@@ -188,7 +188,7 @@ class Steps:
         """A loop's numbers are known. Raises ConfigurationError if this worker joins a job with other numbers."""
         self._state.arrival.compare(training)
         self.history.training = training
-        self._handover.tell(training=training)
+        self._bridge.tell(training=training)
 
     def shards_wanted(self, step: Step) -> tuple[Shard, ...]:
         """What this worker has to load for `step`, as far as the present plan goes."""
@@ -210,24 +210,24 @@ class Steps:
     def repeats(self) -> bool:
         """The script is on its way to the middle of an epoch, through code that the members, or the run before, have
         gone through already. Here it runs without their state."""
-        return self.epoch.is_told and not self.cursor.is_entrance
+        return self.epoch.is_told and not self.cursor.is_epoch_start
 
     def show_state(self) -> None:
         """If a state has arrived, install it in the script's objects, because the script's code before the first batch
         may depend on it. Within the first epoch the script's own state is what that code had before."""
-        if self.cursor.is_entrance or self.cursor.epoch:
-            self._state.arrival.show(self._prepared, is_entrance=self.cursor.is_entrance)
+        if self.cursor.is_epoch_start or self.cursor.epoch:
+            self._state.arrival.show(self._prepared, is_epoch_start=self.cursor.is_epoch_start)
 
     def stops_here(self) -> bool:
         """The script has called run.stop(): whether training ends with the step that was applied last. Otherwise it
         ends with the next one, in which another member is already."""
         if self.applied is None or self.applied < 0 or self._stepper.end_at is not None or self.epoch.is_told:
             return False
-        self._handover.tell_now(stops=self.applied)
-        with self._handover as stepper:
+        self._bridge.tell_now(stops=self.applied)
+        with self._bridge as stepper:
             stepper.begin(entrance=False, stops=True)
         task = self._advance()
-        self._handover.tell(stops=None)
+        self._bridge.tell(stops=None)
         return isinstance(task, Over)
 
     def find_start(self, epoch: int, find: Callable[[PartlyRead], int | str]) -> None:
@@ -244,7 +244,7 @@ class Steps:
             self.history.stream = None
             self.epoch.begin_anew()
 
-    def begin(self, cursor: Cursor, *, last: bool = False) -> Made | None:
+    def begin(self, cursor: Cursor, *, last: bool = False) -> GlobalStep | None:
         """Everything that belongs between two steps, up to the beginning of the next one at this place of the script.
 
         A state that arrives meanwhile changes that: see :attr:`cursor` afterwards. `last`: the epoch ends with this
@@ -252,8 +252,8 @@ class Steps:
         """
         state = self._state
         state.come_to(cursor)
-        with self._handover as stepper:
-            stepper.held_back = stepper.held_back and not cursor.is_entrance
+        with self._bridge as stepper:
+            stepper.held_back = stepper.held_back and not cursor.is_epoch_start
             stepper.begin(entrance=state.is_open_to_others, may_end=not cursor.trip)
         while isinstance(task := self._advance(), Open):
             step, results = task.step, task.results
@@ -262,21 +262,21 @@ class Steps:
                 continue  # another view comes first
             self.work = Work(ends_epoch=last, theirs=None if results is None else results.parts[0].cursor)
             state.begin(step)
-            self._handover.clear_doing()
+            self._bridge.clear_doing()
             return self.made
         state.install()
         return None
 
     def give_way(self, why: str) -> NoReturn:
         logger.warning("event=gives-way step=%d why=%r", self.next_step, why)
-        self._handover.give_way(why)
+        self._bridge.give_way(why)
 
     def leave_batch(self) -> None:
         """The script asks for another one. If it goes through some batches more often than through others, it may
         count them by itself."""
-        trips, before = self.cursor.trip, self.history.trips
-        self.history.irregular = self.history.irregular or before not in (0, trips)
-        self.history.trips = trips
+        iterations, before = self.cursor.trip, self.history.iterations
+        self.history.irregular = self.history.irregular or before not in (0, iterations)
+        self.history.iterations = iterations
 
     def leave_batches(self, cursor: Cursor, *, whole: bool, over: bool) -> None:
         """``batches()`` yields no more, because no batch comes after this `cursor` (`whole`) or because training is
@@ -301,13 +301,13 @@ class Steps:
         """Until all of it is written: a member that dies now takes its part along, and another one writes that, too.
         Meanwhile a member that is a step behind may need something."""
         if self._checkpoints.needs_state():
-            self._handover.tell_now(doing="writing the last checkpoint")
-            with self._handover as stepper:
+            self._bridge.tell_now(doing="writing the last checkpoint")
+            with self._bridge as stepper:
                 stepper.serve()
             while self._checkpoints.needs_state():
-                if (task := self._handover.next_within(LOOK_S)) is not None:
+                if (task := self._bridge.next_within(LOOK_S)) is not None:
                     self._carry_out(partial(self._do, task))
-            self._handover.clear_doing()
+            self._bridge.clear_doing()
         self._checkpoints.let_go()
 
     # ---------------------------------------------------------------- exchanges that are no steps of the script
@@ -350,7 +350,7 @@ class Steps:
     def _begin_exchange(self, trip: int, reads: int, size: int = 0) -> None:
         before = self.cursor
         self.history.cursor = replace(before, epoch=self.epoch.number, trip=trip, reads=reads, size=size)
-        with self._handover as stepper:
+        with self._bridge as stepper:
             stepper.begin(entrance=False, may_end=False)
         task = self._advance()
         assert isinstance(task, Open), "training ends between two batches only"
@@ -362,8 +362,8 @@ class Steps:
         else:  # in a step's outer body, whose work goes on
             self._state.begin_exchange(task.step)
         self.work.before = before
-        self._handover.clear_doing()
-        with self._handover as stepper:
+        self._bridge.clear_doing()
+        with self._bridge as stepper:
             stepper.enter(learns=False)
 
     def end_evaluated(self, shard: Shard, totals: Totals) -> None:
@@ -374,7 +374,7 @@ class Steps:
     def _report(self, shard: Shard, totals: Totals) -> None:
         sums = {name: total for name, (total, _) in totals.rows.items()}
         self._state.engine.report(shard, sums, {name: weight for name, (_, weight) in totals.rows.items()})
-        with self._handover as stepper:
+        with self._bridge as stepper:
             stepper.passed(shard)
 
     @property
@@ -388,7 +388,7 @@ class Steps:
 
     def show_evaluated(self, values: Mapping[str, float]) -> None:
         """To people, beside what the steps log."""
-        self._handover.evaluated(values, self.made)
+        self._bridge.evaluated(values, self.made)
 
     # ---------------------------------------------------------------- in the inner loop
 
@@ -402,7 +402,7 @@ class Steps:
         if self.work.theirs not in (None, self.cursor):
             self.give_way(f"it is at {self.cursor}, the members at {self.work.theirs}")
         self.gradients.begin_step()
-        with self._handover as stepper:
+        with self._bridge as stepper:
             stepper.enter()
 
     def next_pass(self) -> Shard | None:
@@ -439,7 +439,7 @@ class Steps:
             return
         buffers, carried = self._prepared.buffer_tensors(), partial(self.carried.sent, shard)
         self._state.engine.contribute(shard, grads, buffers, logged, share, weight, carried)
-        with self._handover as stepper:
+        with self._bridge as stepper:
             stepper.passed(shard, int(1e6 * (time.perf_counter() - self.work.began)))
         failpoints.reach("contributed", self._state.engine.step)
 
@@ -451,14 +451,14 @@ class Steps:
             return
         nothing = [None] * len(self._prepared.parameters)
         self._state.engine.contribute(shard, nothing, self._state.engine.start_buffers, {}, 0.0)
-        with self._handover as stepper:
+        with self._bridge as stepper:
             stepper.passed(shard)
 
     def outer_body_over(self, *, after_loop: bool = False) -> None:
         """`after_loop`: the script has logged something after its loop over batches."""
         outer = self.history.outer
         if outer:
-            self._handover.tell(means={**self.history.means, **outer})
+            self._bridge.tell(means={**self.history.means, **outer})
             self._checkpoints.measures.say(outer, after_loop=after_loop)
             self._checkpoints.measured(self.made)
 
@@ -468,7 +468,7 @@ class Steps:
         """Do what the machine asks for until it is the script's turn, or until it `is_enough`. Raises Ended."""
         while not is_enough():
             began = time.perf_counter_ns()
-            task = self._handover.next()
+            task = self._bridge.next()
             ended = time.perf_counter_ns()
             if ended - began >= WAIT_NS and len(self.work.waits) < WAITS_LIMIT:
                 self.work.waits.append((began, ended))
@@ -482,7 +482,7 @@ class Steps:
         try:
             act()
         except ViewBroken as error:
-            if isinstance(error, Astray):
+            if isinstance(error, CursorMismatch):
                 self._links.report_astray(error, self.made, self.cursor)
             self.work.waits += self._links.lose(error)
             return False
@@ -510,7 +510,7 @@ class Steps:
             case LookBack():
                 if name := self._checkpoints.newer_than(self.made, self._stepper.ended_in):
                     self.give_way(f"others have gone on without it, and have saved {name}")
-                with self._handover as stepper:
+                with self._bridge as stepper:
                     stepper.looked_back()
             case MoveState():
                 state.move(task, links.to_others)
@@ -531,10 +531,10 @@ class Steps:
         plan = self._stepper.plan
         if plan is None or not self._state.is_open_to_others:
             return
-        self._handover.tell_now(doing="saving its state, because it was told to end")
+        self._bridge.tell_now(doing="saving its state, because it was told to end")
         if name := self._checkpoints.save_alone(alone(plan.me, plan.view.number), self._state.snapshot):
-            self._handover.end_with(name)
-        self._handover.clear_doing()
+            self._bridge.end_with(name)
+        self._bridge.clear_doing()
 
     def save_before_failing(self) -> None:
         """The script has raised an exception. If that was in a pass, State(s) is still here, because passes change
@@ -549,16 +549,16 @@ class Steps:
         """The loops are over, and the next batch would begin at `cursor`: serve the state until the end is committed
         by the leader."""
         self.history.cursor = cursor
-        with self._handover as stepper:
+        with self._bridge as stepper:
             stepper.leave_loops(why)
         self._state.leave_batches()
         self.gradients.stop_watching()
         self._checkpoints.end(self._stepper.ended_in, self._state.snapshot)
         self.history.cursor = self.cursor.entrance(self.cursor.epoch)  # a worker that joins now makes no more steps
-        self._handover.tell_now(done=self.finished(), left=self.applied)
+        self._bridge.tell_now(done=self.finished(), left=self.applied)
         with suppress(Ended):
             self._advance()
-        self._handover.tell_now(doing="writing the last checkpoint")
+        self._bridge.tell_now(doing="writing the last checkpoint")
         self._checkpoints.close()
         self._links.close()
 

@@ -11,14 +11,14 @@ from dataclasses import replace
 from orch_core.checkpoints import manifests
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import Made, Shard, Step
+from orch_core.contracts.ids import GlobalStep, Shard, Step
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
-from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.wire.group import Group
 from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.stepper import Give, MoveState, Stepper, Take
 from orch_core.worker.checkpoint.writer import Checkpoints
-from orch_core.worker.diagnostics.reproducibility import Exactness
+from orch_core.worker.diagnostics.reproducibility import Reproducibility
 from orch_core.worker.resume.adapt_state import fitted
 from orch_core.worker.resume.partial_epoch import PartlyRead
 from orch_core.worker.sharded_optimizer.owners import Owners
@@ -30,7 +30,7 @@ from orch_core.worker.state.snapshot import Sink, Snapshot
 from orch_core.worker.step import state_transfers
 from orch_core.worker.step.epoch_log import Epoch
 from orch_core.worker.step.incoming_state import Arrival
-from orch_core.worker.view.thread_bridge import Handover
+from orch_core.worker.view.thread_bridge import ControlBridge
 
 logger = logging.getLogger(__name__)
 
@@ -38,31 +38,31 @@ logger = logging.getLogger(__name__)
 class HeldState:
     """One per job and worker."""
 
-    engine: Engine  # it and the owners are there once the prepared objects are fixed
+    engine: GradientReducer  # it and the owners are there once the prepared objects are fixed
     owners: Owners
 
     def __init__(
         self,
         spec: JobSpec,
-        handover: Handover,
+        bridge: ControlBridge,
         stepper: Stepper,
         prepared: Prepared,
         checkpoints: Checkpoints,
         carried: CarriedValues,
     ) -> None:
         self._seed, self._per_worker_batches = spec.seed, spec.per_worker_batches
-        self._handover, self._stepper = handover, stepper
+        self._bridge, self._stepper = bridge, stepper
         self._prepared = prepared
         self._checkpoints = checkpoints
         self.carried = carried
-        self.exactness = Exactness(prepared, lambda: handover.news)
+        self.exactness = Reproducibility(prepared, lambda: bridge.news)
         self.history = History.first(spec.shards)
         self.epoch = Epoch()  # and what was logged in it
         self.arrival = Arrival()
-        self.resumed_at = Made(0)  # this worker has begun with a checkpoint
+        self.resumed_at = GlobalStep(0)  # this worker has begun with a checkpoint
         self._start: Start | None = None  # what passes change, as it was when the batch began; None between two batches
         self._newcomer = False  # this worker joined in the middle of an epoch, and has not begun one itself
-        self._sinks: tuple[Sink, ...] = (handover.feeds, checkpoints)
+        self._sinks: tuple[Sink, ...] = (bridge.feeds, checkpoints)
 
     @property
     def cursor(self) -> Cursor:
@@ -70,7 +70,7 @@ class HeldState:
         return self.history.cursor
 
     @property
-    def made(self) -> Made:
+    def made(self) -> GlobalStep:
         """Steps of the script before the open or the next one."""
         return self.cursor.made(self._stepper.next_step)
 
@@ -78,7 +78,7 @@ class HeldState:
     def is_open_to_others(self) -> bool:
         """Whether a joining worker could continue from here. Between two loops over the same batch it would lack what
         the script has computed since the first one, and in an irregular epoch its own counters would be wrong."""
-        return self.cursor.is_entrance or not (self.cursor.trip or self.history.irregular)
+        return self.cursor.is_epoch_start or not (self.cursor.trip or self.history.irregular)
 
     # ---------------------------------------------------------------- as the script goes on
 
@@ -93,7 +93,7 @@ class HeldState:
         self.epoch.begin_step()
         self.owners.put_back()
         self.history.cursor = cursor
-        if cursor.is_entrance and self._newcomer:
+        if cursor.is_epoch_start and self._newcomer:
             self._come(newcomer=False)
 
     def install(self) -> None:
@@ -129,7 +129,7 @@ class HeldState:
 
     def remember(self, evaluated: Mapping[str, float]) -> None:
         """What an evaluation came to, for people, for workers that join and for the next checkpoint."""
-        self._handover.evaluated(evaluated, self.made)
+        self._bridge.evaluated(evaluated, self.made)
         self.epoch.remember(evaluated)
         self._checkpoints.measures.evaluate(evaluated)
         self._checkpoints.measured(self.made)
@@ -142,11 +142,11 @@ class HeldState:
         self.owners.enter(plan)
         if self._stepper.shards != self.engine.shards:  # training begins anew, with another number than the first time
             self.history.cuts = ()
-            self.cut_anew()
+            self.reshard()
         if lost:
             self.engine.start_again(lost)
 
-    def cut_anew(self) -> None:
+    def reshard(self) -> None:
         """From the next step on batches are cut into another number of shards."""
         shards, lost = self._stepper.shards, self.engine.has_shard_state
         self.engine.cut(shards)
@@ -190,7 +190,7 @@ class HeldState:
     def give(self, task: Give, links: Group) -> None:
         """To members that lack it, or only the end of the step before. Raises ViewBroken."""
         state_transfers.give(links, task, self.engine, self.snapshot)
-        with self._handover as stepper:
+        with self._bridge as stepper:
             stepper.given()
 
     def move(self, task: MoveState, links: Group) -> None:
@@ -198,7 +198,7 @@ class HeldState:
         plan = self._stepper.plan
         assert plan is not None
         state_transfers.exchange(links, task, self.engine, plan.me, plan.view.workers)
-        with self._handover as stepper:
+        with self._bridge as stepper:
             stepper.exchanged(task.step, self.engine.state_shards)
 
     # ---------------------------------------------------------------- another one
@@ -206,7 +206,7 @@ class HeldState:
     def take(self, task: Take, links: Group) -> bool:
         """From a member of the view. False: the view has ended. Raises ViewBroken."""
         new = state_transfers.take(links, task.step, task.donor)
-        with self._handover as stepper:
+        with self._bridge as stepper:
             taken = stepper.take(new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
         if taken:
             self._read(new)
@@ -214,20 +214,20 @@ class HeldState:
 
     def follow(self, new: Snapshot) -> None:
         """From the member that feeds this worker."""
-        with self._handover as stepper:
+        with self._bridge as stepper:
             stepper.go_on_from(new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
         self._read(new)
 
     def restore(self, names: Sequence[str]) -> None:
         """From the last of these checkpoints that is good. If none is, another worker may have one; the leader decides
         what happens if no worker has."""
-        self._handover.tell(doing="reading a checkpoint")
+        self._bridge.tell(doing="reading a checkpoint")
         stored = self._checkpoints.read(names, self._prepared.model)
         if stored is None:
-            with self._handover as stepper:
+            with self._bridge as stepper:
                 nobody_trains, stepper.restore = bool(stepper.restore), ()
             if nobody_trains:
-                self._handover.tell_now(starts_anew=True, unread=self._checkpoints.unread)
+                self._bridge.tell_now(starts_anew=True, unread=self._checkpoints.unread)
             return
         if (count := stored.facts.get("per_worker_batches", 0)) != self._per_worker_batches:
             how = f"with --per-worker-batches --shards {count}" if count else "without --per-worker-batches"
@@ -236,11 +236,11 @@ class HeldState:
         if self._checkpoints.is_foreign(stored):  # this job counts orders anew
             resumed = fitted(self._prepared, stored)
             snapshot = replace(snapshot, cut_order=0, saves=0, origins=stored.origins, state=resumed.state)
-            snapshot.history.trips = 0
+            snapshot.history.iterations = 0
         expected = names[-1] not in (NEWEST, UNHEARD)
         read_older = expected and manifests.age_of(stored.name) < manifests.age_of(names[-1])
-        self._handover.tell(read_older=read_older, cursor=snapshot.history.cursor)
-        with self._handover as stepper:
+        self._bridge.tell(read_older=read_older, cursor=snapshot.history.cursor)
+        with self._bridge as stepper:
             stateful, shards = snapshot.stateful, tuple(sorted(stored.shards))
             owned, cut = self.owners.all, snapshot.cut
             if not stepper.restored(snapshot.step, stateful=stateful, cut=cut, shard_state=shards, owned=owned):
@@ -250,7 +250,7 @@ class HeldState:
             self.engine.import_shard(state)
         self.resumed_at, history = self.made, snapshot.history
         self.arrival = Arrival(snapshot.state, is_from_an_end=bool(snapshot.over), resumed=resumed)
-        if not history.cursor.is_entrance:
+        if not history.cursor.is_epoch_start:
             assert history.training is not None
             same_seed = stored.facts["seed"] == self._seed
             self.arrival.left = PartlyRead(history.cursor, history.training, same_seed, snapshot.decision)
@@ -268,8 +268,8 @@ class HeldState:
         self.engine.decision, self.engine.results = snapshot.decision, None
         self.exactness.why = self.exactness.why or snapshot.inexact
         self.epoch.take(snapshot.totals, snapshot.heads)
-        self._come(newcomer=not history.cursor.is_entrance)
+        self._come(newcomer=not history.cursor.is_epoch_start)
 
     def _come(self, *, newcomer: bool) -> None:
         self._newcomer = newcomer
-        self._handover.tell_now(newcomer=newcomer)
+        self._bridge.tell_now(newcomer=newcomer)

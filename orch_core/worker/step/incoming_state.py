@@ -35,10 +35,10 @@ class Arrival:
                 f"give epochs() and batches() the same numbers on every worker"
             )
 
-    def show(self, prepared: Prepared, *, is_entrance: bool) -> None:
+    def show(self, prepared: Prepared, *, is_epoch_start: bool) -> None:
         """Install it for the script's code before the next batch. It is installed again when the batch begins, unless
-        it is from before that code. `is_entrance`: an epoch begins with that batch."""
-        if self.is_from_an_end and is_entrance:
+        it is from before that code. `is_epoch_start`: an epoch begins with that batch."""
+        if self.is_from_an_end and is_epoch_start:
             self.install(prepared)
         elif self.state is not None:
             install(prepared, self.state)

@@ -5,13 +5,13 @@ A view may end because a link has broken, or because two members' scripts are at
 
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ViewBroken
-from orch_core.contracts.ids import Made, WorkerId
-from orch_core.dataplane.reduce.rounds import Astray
+from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.wire.group import Group, LinkLost
 from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.stepper import Stepper
 from orch_core.worker.diagnostics.divergence import StatesDiffer, who_is_elsewhere
-from orch_core.worker.view.thread_bridge import Handover
+from orch_core.worker.view.thread_bridge import ControlBridge
 
 MEETINGS = 3  # of two members at different places, until the job ends: the leader knows of the first one by then
 
@@ -19,8 +19,8 @@ MEETINGS = 3  # of two members at different places, until the job ends: the lead
 class Links:
     """One per job and worker."""
 
-    def __init__(self, handover: Handover, stepper: Stepper) -> None:
-        self._handover, self._stepper = handover, stepper
+    def __init__(self, bridge: ControlBridge, stepper: Stepper) -> None:
+        self._bridge, self._stepper = bridge, stepper
         self.group: Group | None = None  # None: there is no view, or no other member
         self._astray: tuple[WorkerId, int] | None = None  # who was at another place in the open step, and how often
 
@@ -40,7 +40,7 @@ class Links:
     def enter_view(self, plan: Plan, group: Group | None) -> None:
         self.close()
         self.group = group
-        self._handover.feeds.joined(plan.view.workers)
+        self._bridge.feeds.joined(plan.view.workers)
 
     def close(self) -> None:
         if self.group is not None:
@@ -53,14 +53,14 @@ class Links:
         if plan is not None:
             peer, silent = (error.peer, error.silent) if isinstance(error, LinkLost) else (None, False)
             quiet = group.quiet() if group is not None else frozenset[int]()
-            self._handover.lose(plan.view.number, peer, silent=silent, quiet=quiet)
+            self._bridge.lose(plan.view.number, peer, silent=silent, quiet=quiet)
         if group is None:
             return []
         waits = group.take_waits()
         group.close()  # only now: until here the keeper may look at its sockets for silent members
         return waits
 
-    def report_astray(self, error: Astray, step: Made, here: Cursor) -> None:
+    def report_astray(self, error: CursorMismatch, step: GlobalStep, here: Cursor) -> None:
         """Another member's script is at another place. If one of the two has joined in the middle of the epoch, the
         leader removes it, because its script may leave a loop by a counter of its own, which differs from that of the
         others. Otherwise the two meet again in the next view. Raises StatesDiffer if they have met too often."""
@@ -71,10 +71,10 @@ class Links:
         if times > MEETINGS:
             raise StatesDiffer(who_is_elsewhere(plan.me, other, step, here))
         self._astray = other, times
-        self._handover.tell_now(astray=other)
+        self._bridge.tell_now(astray=other)
 
     def agree(self) -> None:
         """All members were at one place."""
         if self._astray is not None:
             self._astray = None
-            self._handover.tell(astray=None)
+            self._bridge.tell(astray=None)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from orch_core import failpoints
 from orch_core.contracts.ids import Step, WorkerId
-from orch_core.dataplane.step.reducer import Engine
+from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.dataplane.wire.group import Blob, Group
 from orch_core.dataplane.wire.tcp import Kind
@@ -13,7 +13,7 @@ from orch_core.protocol.worker.stepper import Give, MoveState
 from orch_core.worker.state.snapshot import Snapshot
 
 
-def give(links: Group, task: Give, engine: Engine, snapshot: Callable[[], Snapshot]) -> None:
+def give(links: Group, task: Give, engine: GradientReducer, snapshot: Callable[[], Snapshot]) -> None:
     """Raises ViewBroken, as all of these do."""
     decision, results = engine.decision, engine.results
     told: dict[int, Blob] = {}
@@ -51,7 +51,7 @@ def pass_on(links: Group, step: Step, results: Results, to: Sequence[int]) -> No
     links.exchange_blobs(Kind.RESULTS, step, dict.fromkeys(to, results.encode()), ())
 
 
-def exchange(links: Group, task: MoveState, engine: Engine, me: WorkerId, workers: Sequence[WorkerId]) -> None:
+def exchange(links: Group, task: MoveState, engine: GradientReducer, me: WorkerId, workers: Sequence[WorkerId]) -> None:
     """Strategy state of shards that change hands."""
     index_of = {worker: index for index, worker in enumerate(workers)}
     sends = _packed([move for move in task.moves if move.source == me], index_of, engine)
@@ -61,7 +61,7 @@ def exchange(links: Group, task: MoveState, engine: Engine, me: WorkerId, worker
             engine.import_shard(part)
 
 
-def _packed(moves: Sequence[Move], index_of: Mapping[WorkerId, int], engine: Engine) -> dict[int, Blob]:
+def _packed(moves: Sequence[Move], index_of: Mapping[WorkerId, int], engine: GradientReducer) -> dict[int, Blob]:
     packed: dict[int, list[Blob]] = {}
     for move in moves:
         packed.setdefault(index_of[move.target], []).append(engine.export_shard(move.shard))

@@ -10,7 +10,7 @@ import time
 from dataclasses import replace
 
 from orch_core import failpoints, telemetry
-from orch_core.contracts.cursor import EVALUATION, GATHERING, SURVEY, UPDATE, Cut
+from orch_core.contracts.cursor import EVALUATION, GATHERING, SURVEY, UPDATE, Resharding
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobSpec
@@ -26,7 +26,7 @@ from orch_core.worker.step.held_state import HeldState
 from orch_core.worker.step.links import Links
 from orch_core.worker.step.logged_totals import Totals
 from orch_core.worker.step.step_work import Work
-from orch_core.worker.view.thread_bridge import Handover
+from orch_core.worker.view.thread_bridge import ControlBridge
 
 VALUES = (0, 0)  # where an update's results have the new values
 
@@ -39,7 +39,7 @@ class StepEnd:
     def __init__(
         self,
         spec: JobSpec,
-        handover: Handover,
+        bridge: ControlBridge,
         stepper: Stepper,
         prepared: Prepared,
         gradients: Gradients,
@@ -48,7 +48,7 @@ class StepEnd:
         checkpoints: Checkpoints,
     ) -> None:
         self._spec = spec
-        self._handover, self._stepper = handover, stepper
+        self._bridge, self._stepper = bridge, stepper
         self._prepared, self._gradients = prepared, gradients
         self._state = state
         self._links = links
@@ -104,7 +104,7 @@ class StepEnd:
         self._say_summed()
 
     def _say_summed(self) -> None:
-        with self._handover as stepper:
+        with self._bridge as stepper:
             if not stepper.summed():
                 raise ViewBroken("the view has ended before the barrier")
 
@@ -135,7 +135,7 @@ class StepEnd:
         them from what it had before the state arrived. It joins when it has begun an epoch itself."""
         if work.taste and results.taste not in (0, work.taste):
             logger.info("event=held-back step=%d why='reads other data than the members'", self._stepper.next_step)
-            with self._handover as stepper:
+            with self._bridge as stepper:
                 stepper.held_back = True
         else:
             self._state.exactness.compare(results)
@@ -154,7 +154,7 @@ class StepEnd:
         if results.strays and plan is not None:
             raise StatesDiffer(who_strays(results, plan.view.workers, made))
         shards, cut = engine.state_shards_when_applied, self._cut_after(results)
-        with self._handover as stepper:
+        with self._bridge as stepper:
             if beside:
                 now = time.monotonic()
                 stepper.apply_beside(step, results.costs, stop=results.stop, now=now, cut=cut, ended_in=ended_in)
@@ -179,8 +179,8 @@ class StepEnd:
         engine.apply(results, keep=keep)
         self._checkpoints.decide(results.saves, ended_in, state.made, evaluated)
         if self._stepper.shards != engine.shards:
-            state.cut_anew()
-        with self._handover as stepper:
+            state.reshard()
+        with self._bridge as stepper:
             stepper.stateful = engine.has_shard_state
         state.exactness.apply(results, aloud=bool(self._links.is_first))
         self._report_deal(results)
@@ -194,14 +194,14 @@ class StepEnd:
         assert work.before is not None
         shards, evaluations = self._state.cursor.shards, work.before.evaluations + 1
         self._state.history.cursor = replace(work.before, shards=shards, evaluations=evaluations)
-        self._handover.tell(cursor=self._state.cursor)
+        self._bridge.tell(cursor=self._state.cursor)
 
     def _hand_over(self, results: Decision, *, keep: bool) -> None:
         """Gradients, buffers and means are there for the outer body."""
         state, engine, before, totals = self._state, self._state.engine, self._state.cursor, results.totals
         means = means_of(totals)
-        state.history.cursor = before.after_trip()
-        self._handover.applied(means, state.cursor)
+        state.history.cursor = before.after_iteration()
+        self._bridge.applied(means, state.cursor)
         state.history.means, state.history.outer = means, {}
         self._checkpoints.measures.step(state.made - 1, means)
         state.epoch.totals.add(totals, before.size / results.shards)
@@ -223,14 +223,14 @@ class StepEnd:
             )
         self._told_of_buffers = True
 
-    def _cut_after(self, results: Decision) -> Cut:
+    def _cut_after(self, results: Decision) -> Resharding:
         """Into how many shards the next batch is cut: as the job's options say, else by the newest order that all
         members have received."""
         planned = dict(self._spec.cuts).get(self._state.made + (self._state.cursor.trip >= 0))
-        return results.cut if planned is None else Cut(self._stepper.cut + 1, planned)
+        return results.cut if planned is None else Resharding(self._stepper.cut + 1, planned)
 
     def _report_deal(self, results: Decision) -> None:
-        if self._stepper.dealt_anew:
+        if self._stepper.reassigned:
             if self._links.is_first:
                 telemetry.DEAL_CHANGES.add(1)  # one of all members counts it
             mine = len(self._stepper.dealt(self._stepper.next_step))

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from time import perf_counter_ns
 
 from orch_core import telemetry
-from orch_core.contracts.ids import Made
+from orch_core.contracts.ids import GlobalStep
 from orch_core.local.journal import BACKWARD, BEGIN, WAIT, Interval, Journal
 
 LOSS = "loss"
@@ -21,12 +21,12 @@ class Stopwatch:
     """A step begins with the batch, in the script's own code. Each phase ends the one before."""
 
     def __init__(self) -> None:
-        self._step = Made(-1)
+        self._step = GlobalStep(-1)
         self._journal: Journal | None = None  # without an exporter
         #: enter(phase), with the journal's number of the phase. The journal's own method: a step calls it twenty times.
         self.enter: Callable[[int], None] = _keep_nothing
 
-    def begin(self, step: Made) -> None:
+    def begin(self, step: GlobalStep) -> None:
         if telemetry.STEPS_TOLD.is_open:
             self._step, self._journal = step, telemetry.STEPS_TOLD
             self.enter = self._journal.mark

@@ -33,7 +33,7 @@ from orch_core.worker.streams.readers import Readers
 from orch_core.worker.streams.source import Stream
 
 if TYPE_CHECKING:
-    from orch_core.worker.step.driver import Steps
+    from orch_core.worker.step.driver import StepDriver
 
 NOT_SPLIT = """\
 the IterableDataset {name} does not split itself, so every worker reads all of it and keeps its part of each batch. \
@@ -71,7 +71,7 @@ class StreamLoader:
         dataset: Any,
         batch_size: int,
         *,
-        steps: "Steps",
+        steps: "StepDriver",
         has_batch_norm: Callable[[], bool],
         seed: int,
         device: torch.device,

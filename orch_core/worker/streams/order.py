@@ -8,7 +8,7 @@ from orch_core.protocol.sharding import stream_lanes
 from orch_core.protocol.sharding.stream_lanes import PLENTY, Batching, Draw, Progress, Report
 
 if TYPE_CHECKING:
-    from orch_core.worker.step.driver import Steps
+    from orch_core.worker.step.driver import StepDriver
 
 
 class StreamOrder:
@@ -23,7 +23,7 @@ class StreamOrder:
     checksum = 0
 
     def __init__(
-        self, steps: "Steps", epoch: int, turn: int, batching: Batching, lanes_each: int, fixed_lanes: int = 1
+        self, steps: "StepDriver", epoch: int, turn: int, batching: Batching, lanes_each: int, fixed_lanes: int = 1
     ) -> None:
         self._steps, self._loop = steps, (epoch, turn)
         self._batching, self._lanes_each, self._fixed_lanes = batching, lanes_each, fixed_lanes

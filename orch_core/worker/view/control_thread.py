@@ -19,7 +19,7 @@ from typing import Any
 from orch_core import telemetry
 from orch_core.contracts import codec
 from orch_core.contracts.address import split
-from orch_core.contracts.cluster_state import Document, Failure, LifeState, Recovery, View, ViewMember
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Recovery, View, ViewMember
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import ViewNumber, WorkerId, worker_order
 from orch_core.contracts.status import Progress, WorkerStatus
@@ -28,12 +28,12 @@ from orch_core.local.crash_note import write_view
 from orch_core.local.priority import raise_priority
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.catch_up import Follower
+from orch_core.protocol.worker.catch_up import Joiner
 from orch_core.protocol.worker.last_holder import LastHours, has_successor
 from orch_core.protocol.worker.member import (
     EVICTED,
     CloseGroup,
-    DocumentSeen,
+    ClusterStateSeen,
     Event,
     Exit,
     Fed,
@@ -57,11 +57,11 @@ from orch_core.protocol.worker.status_report import phase_of, status_of
 from orch_core.protocol.worker.stepper import Instructions
 from orch_core.rpc.stream import LeaderStream
 from orch_core.worker import forks
-from orch_core.worker.settings import Setting
+from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.peers import Listener, Peers
 from orch_core.worker.view.recovery_clock import RecoveryClock
 from orch_core.worker.view.state_receiver import Following
-from orch_core.worker.view.thread_bridge import Handover, Lost, Reading
+from orch_core.worker.view.thread_bridge import ControlBridge, Lost, Reading
 
 LOOK_S = 0.05  # the script's progress is looked at this often
 PROGRESS_S = 0.2  # ... and reported this often: each status costs this worker and the leader some CPU
@@ -73,12 +73,12 @@ logger = logging.getLogger(__name__)
 Leaves = Callable[[int, str], None]
 
 
-class Keeper:
+class ControlThread:
     """``start()`` from the main thread. `leave(code, reason)` ends the process at once, wherever the script is."""
 
-    def __init__(self, setting: Setting, handover: Handover, leave: Leaves) -> None:
+    def __init__(self, setting: WorkerSettings, bridge: ControlBridge, leave: Leaves) -> None:
         self._setting = setting
-        self._handover = handover
+        self._bridge = bridge
         self._leave_process = leave
         self._member = Member(setting.worker, setting.spec.shards, min_workers=setting.spec.min_workers)
         self._thread = threading.Thread(target=self._run, name="orch-keeper", daemon=True)
@@ -109,7 +109,7 @@ class Keeper:
         self._level = False
         self._clock = RecoveryClock()
         self._recovery: Recovery | None = None
-        handover.wake, handover.leave = self.wake, leave
+        bridge.wake, bridge.leave = self.wake, leave
 
     # ---------------------------------------------------------------- for the main thread
 
@@ -171,7 +171,7 @@ class Keeper:
         loop.set_exception_handler(self._unhandled)
         self._loop, self._hint = loop, asyncio.Event()
         listener = Listener(self._greeted, self._heard, self._broken, self._reached, self._failed)
-        peers = Peers(setting.host, setting.token, listener, self._handover.feeds, setting.tls_token)
+        peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token)
         self._peers = peers
         peers.start()
         forks.watch_ports(split(address)[1] for address in setting.coordinators)
@@ -239,7 +239,7 @@ class Keeper:
     def _look(self) -> None:
         """Look at everything that may have changed without a call to this thread."""
         now = time.monotonic()
-        reading = self._handover.read()
+        reading = self._bridge.read()
         told = reading.told
         if told.announcement is not None and not self._announced:
             self._announced = self._status_due = True
@@ -247,7 +247,7 @@ class Keeper:
             self._member.model = told.announcement.model
             self._member.store = told.announcement.store
         self._look_at_what_it_follows(reading)
-        if (lost := self._handover.take_lost()) is not None:
+        if (lost := self._bridge.take_lost()) is not None:
             self._lost(lost)
         if reading.holds is not None and (self._member.opened is None or reading.holds > self._member.opened):
             self._clock.formed(reading.holds, now)
@@ -273,7 +273,7 @@ class Keeper:
             if last_hours.may_end(goes_with, self._checkpoints, now):
                 self._exit(EVICTED, f"{self._setting.worker} was told to end, and its state is in {goes_with}")
         elif last_hours.has_to_save(self._member, now):
-            with self._handover as stepper:
+            with self._bridge as stepper:
                 stepper.must_go = True
                 is_held_up = stepper.is_held_up
             if is_held_up:
@@ -289,30 +289,30 @@ class Keeper:
                     me,
                     self._setting.token,
                     self._members_to_follow,
-                    self._handover,
+                    self._bridge,
                     self.wake,
                     self._setting.tls_token,
                 )
                 self._following.start()
             return
-        follower = self._following.follower
-        if not self._level and not follower.needs_feeding(level=reading.level):
+        joiner = self._following.follower
+        if not self._level and not joiner.needs_feeding(level=reading.level):
             self._level = self._status_due = True
             logger.info("event=ready-to-join worker=%s applied=%s", self._setting.worker, applied)
         if reading.follows and applied is not None:
             self._handle(Fed(applied))
         waits = member.view is None and reading.told.done is None  # at the end it needs nobody to feed it
-        if not follower.lost or not waits:
+        if not joiner.lost or not waits:
             self._lost_at = None
         elif self._lost_at is None:
             self._lost_at, self._status_due = time.monotonic(), True  # no view should take it in now
-        elif self._is_forsaken(follower, self._lost_at):
+        elif self._is_forsaken(joiner, self._lost_at):
             self._exit(EVICTED, "the member that this worker followed is gone")
 
-    def _is_forsaken(self, follower: Follower, lost_at: float) -> bool:
+    def _is_forsaken(self, joiner: Joiner, lost_at: float) -> bool:
         """Whether it should end. It cannot follow from a newer state: its script has already run steps."""
         assert self._peers is not None
-        forsaken = follower.is_forsaken(self._view, self._formed, self._peers.probe.reached)
+        forsaken = joiner.is_forsaken(self._view, self._formed, self._peers.probe.reached)
         return forsaken or time.monotonic() - lost_at > FORSAKEN_S
 
     def _members_to_follow(self) -> Sequence[ViewMember]:
@@ -339,7 +339,7 @@ class Keeper:
                     case SendStatus():
                         self._status_due = True
                     case Rest():
-                        self._handover.end()
+                        self._bridge.end()
                     case Exit(code, reason):
                         self._exit(code, reason)
         if self._status_due:
@@ -365,7 +365,7 @@ class Keeper:
         telemetry.STEPS_TOLD.enter_view(0, 0)
         if self._following is not None:
             self._following.stop()
-        return self._handover.close()
+        return self._bridge.close()
 
     def _open_group(self, plan: Plan) -> None:
         assert self._peers is not None
@@ -378,20 +378,22 @@ class Keeper:
         self._group = (plan, group)
         telemetry.STEPS_TOLD.enter_view(plan.view.number, len(plan.view.members))
         logger.info("event=view-open view=%d step=%d members=%d", plan.view.number, plan.step, len(plan.view.members))
-        self._handover.offer(plan, group)
+        self._bridge.offer(plan, group)
 
     def _reached(self) -> None:
         self._status_due = True
         self._hint.set()
 
-    def _aim_probe(self, document: Document) -> None:
+    def _aim_probe(self, cluster_state: ClusterState) -> None:
         """A worker that waits to join finds out whether it can reach every worker of the next view."""
         assert self._peers is not None
-        view = document.view
+        view = cluster_state.view
         if view is None or self._member.view is not None:
             self._peers.probe.aim({})
             return
-        others = {p.worker: p.address for p in document.places if p.state is not LifeState.GONE and p.address}
+        others = {
+            p.worker: p.address for p in cluster_state.places if p.state is not IncarnationState.GONE and p.address
+        }
         others |= {member.worker: member.address for member in view.members}
         others.pop(self._setting.worker, None)
         self._peers.probe.aim(others)
@@ -414,7 +416,7 @@ class Keeper:
 
     def _end_link(self, view: ViewNumber, peer: WorkerId, *, silent: bool) -> None:
         if self._member.view is not None and self._member.view.number == view:
-            self._clock.broke(time.monotonic(), self._last_heard(peer), self._handover.read().told.applied_at)
+            self._clock.broke(time.monotonic(), self._last_heard(peer), self._bridge.read().told.applied_at)
             logger.info("event=link-broken view=%d peer=%s silent=%s", view, peer, silent)
         self._handle(LinkBroken(view, peer, silent))
 
@@ -438,7 +440,7 @@ class Keeper:
 
     def _see(self, view: View, event: Event) -> None:
         before = self._member.view
-        self._clock.seen(view, time.monotonic(), self._handover.read().told.applied_at, known=before)
+        self._clock.seen(view, time.monotonic(), self._bridge.read().told.applied_at, known=before)
         self._handle(event)
 
     async def _listen(self, stream: LeaderStream) -> None:
@@ -447,28 +449,28 @@ class Keeper:
                 forks.watch_ports([split(stream.leader)[1]])  # another one than it was told, or one that has moved
             try:
                 if update.progress and not self._announced:
-                    self._handover.stands_at = codec.decode(Progress, update.progress).step
-                if update.document is None:
+                    self._bridge.stands_at = codec.decode(Progress, update.progress).step
+                if update.cluster_state is None:
                     continue
-                document = codec.decode(Document, update.document)
+                cluster_state = codec.decode(ClusterState, update.cluster_state)
             except MalformedMessage as error:
                 logger.warning("event=leader-unreadable cause=%r", str(error))
                 continue
-            self._read(document)
+            self._read(cluster_state)
 
-    def _read(self, document: Document) -> None:
-        me, view = self._setting.worker, document.view
-        self._checkpoints, self._formed = document.checkpoints, document.formed or self._formed
-        self._last_hours.has_successor = has_successor(document, me)
-        self._handover.hear(
-            Instructions.of(document),
-            job_runs=view is not None or bool(document.checkpoints),
-            living=document.living_members,
-            awaits=len(document.living_members) < len(document.seats),
+    def _read(self, cluster_state: ClusterState) -> None:
+        me, view = self._setting.worker, cluster_state.view
+        self._checkpoints, self._formed = cluster_state.checkpoints, cluster_state.formed or self._formed
+        self._last_hours.has_successor = has_successor(cluster_state, me)
+        self._bridge.hear(
+            Instructions.of(cluster_state),
+            job_runs=view is not None or bool(cluster_state.checkpoints),
+            living=cluster_state.living_members,
+            awaits=len(cluster_state.living_members) < len(cluster_state.seats),
         )
-        with self._handover as stepper:
-            is_outdated = stepper.is_outdated(document.checkpoints)
-        event = DocumentSeen(document, is_outdated, done=self._handover.read().told.done is not None)
+        with self._bridge as stepper:
+            is_outdated = stepper.is_outdated(cluster_state.checkpoints)
+        event = ClusterStateSeen(cluster_state, is_outdated, done=self._bridge.read().told.done is not None)
         if view is None:
             self._handle(event)
         else:
@@ -476,7 +478,7 @@ class Keeper:
             if self._following is not None:
                 self._following.seen(view.workers)
             self._see(view, event)
-        self._aim_probe(document)
+        self._aim_probe(cluster_state)
         self._hint.set()
 
     # ---------------------------------------------------------------- leaving
@@ -505,7 +507,7 @@ class Keeper:
     # ---------------------------------------------------------------- the status
 
     def _tell(self, now: float) -> None:
-        reading = self._handover.read()
+        reading = self._bridge.read()
         position, told = reading.position, reading.told
         last = told.evaluated if told.done is not None else None  # the process may end soon
         stays = self._member.leaving and reading.has_shard_state  # it may go as soon as it has none
@@ -524,13 +526,13 @@ class Keeper:
     def _status(self, reading: Reading) -> WorkerStatus:
         member, told = self._member, reading.told
         assert self._peers is not None
-        follower = None if self._following is None else self._following.follower
+        joiner = None if self._following is None else self._following.follower
         ready, done = told.announcement is not None, told.done is not None
         speed = steps_per_s(told.applied_at)
         status = status_of(
             member,
             reading,
-            phase_of(member, reading, follower, ready=ready, done=done),
+            phase_of(member, reading, joiner, ready=ready, done=done),
             reached=self._peers.probe.reached,
             sequence=self._sequence,
             pid=os.getpid(),

@@ -140,16 +140,16 @@ class Peers:
             logger.info("event=hello-unread cause=%r", str(error) or type(error).__name__)
             sock.close()
             return
-        hello, follower = greeting.hello, greeting.follower
+        hello, joiner = greeting.hello, greeting.follower
         if not hmac.compare_digest(greeting.token.encode(), self._token.encode()):
-            sender = hello.sender if hello is not None else follower
+            sender = hello.sender if hello is not None else joiner
             logger.warning("event=hello-refused sender=%s cause='wrong token'", sender)
             sock.close()
             return
         if hello is None:
-            if follower is not None:
-                logger.info("event=followed follower=%s had=%s", follower, greeting.had)
-                self._feeds.accept(follower, sock, greeting.had)
+            if joiner is not None:
+                logger.info("event=followed follower=%s had=%s", joiner, greeting.had)
+                self._feeds.accept(joiner, sock, greeting.had)
             else:
                 _answer(sock)
             return

@@ -7,7 +7,7 @@
     handover.arrive_results()     of step s, s + 1, ...: the script runs its loops on them, without passes
     stop()                        it is a member now, or the process ends
 
-:class:`orch_core.protocol.worker.catch_up.Follower` decides which member it asks, and what happens when that one has gone.
+:class:`orch_core.protocol.worker.catch_up.Joiner` decides which member it asks, and what happens when that one has gone.
 """
 
 import logging
@@ -25,10 +25,10 @@ from orch_core.dataplane.wire.group import BLOB_LIMIT, JSON_LIMIT, Blob, read_sp
 from orch_core.dataplane.wire.tcp import HEADER_BYTES, Header, Kind, bytes_of
 from orch_core.local.priority import carry_data
 from orch_core.network.links import dial_and_wait
-from orch_core.protocol.worker.catch_up import Follower
+from orch_core.protocol.worker.catch_up import Joiner
 from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.view.peers import Greeting, framed
-from orch_core.worker.view.thread_bridge import Handover
+from orch_core.worker.view.thread_bridge import ControlBridge
 
 CONNECT_S = 1.0
 AGAIN_S = 0.1  # between two attempts
@@ -46,16 +46,16 @@ class Following:
         me: WorkerId,
         token: str,
         members: Members,
-        handover: Handover,
+        bridge: ControlBridge,
         wake: Callable[[], None],
         tls_token: str = "",
     ) -> None:
         self._me = me
         self._token, self._tls_token = token, tls_token
         self._members = members
-        self._handover = handover
+        self._bridge = bridge
         self._wake = wake
-        self.follower = Follower(me)
+        self.follower = Joiner(me)
         self._changed = threading.Condition()
         self._sock: socket.socket | None = None
         self._stopped = False
@@ -83,7 +83,7 @@ class Following:
         carry_data()
         while not (self._stopped or self.follower.lost):
             members = {member.worker: member for member in self._members()}
-            with self._handover as stepper:
+            with self._bridge as stepper:
                 stateful = stepper.stateful or stepper.applied is None
             feeder = self.follower.ask(list(members), stateful=stateful)
             if feeder is not None:
@@ -140,7 +140,7 @@ class Following:
     def _take_state(self, sock: socket.socket, header: Header) -> bool:
         step, blob = Step(header.step), _blob(sock, header, seldom=True)
         failpoints.reach("followed", step)
-        if not self._handover.arrive_state(Snapshot.unpack(blob, step)):
+        if not self._bridge.arrive_state(Snapshot.unpack(blob, step)):
             return False
         self.follower.had = Step(step - 1)
         size = sum(tensor.nbytes for tensor in blob.tensors)
@@ -149,13 +149,13 @@ class Following:
         return True
 
     def _take_results(self, sock: socket.socket, header: Header) -> bool:
-        with self._handover as stepper:
+        with self._bridge as stepper:
             stepper.expect(Step(header.step + header.behind))
-        self._handover.await_room()
+        self._bridge.await_room()
         blob = _blob(sock, header, seldom=False)
         if self.follower.had is not None and header.step <= self.follower.had:
             return True  # it came from the previous feeder already
-        if not self._handover.arrive_results(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors)):
+        if not self._bridge.arrive_results(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors)):
             return False
         self.follower.had = Step(header.step)
         self._wake()

@@ -45,11 +45,11 @@ class Feeds:
 
     # ---------------------------------------------------------------- the keeper's thread
 
-    def accept(self, follower: WorkerId, sock: socket.socket, had: Step | None) -> None:
+    def accept(self, joiner: WorkerId, sock: socket.socket, had: Step | None) -> None:
         """A follower that has everything up to step `had` has dialled. Takes the socket over."""
         with self._lock:
-            before = self._feeds.get(follower)
-            self._feeds[follower] = _Feed(follower, sock, had, outpaced=self._drops.outpaced(follower))
+            before = self._feeds.get(joiner)
+            self._feeds[joiner] = _Feed(joiner, sock, had, outpaced=self._drops.outpaced(joiner))
         if before is not None:
             before.close()
 
@@ -89,16 +89,16 @@ class Feeds:
         if not self._feeds:
             return []
         with self._lock:
-            for follower in [follower for follower, feed in self._feeds.items() if feed.closed]:
-                del self._feeds[follower]
+            for joiner in [joiner for joiner, feed in self._feeds.items() if feed.closed]:
+                del self._feeds[joiner]
             return list(self._feeds.values())
 
 
 class _Feed:
     """One follower, and the thread that sends to it. `outpaced`: it only gets the message that it cannot keep up."""
 
-    def __init__(self, follower: WorkerId, sock: socket.socket, had: Step | None, *, outpaced: bool) -> None:
-        self.follower = follower
+    def __init__(self, joiner: WorkerId, sock: socket.socket, had: Step | None, *, outpaced: bool) -> None:
+        self.follower = joiner
         self.closed = False
         self._outpaced = outpaced
         self._sender = Sender(0, sock)
@@ -106,7 +106,7 @@ class _Feed:
         self._backlog = Backlog(had)
         self._room: Tensor | None = None  # for a copy of the state
         self._wanted = 0  # bytes of it, while the thread makes them ready
-        threading.Thread(target=self._run, name=f"orch-feeds-{follower}", daemon=True).start()
+        threading.Thread(target=self._run, name=f"orch-feeds-{joiner}", daemon=True).start()
 
     @property
     def waits(self) -> bool:

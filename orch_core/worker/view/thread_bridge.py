@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from orch_core.contracts.cluster_state import Finished, Training
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.ids import Made, Shard, Step, ViewNumber, WorkerId
+from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.wire.group import Group
@@ -68,7 +68,7 @@ class Told(Struct, frozen=True):
     cursor: Cursor | None = None  # of the next step, or the open one
     means: Mapping[str, float] = field(default_factory=dict)
     evaluated: Mapping[str, float] = field(default_factory=dict)  # the newest value of each name
-    evaluated_at: Made | None = None
+    evaluated_at: GlobalStep | None = None
     left: Step | None = None
     stops: Step | None = None  # the script wants no step after this one, and waits for the others' answer
     newcomer: bool = False  # it joined in the middle of an epoch, and has not begun one itself
@@ -113,7 +113,7 @@ def _stay(code: int, why: str) -> None:
     raise AssertionError(f"there is nobody to give way to: {why}")
 
 
-class Handover:
+class ControlBridge:
     """Thread-safe. As a context manager it takes the lock and returns the machine.
 
     `wake` is called when the keeper should look at once; it must not block.
@@ -123,7 +123,7 @@ class Handover:
         self.wake = wake
         self.leave: Callable[[int, str], None] = _stay  # ends the process
         self.feeds = Feeds()  # the followers that this worker feeds
-        self.stands_at = Made(0)  # steps that the job has made, as the leader said last
+        self.stands_at = GlobalStep(0)  # steps that the job has made, as the leader said last
         self._stepper = Stepper(shards, costs_count=costs_count)
         self._changed = threading.Condition()
         self._waiting = 0  # threads
@@ -136,7 +136,7 @@ class Handover:
         self._news: tuple[ViewNumber | None, bool, bool] = (None, False, True)
 
     @classmethod
-    def of(cls, spec: JobSpec) -> "Handover":
+    def of(cls, spec: JobSpec) -> "ControlBridge":
         return cls(spec.shards, costs_count=spec.deal != "equal")
 
     def __enter__(self) -> Stepper:
@@ -223,7 +223,7 @@ class Handover:
             first_step_at = told.first_step_at or time.time()
             self._told = replace(told, means=means, cursor=cursor, first_step_at=first_step_at, applied_at=applied_at)
 
-    def evaluated(self, values: Mapping[str, float], step: Made) -> None:
+    def evaluated(self, values: Mapping[str, float], step: GlobalStep) -> None:
         """They say how good the weights are after so many steps."""
         with self._changed:
             self._told = replace(self._told, evaluated={**self._told.evaluated, **values}, evaluated_at=step)

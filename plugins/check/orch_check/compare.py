@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from orch_check.trace import MAIN, REPLACEMENT, Sketch, Step, Trace, place_of
+from orch_check.trace import MAIN, REPLACEMENT, Sketch, Step, Trace, slot_of
 
 GRADIENTS, WEIGHTS = "gradients", "weights"
 TOLERANCE = 2e-3
@@ -107,8 +107,8 @@ def compare_kill(
 
     `ended` is False if the job with the kill has failed, so that it lacks steps.
     """
-    references = {place_of(worker): trace for worker, trace in calm.items()}
-    pairs = [pair for worker, trace in killed.items() for pair in _by_position(references[place_of(worker)], trace)]
+    references = {slot_of(worker): trace for worker, trace in calm.items()}
+    pairs = [pair for worker, trace in killed.items() for pair in _by_position(references[slot_of(worker)], trace)]
     series = _measure(sorted(pairs, key=lambda pair: pair[0]))
     before = {  # the killed worker has recorded nothing that the kill could affect
         quantity: max(found.relative for found in measured)

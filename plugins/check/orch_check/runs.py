@@ -15,7 +15,7 @@ from typing import Any
 
 from orch_check import sandbox
 from orch_check.probe import trackers
-from orch_check.trace import PLAIN, VARIABLE, Instructions, Trace, TraceReader, place_of
+from orch_check.trace import PLAIN, VARIABLE, Instructions, Trace, TraceReader, slot_of
 from orch_core.contracts.errors import ConfigurationError
 
 PLACES = {"w0", "w1"}
@@ -141,7 +141,7 @@ def _follow(
         if reader.read():
             deadline = time.monotonic() + timeout_s
             progress(max(len(trace.steps) for trace in reader.traces.values()))
-        if code == 0 or places <= {place_of(name) for name, trace in reader.traces.items() if trace.stopped_at}:
+        if code == 0 or places <= {slot_of(name) for name, trace in reader.traces.items() if trace.stopped_at}:
             return ""
         if code is not None:
             return f"it ended with exit code {code}" if code > 0 else f"it was ended by signal {-code}"

@@ -76,7 +76,7 @@ class TraceReader:
         return grew
 
 
-def place_of(process: str) -> str:
+def slot_of(process: str) -> str:
     """Return a worker's name without its life: w0 for w0.2."""
     return process.partition(".")[0]
 

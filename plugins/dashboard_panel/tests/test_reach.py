@@ -5,7 +5,7 @@ from typing import Any
 
 from orch_core.contracts.cluster_state import Cause as ViewCause
 from orch_core.contracts.cluster_state import Document, LifeState, Partition, Place, View, ViewMember
-from orch_core.contracts.ids import CoordinatorId, PlaceId, Step, ViewNumber, WorkerId
+from orch_core.contracts.ids import CoordinatorId, SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobName, JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.protocol.leader import partitions as protocol
@@ -138,7 +138,7 @@ def test_an_old_status_does_not_know_what_lasts() -> None:
 
 def document(*ends: str) -> Document:
     names = [WorkerId(name) for name in (A, B, C)]
-    places = tuple(Place(PlaceId(name[:2]), name, LifeState.MEMBER) for name in names)
+    places = tuple(Place(SlotId(name[:2]), name, LifeState.MEMBER) for name in names)
     view = View(ViewNumber(1), tuple(ViewMember(n, "") for n in names), ViewCause.START, "", Step(0), 0.0)
     made = Document(JobSpec(JobName("job")), 0.0, places=places, views=(view,), formed=ViewNumber(1), wanted=3)
     return replace(made, partitions=(Partition(ends, 1.0),)) if ends else made

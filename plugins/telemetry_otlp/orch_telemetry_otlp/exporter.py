@@ -45,7 +45,7 @@ from opentelemetry.sdk.trace.sampling import Sampler
 
 from orch_core import __version__, telemetry
 from orch_core.contracts.exporter import Exporter, ProcessResource
-from orch_core.contracts.ids import WorkerId, place_and_life
+from orch_core.contracts.ids import WorkerId, slot_and_incarnation
 from orch_core.telemetry import PastSpan, Sender
 from orch_telemetry_otlp import gpus, machine, randomness, receivers
 from orch_telemetry_otlp.encoding import Ended
@@ -330,7 +330,7 @@ def resource_of(process: ProcessResource, sender: Sender | None = None) -> Resou
     }
     if process.role == "worker":
         worker = WorkerId(process.process)
-        facts |= {"orch.worker": worker, "orch.place": place_and_life(worker)[0]}
+        facts |= {"orch.worker": worker, "orch.place": slot_and_incarnation(worker)[0]}
     return Resource.create(facts).merge(OTELResourceDetector().detect())
 
 

@@ -56,16 +56,16 @@ def an_old_log_is_put_back(play: Play) -> None:
     register = play.simulation.register
 
     def back_up() -> None:
-        backup, leader = register.document, play.leader
+        backup, leader = register.cluster_state, play.leader
 
         def put_back() -> None:
             _forget(play)
-            register.document = backup
+            register.cluster_state = backup
 
         play.when(lambda: "w1.2" in play.view() and play.leader is leader, put_back)
 
     play.when(play.applies("w0.1", 5), back_up, play.kill("w1.1"))
-    play.when(lambda: play.document.forgotten is not None, play.reached)
+    play.when(lambda: play.cluster_state.forgotten is not None, play.reached)
 
 
 @scenario(coordinators=1, steps=60)
@@ -102,7 +102,7 @@ def _is_waiting(play: Play, worker: str) -> Action:
     """The milestone, if the document says so."""
 
     def look() -> None:
-        if any(event.kind == "waiting" and worker in event.text for event in play.document.events):
+        if any(event.kind == "waiting" and worker in event.text for event in play.cluster_state.events):
             play.reached()
 
     return look

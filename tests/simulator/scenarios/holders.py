@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from orch_core.contracts.ids import PlaceId, Step
+from orch_core.contracts.ids import SlotId, Step
 from orch_core.contracts.status import Phase
 from tests.simulator.play import Play, scenario
 
@@ -32,7 +32,7 @@ def a_joiner_feeds_the_step_before_its_state(play: Play) -> None:
     play.when(play.planned(lambda plan: plan.donor == joined and "w1.1" in plan.behind), play.reached)
 
 
-@scenario(stop_at=Step(2), stop_place=PlaceId("w0"), steps=9)
+@scenario(stop_at=Step(2), stop_slot=SlotId("w0"), steps=9)
 def a_joiner_learns_of_the_stop(play: Play) -> None:
     """The step is applied with a stop flag, and J joins after that: the flag is sent with the state."""
     play.when(play.applies("w0.1", 1), play.kill("w2.1"))
@@ -53,7 +53,7 @@ def _joined_by_two(play: Play) -> None:
     """Only w0.1 is left, and the next lives of the two others join in one view."""
 
     def know_each_other() -> bool:
-        documents = [play.worker(name).document if play.living(name) else None for name in ("w1.2", "w2.2")]
+        documents = [play.worker(name).cluster_state if play.living(name) else None for name in ("w1.2", "w2.2")]
         return all(d is not None and {"w1.2", "w2.2"} <= {p.worker for p in d.places} for d in documents)
 
     def are_ready() -> bool:
@@ -127,7 +127,7 @@ def nobody_is_admitted_after_the_end(play: Play) -> None:
     """All have exited 0; a late worker finds every formed member dead, and must not train from step 0."""
     play.when(play.applies("w0.1", 2), play.kill("w1.1"))
     unheard = play.cut_ways(("c0", "w1"), ("c1", "w1"), ("c2", "w1"))  # it is heard, but does not hear of the end
-    play.when(lambda: play.living("w1.2") and play.worker("w1.2").document is not None, unheard)
+    play.when(lambda: play.living("w1.2") and play.worker("w1.2").cluster_state is not None, unheard)
     play.when(lambda: play.phase("w1.2") is Phase.READY and not play.living("w0.1"), play.reached)
     play.expect("no view after the end", lambda: len(play.checks.views) == 2)
 
@@ -167,26 +167,26 @@ def lost_steps_are_said_once(play: Play) -> None:
     """All holders die, twice: training starts again, and the document counts the steps that each time has cost."""
     play.when(play.applies("w0.1", 2), play.later(0.6, play.kill("w0.1"), play.kill("w1.1")))
     play.when(play.applies("w0.2", 1), play.later(0.6, play.kill("w0.2"), play.kill("w1.2"), play.reached))
-    play.expect("as many are lost as are said", lambda: play.document.lost_steps == play.checks.lost_steps == 5)
+    play.expect("as many are lost as are said", lambda: play.cluster_state.lost_steps == play.checks.lost_steps == 5)
 
 
-@scenario(workers=2, steps=9, stop_at=Step(3), stop_place=PlaceId("w0"), rest_s=1.0)
+@scenario(workers=2, steps=9, stop_at=Step(3), stop_slot=SlotId("w0"), rest_s=1.0)
 def the_end_is_taken_back_if_all_its_holders_die(play: Play) -> None:
     """The end is committed, and all die before the first exit 0: the job trains again, up to exactly the same step."""
     play.when(play.has_ended, play.later(0.1, play.kill("w0.1"), play.kill("w1.1"), play.reached))
     play.expect("it ends at the same step", lambda: play.simulation.outcome().steps == 4)
 
 
-@scenario(workers=2, steps=9, coordinators=1, stop_at=Step(3), stop_place=PlaceId("w0"), stop_outside=True)
+@scenario(workers=2, steps=9, coordinators=1, stop_at=Step(3), stop_slot=SlotId("w0"), stop_outside=True)
 def who_has_not_heard_where_training_ends_ends_there_too(play: Play) -> None:
     """A calls run.stop() after a step, B is in the next one, and only A hears that training ends with that."""
     mended = play.later(0.3, play.mend_ways(("c0", "w1")))
     play.when(play.applies("w1.1", 3), play.cut_ways(("c0", "w1")))
-    play.when(lambda: play.document.end_at is not None and play.applied("w1.1") == 4, play.reached, mended)
+    play.when(lambda: play.cluster_state.end_at is not None and play.applied("w1.1") == 4, play.reached, mended)
     play.expect("both end with the step after the stop", lambda: play.simulation.outcome().steps == 5)
 
 
-@scenario(slow={PlaceId("w1"): 10.0}, workers=2, steps=24, shards=5, pass_s=0.1, outer_s=0.02, start_up_s=0.05)
+@scenario(slow={SlotId("w1"): 10.0}, workers=2, steps=24, shards=5, pass_s=0.1, outer_s=0.02, start_up_s=0.05)
 def strategy_state_arrives_too_late_for_a_hello(play: Play) -> None:
     """B is slow, and gives A the state of some shards. It dies just then, and A's hello does not say yet that they are
     here. So they count as lost, and stay lost when the next life of B joins in the same step."""

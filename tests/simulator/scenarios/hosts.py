@@ -9,7 +9,7 @@ _hosts = partial(scenario, workers=2, agents={"a": 1, "b": 1, "c": 1}, coordinat
 
 
 def _filled_by(play: Play, place: str) -> str:
-    return next((str(a.agent) for a in play.document.assignments if a.place == place), "")
+    return next((str(a.agent) for a in play.cluster_state.assignments if a.place == place), "")
 
 
 def _lose(play: Play, place: str, back_s: float) -> str:
@@ -40,7 +40,7 @@ def a_life_that_nobody_has_heard_of_is_not_started_again(play: Play) -> None:
     lost: list[str] = []
 
     def life() -> int:
-        return next((a.life for a in play.document.assignments if a.place == "w1"), 0)
+        return next((a.life for a in play.cluster_state.assignments if a.place == "w1"), 0)
 
     def strike() -> None:  # it hears of its assignment, but is not heard any more
         lost.append(_filled_by(play, "w1"))

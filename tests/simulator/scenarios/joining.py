@@ -3,7 +3,7 @@
 from functools import partial
 
 from orch_core.contracts.cluster_state import Cause
-from orch_core.contracts.ids import PlaceId
+from orch_core.contracts.ids import SlotId
 from orch_core.contracts.status import Phase
 from orch_core.protocol.worker.member import EVICTED
 from tests.simulator.follow import Feeds
@@ -12,9 +12,9 @@ from tests.simulator.play import Action, Condition, Play, scenario
 _follows = partial(scenario, steps=60, pass_s=0.005, outer_s=0.001, follow=True)
 
 
-def _had(play: Play, follower: str) -> int:
+def _had(play: Play, joiner: str) -> int:
     """It has everything up to this step."""
-    had = play.worker(follower).following.follower.had if play.living(follower) else None
+    had = play.worker(joiner).following.follower.had if play.living(joiner) else None
     return -2 if had is None else had
 
 
@@ -22,27 +22,27 @@ def _is_level(play: Play, name: str) -> Condition:
     return lambda: play.living(name) and play.worker(name).script.steps.level
 
 
-def _is_behind(play: Play, follower: str, member: str, by: int = 2) -> Condition:
+def _is_behind(play: Play, joiner: str, member: str, by: int = 2) -> Condition:
     """By two steps: too far for a member."""
-    return lambda: _had(play, follower) >= -1 and play.applied(member) >= _had(play, follower) + by
+    return lambda: _had(play, joiner) >= -1 and play.applied(member) >= _had(play, joiner) + by
 
 
-def _feeder(play: Play, follower: str) -> str:
-    return str(play.worker(follower).following.follower.feeder)
+def _feeder(play: Play, joiner: str) -> str:
+    return str(play.worker(joiner).following.follower.feeder)
 
 
-def _kill_feeder(play: Play, follower: str) -> Action:
-    return lambda: play.kill(_feeder(play, follower))()
+def _kill_feeder(play: Play, joiner: str) -> Action:
+    return lambda: play.kill(_feeder(play, joiner))()
 
 
-def _feeds(play: Play, follower: str) -> Feeds:
-    return play.worker(_feeder(play, follower)).feeds
+def _feeds(play: Play, joiner: str) -> Feeds:
+    return play.worker(_feeder(play, joiner)).feeds
 
 
-def _comes_with_its_state(play: Play, follower: str) -> None:
+def _comes_with_its_state(play: Play, joiner: str) -> None:
     def did() -> bool:
-        joined = any(follower in plan.view.workers for plan in play.plans())
-        return joined and play.worker(follower).exit_code == 0 and follower not in play.without_state()
+        joined = any(joiner in plan.view.workers for plan in play.plans())
+        return joined and play.worker(joiner).exit_code == 0 and joiner not in play.without_state()
 
     play.expect("it comes with its state, and is not sent away", did)
 
@@ -199,7 +199,7 @@ def a_link_that_flaps_does_not_make_views_flap(play: Play) -> None:
 def a_follower_has_a_step_that_the_others_make_anew(play: Play) -> None:
     """Its feeder dies with strategy state, and only the follower has the results of the step that the feeder has just
     applied. The others' sum of that step has other bits, so the follower must not go on from there."""
-    play.simulation.swarm.slow[PlaceId("w2")] = 10.0  # its rehearsal: the others go on meanwhile
+    play.simulation.swarm.slow[SlotId("w2")] = 10.0  # its rehearsal: the others go on meanwhile
     feeder, other = "w0.1", "w1.1"
 
     def had() -> int:

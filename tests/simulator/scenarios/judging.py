@@ -3,7 +3,7 @@
 from functools import partial
 
 from orch_core.contracts.cluster_state import Cause
-from orch_core.contracts.ids import PlaceId
+from orch_core.contracts.ids import SlotId
 from tests.simulator.play import LONG_S, Play, scenario
 
 
@@ -37,7 +37,9 @@ def two_lives_of_a_place_are_never_in_one_view(play: Play) -> None:
         return without.cause is Cause.DEATH
 
     play.when(play.applies("w0.1", 0), play.ask_to_leave("w2.1"))  # so that a seat is free
-    play.when(lambda: len(play.view()) == play.document.formed == 2, play.cut_ways(("agent", "c0")), play.kill("w1.1"))
+    play.when(
+        lambda: len(play.view()) == play.cluster_state.formed == 2, play.cut_ways(("agent", "c0")), play.kill("w1.1")
+    )
     play.when(play.lives("w2.2"), play.stop("w2.2"))  # ... and stays free
     play.after(3.0, play.thaw("w2.2"))
     play.when(play.joins("w1.2"), play.reached)
@@ -151,7 +153,7 @@ def who_hangs_is_replaced(play: Play) -> None:
     play.expect("it is replaced before it counts as silent, and nobody else is touched", is_replaced_soon)
 
 
-@scenario(workers=2, shards=6, steps=40, slow={PlaceId("w1"): 8.0})
+@scenario(workers=2, shards=6, steps=40, slow={SlotId("w1"): 8.0})
 def a_slow_worker_carries_less(play: Play) -> None:
     """All members compute the same deals, from the costs that they have sent each other."""
 

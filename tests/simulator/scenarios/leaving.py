@@ -3,7 +3,7 @@
 from functools import partial
 
 from orch_core.contracts.cluster_state import Cause
-from orch_core.contracts.ids import Made, PlaceId, Step
+from orch_core.contracts.ids import GlobalStep, SlotId, Step
 from tests.simulator.play import Action, Play, scenario
 
 
@@ -79,7 +79,7 @@ def scaled_up_and_down_while_it_trains(play: Play) -> None:
     def calm() -> bool:
         causes = {v.cause for v in play.checks.views.values()}
         quiet = causes == {Cause.START, Cause.JOIN, Cause.LEAVE}
-        return quiet and play.document.restarts == 0 and len(play.view()) == 3
+        return quiet and play.cluster_state.restarts == 0 and len(play.view()) == 3
 
     play.expect("leaving is no failure", calm)
 
@@ -117,7 +117,7 @@ def a_drained_place_stays_empty(play: Play) -> None:
     def as_asked() -> bool:
         seen = set(play.simulation.workers)
         ended = all(play.worker(w).exit_code == 0 for w in ("w0.1", "w1.1"))
-        return seen == {"w0.1", "w1.1", "w2.1", "w0.2"} and ended and play.document.restarts == 0
+        return seen == {"w0.1", "w1.1", "w2.1", "w0.2"} and ended and play.cluster_state.restarts == 0
 
     play.expect("a drained worker exits with 0, and only a replaced one is started again", as_asked)
 
@@ -139,11 +139,11 @@ def all_cut_their_batches_anew_at_one_step(play: Play) -> None:
 _stops_outside = partial(scenario, workers=2, steps=24, pass_s=0.02, outer_s=0.02, stop_outside=True)
 
 
-@_stops_outside(shards=5, slow={PlaceId("w1"): 10.0}, stop_at=Step(2), stop_place=PlaceId("w1"))
+@_stops_outside(shards=5, slow={SlotId("w1"): 10.0}, stop_at=Step(2), stop_slot=SlotId("w1"))
 def one_stops_where_strategy_state_changes_hands(play: Play) -> None:
     """Only B calls run.stop(). It is slow, so the step before has given some of its shards to A. A wants the next step,
     and waits for their state from B, which waits to learn whether A goes on."""
-    play.when(lambda: play.living("w0.1") and play.worker("w0.1").script.steps.dealt_anew, play.reached)
+    play.when(lambda: play.living("w0.1") and play.worker("w0.1").script.steps.reassigned, play.reached)
 
 
 @scenario(workers=3, shards=6, steps=60, pass_s=0.02, outer_s=0.01, start_up_s=0.1)
@@ -164,7 +164,7 @@ def who_leaves_hands_strategy_state_over(play: Play) -> None:
     play.expect("only the dead one's state is lost", lambda: len(lost) == sum(bool(p.lost) for p in play.plans()))
 
 
-@_stops_outside(owners=1, stop_place=PlaceId("w0"))
+@_stops_outside(owners=1, stop_slot=SlotId("w0"))
 def one_stops_where_optimizer_state_changes_hands(play: Play) -> None:
     """The same with an owner that is drained: it calls run.stop() after the very step before which its state moves."""
 
@@ -180,15 +180,13 @@ def one_stops_where_optimizer_state_changes_hands(play: Play) -> None:
     play.when(lambda: play.living("w0.1") and play.worker("w0.1").script.stops is not None, play.reached)
 
 
-@_stops_outside(
-    steps=60, pass_s=0.01, outer_s=0.005, start_up_s=0.1, follow=True, commit_s=0.1, stop_place=PlaceId("w1")
-)
+@_stops_outside(steps=60, pass_s=0.01, outer_s=0.005, start_up_s=0.1, follow=True, commit_s=0.1, stop_slot=SlotId("w1"))
 def who_follows_calls_run_stop_long_after_the_members(play: Play) -> None:
     """Only B would stop, and dies before that. Its next life does so while it follows, and is admitted just then, which
     takes a while. Training must not end with a step that all have left behind."""
 
     def stops_soon() -> None:
-        play.simulation.swarm.stop_at = Made(play.applied("w1.2") + 1)
+        play.simulation.swarm.stop_at = GlobalStep(play.applied("w1.2") + 1)
 
     play.when(play.applies("w1.1", 3), play.kill("w1.1"))
     play.when(lambda: play.applied("w1.2") > 3, stops_soon)

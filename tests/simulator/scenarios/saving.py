@@ -3,7 +3,7 @@
 from dataclasses import replace
 from functools import partial
 
-from orch_core.contracts.cursor import Cut
+from orch_core.contracts.cursor import Resharding
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.status import Phase
 from tests.simulator.bits import Snapshot
@@ -119,7 +119,7 @@ def after_a_power_cut_the_store_does_not_answer(play: Play) -> None:
     """No answer does not mean that there are no checkpoints. The job must not begin anew, and delete them."""
     store = play.simulation.stores.setdefault(1, Store())
     play.when(play.has_saved(more_than=1), lambda: setattr(store, "answers", False), play.power_cut)
-    play.when(lambda: play.document.failure is not None, play.reached)
+    play.when(lambda: play.cluster_state.failure is not None, play.reached)
     play.never_begins_anew()
 
 
@@ -132,7 +132,7 @@ def the_host_with_the_newest_checkpoint_is_back_last(play: Play) -> None:
     play.when(play.has_saved(more_than=4), play.power_cut)
     play.when(play.lives("w0.2"), play.stop("w0.2"), play.later(20.0, play.thaw("w0.2")))
     play.when(play.planned(lambda plan: "w0.2" in plan.view.workers), play.reached)
-    play.expect("it goes on from A's", lambda: play.document.lost_steps < 15)
+    play.expect("it goes on from A's", lambda: play.cluster_state.lost_steps < 15)
 
 
 @_saves_often(workers=3, steps=150, pass_s=0.005, start_up_s=0.1, follow=True, save_every_s=0.05, write_s=0.03)
@@ -161,7 +161,7 @@ def a_link_breaks_before_the_next_lives_have_begun(play: Play) -> None:
     play.when(leader_knows_of_more, play.power_cut)
     play.when(has_greeted, *[play.later(ms / 1000, play.reset("w0", "w1")) for ms in range(4)])
     play.when(play.planned(lambda plan: plan.view.number > 2 and not plan.view.fresh), play.reached)
-    play.expect("what is computed again is counted", lambda: play.document.lost_steps >= 3)
+    play.expect("what is computed again is counted", lambda: play.cluster_state.lost_steps >= 3)
 
 
 @_saves_often(steps=80)
@@ -179,7 +179,9 @@ def the_only_one_that_has_read_the_checkpoint_dies(play: Play) -> None:
     """A job is resumed on two hosts, of which one has a checkpoint. Its worker dies before it has given the state to
     the other one, which must not begin anew."""
     simulation, shards = play.simulation, play.simulation.swarm.shards
-    state = Snapshot(simulation.bits.undisturbed(10), None, "", Cut(0, shards), stateful=True, losses=frozenset())
+    state = Snapshot(
+        simulation.bits.undisturbed(10), None, "", Resharding(0, shards), stateful=True, losses=frozenset()
+    )
     simulation.spec = replace(simulation.spec, resume=("0010-1",))
     simulation.stores[1] = Store({"0010-1": (Step(10), state, tuple(Shard(shard) for shard in range(shards)))})
     play.when(play.are_in_view("w0.1", "w1.1"), play.kill("w0.1"))
@@ -386,7 +388,7 @@ def all_owners_are_told_to_end(play: Play) -> None:
 def the_only_agent_is_told_to_end(play: Play) -> None:
     """SIGTERM to `orch run`: the job ends after its step, and has saved the state."""
     play.when(play.applies("w0.1", 10), play.simulation.agents[0].sigterm)
-    play.when(lambda: play.document.stop == "interrupted", play.reached)
+    play.when(lambda: play.cluster_state.stop == "interrupted", play.reached)
 
 
 @_saves_at_the_end(shards=32, pass_s=0.5, save_every_s=600.0, grace_s=6.0)

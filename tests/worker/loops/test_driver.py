@@ -79,7 +79,7 @@ def test_a_position_is_whole(reference):
     job = Job(["w0.1", "w1.1"])
     job.finish()
     for worker in job.workers.values():
-        position = worker.handover.read().position
+        position = worker.bridge.read().position
         assert position == Position(
             Step(STEPS - 1), shard_state=position.shard_state, cost=position.cost, shards=SHARDS, ended_in=1
         )

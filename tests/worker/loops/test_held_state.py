@@ -17,8 +17,8 @@ from orch_core.protocol.worker.member import make_plan
 from orch_core.protocol.worker.stepper import Instructions
 from orch_core.worker.run import Run
 from orch_core.worker.session import Session
-from orch_core.worker.settings import Setting
-from orch_core.worker.view.thread_bridge import Handover
+from orch_core.worker.settings import WorkerSettings
+from orch_core.worker.view.thread_bridge import ControlBridge
 from tests.worker.loops.threaded_job import (
     BATCH,
     EPOCHS,
@@ -158,19 +158,19 @@ def test_a_restart_does_not_begin_from_what_a_joiner_got_from_a_donor_that_died_
         return View(ViewNumber(number), members, cause, "a test's", Step(0 if fresh else 4), 0.0, fresh=fresh)
 
     def restart():
-        position = handover.close()
+        position = bridge.close()
         assert position == Position(shards=SHARDS)
-        handover.offer(make_plan(view(3, Cause.RESTART, joiner), joiner, {joiner: position}, SHARDS))
+        bridge.offer(make_plan(view(3, Cause.RESTART, joiner), joiner, {joiner: position}, SHARDS))
 
     alone(happened=donate)
     donor, joiner = WorkerId("w0.1"), WorkerId("w1.1")
-    handover = Handover(SHARDS)
-    handover.wake = lambda: handover.end() if handover.read().told.done is not None else None
-    handover.hear(Instructions(), job_runs=True)
+    bridge = ControlBridge(SHARDS)
+    bridge.wake = lambda: bridge.end() if bridge.read().told.done is not None else None
+    bridge.hear(Instructions(), job_runs=True)
     positions = {donor: Position(applied=Step(3)), joiner: Position()}
     plan = make_plan(view(2, Cause.JOIN, donor, joiner), joiner, positions, SHARDS)
-    handover.offer(plan, DyingDonor(halves, restart))
-    session = Session(Setting(JobSpec(JobName("test"), seed=7, shards=SHARDS), joiner), handover)
+    bridge.offer(plan, DyingDonor(halves, restart))
+    session = Session(WorkerSettings(JobSpec(JobName("test"), seed=7, shards=SHARDS), joiner), bridge)
     assert script(Run(session)) == reference[1]
     same([session.steps.finished()], reference)
 

@@ -26,11 +26,11 @@ from orch_core.protocol.worker.member import FORMING_DEADLINE_S, make_plan, stan
 from orch_core.protocol.worker.stepper import Instructions
 from orch_core.worker.run import Run
 from orch_core.worker.session import Session
-from orch_core.worker.settings import Setting
-from orch_core.worker.standalone import handover_alone
+from orch_core.worker.settings import WorkerSettings
+from orch_core.worker.standalone import standalone_bridge
 from orch_core.worker.view.peers import Listener, Peers
 from orch_core.worker.view.state_receiver import Following
-from orch_core.worker.view.thread_bridge import Ended, Handover
+from orch_core.worker.view.thread_bridge import ControlBridge, Ended
 
 HANG_S = 120.0
 SHARDS, EPOCHS, BATCH, SAMPLES = 5, 3, 10, 40
@@ -82,17 +82,17 @@ class Worker(threading.Thread):
         super().__init__(name=name, daemon=True)
         self.id = WorkerId(name)
         self.job = job
-        self.handover = Handover(SHARDS, job.look.set)
+        self.bridge = ControlBridge(SHARDS, job.look.set)
         restore = () if late else job.spec.resume
-        self.handover.hear(Instructions(restore=restore), job_runs=late or bool(job.spec.resume), awaits=True)
-        self.handover.leave = self.give_way
-        self.session = Session(Setting(job.spec, self.id, started_at=job.started_at), self.handover)
+        self.bridge.hear(Instructions(restore=restore), job_runs=late or bool(job.spec.resume), awaits=True)
+        self.bridge.leave = self.give_way
+        self.session = Session(WorkerSettings(job.spec, self.id, started_at=job.started_at), self.bridge)
         if job.strategy is not None:
             job.use_strategy(self.session)
         self.dead = False
         self.reluctant = False  # never taken in
         self.following = None
-        self.address = job.door.open(self.handover.feeds) if job.door is not None else ""
+        self.address = job.door.open(self.bridge.feeds) if job.door is not None else ""
         self.history = None
         self.error = None
 
@@ -197,7 +197,7 @@ class Job:
                 return
             self.add(name, late=True)
             joiner = self.workers[WorkerId(name)]
-            joiner.following = Following(joiner.id, "token", self.to_follow, joiner.handover, self.look.set)
+            joiner.following = Following(joiner.id, "token", self.to_follow, joiner.bridge, self.look.set)
             joiner.following.start()
 
     def to_follow(self):
@@ -216,8 +216,8 @@ class Job:
         with self._lock:
             victim = self.workers[WorkerId(name)]
             victim.dead = True
-            victim.handover.close()
-            victim.handover.end()
+            victim.bridge.close()
+            victim.bridge.end()
             if victim.following is not None:
                 victim.following.stop()
         if self.door is not None:
@@ -242,11 +242,11 @@ class Job:
                 alive = [worker for worker in alive if worker.id != but]
                 for late in alive:
                     is_lost = late.following is not None and late.following.follower.lost
-                    if is_lost and late.handover.read().told.done is None:
+                    if is_lost and late.bridge.read().told.done is None:
                         self.kill(late.id)  # it gives way, as its keeper would have it
                 self._part()
                 alive = [worker for worker in alive if not worker.dead]
-                told = [worker.handover.read().told for worker in alive]
+                told = [worker.bridge.read().told for worker in alive]
                 done = [news.done for news in told]
                 if self.view and all(d for w, d in zip(alive, done, strict=True) if w.id in self.view or w.reluctant):
                     done = [d for d in done if d]  # a follower may have been behind when the members ended
@@ -255,17 +255,17 @@ class Job:
                     w
                     for w, news in zip(alive, told, strict=True)
                     if news.announcement is not None and not w.reluctant
-                    if w.following is None or w.handover.read().level
+                    if w.following is None or w.bridge.read().level
                 ]
-                lost = [worker.handover.take_lost() for worker in alive]
+                lost = [worker.bridge.take_lost() for worker in alive]
                 wanted = tuple(sorted((w.id for w in ready), key=lambda w: (w not in self.view, w)))
                 if self.spec.resume and not self.view:
-                    ready = [w for w in ready if w.handover.read().position.applied is not None]
+                    ready = [w for w in ready if w.bridge.read().position.applied is not None]
                 first = not self.view and len(ready) < self.spec.workers
                 if not first and (wanted != self.view or any(lost)):
                     self._deal(wanted)
         for worker in self.alive():
-            worker.handover.end()
+            worker.bridge.end()
         for worker in self.workers.values():
             if worker.following is not None:
                 worker.following.stop()
@@ -274,7 +274,7 @@ class Job:
 
     def _part(self):
         """As the leader does: one of two members that are at different places may have to go."""
-        said = {w: self.workers[w].handover.read().told for w in self.view if not self.workers[w].dead}
+        said = {w: self.workers[w].bridge.read().told for w in self.view if not self.workers[w].dead}
         for one, told in said.items():
             if told.astray in said:
                 statuses = [
@@ -298,12 +298,12 @@ class Job:
             origin=members if fresh else (),
         )
         followers = [w for w in members if self.workers[w].following is not None and w not in self.view]
-        positions = {w: self.workers[w].handover.close() for w in members if w not in followers}
+        positions = {w: self.workers[w].bridge.close() for w in members if w not in followers}
         for w in followers:  # as Member does: it freezes once it is near enough, or gives way
-            handover, deadline = self.workers[w].handover, time.monotonic() + FORMING_DEADLINE_S
-            while stand({**positions, w: handover.read().position}).overtaken and time.monotonic() < deadline:
+            bridge, deadline = self.workers[w].bridge, time.monotonic() + FORMING_DEADLINE_S
+            while stand({**positions, w: bridge.read().position}).overtaken and time.monotonic() < deadline:
                 time.sleep(0.001)
-            said = handover.close()
+            said = bridge.close()
             self.workers[w].following.stop()
             if stand({**positions, w: said}).overtaken:
                 self.kill(w)
@@ -324,15 +324,15 @@ class Job:
                 for peer, other in enumerate(members)
                 if other != worker
             }
-            self.workers[worker].handover.offer(plan, Group(me, links) if links else None)
+            self.workers[worker].bridge.offer(plan, Group(me, links) if links else None)
         self.view = members
         self.steps_of_views.append(plan.step)
         self._dealt.notify_all()
 
 
 def alone(strategy=None, script=script, happened=lambda what, run: None, **spec):
-    setting = Setting(JobSpec(JobName("test"), seed=7, shards=SHARDS, **spec))
-    session = Session(setting, handover_alone(setting))
+    setting = WorkerSettings(JobSpec(JobName("test"), seed=7, shards=SHARDS, **spec))
+    session = Session(setting, standalone_bridge(setting))
     if strategy is not None:
         Job.use_strategy(type("Fake", (), {"strategy": strategy})(), session)
     history = script(Run(session), happened)
@@ -360,7 +360,7 @@ def same(done, reference):
 
 def is_asked(worker):
     """A follower has dialled it."""
-    return bool(worker.handover.feeds._feeds)
+    return bool(worker.bridge.feeds._feeds)
 
 
 def wait_until(truth):
@@ -379,10 +379,10 @@ def joins(name, *, reluctant=False, kills=None, at=()):
             job.follow(name)
             job.workers[WorkerId(name)].reluctant = reluctant
         if where == "pass" and run.step == 4 and first:
-            wait_until(lambda: late.handover.read().follows or any(is_asked(w) for w in job.alive()))
+            wait_until(lambda: late.bridge.read().follows or any(is_asked(w) for w in job.alive()))
         if (run.step, where) == at and first and not job.workers[WorkerId(kills)].dead:
             job.kill(kills)
         if where == "outer" and run.step == 6 and first and not kills:
-            wait_until(lambda: late.handover.read().follows)
+            wait_until(lambda: late.bridge.read().follows)
 
     return happened

@@ -16,13 +16,13 @@ from tests.worker.streams.sources import Augmented, Numbers, Unrepeatable, Whole
 __all__ = ["door", "strategy"]  # fixtures
 
 
-def batches_of(run, dataset, size, *, epochs=1, trips=1, skips=(), **options):
+def batches_of(run, dataset, size, *, epochs=1, iterations=1, skips=(), **options):
     """The samples of each step."""
     run.prepare(torch.nn.Linear(1, 1))
     found = []
     for _ in run.epochs(epochs) if isinstance(epochs, int) else run.epochs(**epochs):
         for batch in run.batches(dataset, size, **options):
-            for _ in range(0 if batch.number in skips else trips):
+            for _ in range(0 if batch.number in skips else iterations):
                 found.append(sorted(number for data in batch for number in data.tolist()))
                 assert batch.size == len(found[-1])
     return found
@@ -129,7 +129,7 @@ def test_a_job_may_begin_in_the_middle_and_skip_batches(alone):
 
 @pytest.mark.parametrize("processes", [0, 1])
 def test_a_second_trip_has_the_same_samples_also_with_other_shards(alone, processes):
-    found = batches_of(alone(shards=3, cuts=((3, 2), (7, 5))), Numbers(77), 10, trips=2, num_workers=processes)
+    found = batches_of(alone(shards=3, cuts=((3, 2), (7, 5))), Numbers(77), 10, iterations=2, num_workers=processes)
     assert found[::2] == found[1::2]
     assert sorted(number for batch in found[::2] for number in batch) == list(range(77))
 

@@ -15,10 +15,10 @@ from orch_core.dataplane.wire.group import Blob
 from orch_core.dataplane.wire.tcp import Kind
 from orch_core.protocol.worker.member import EVICTED
 from orch_core.protocol.worker.stepper import EnterView, Give, Open, Take
-from orch_core.worker.settings import Setting
-from orch_core.worker.view.control_thread import Keeper, steps_per_s
+from orch_core.worker.settings import WorkerSettings
+from orch_core.worker.view.control_thread import ControlThread, steps_per_s
 from orch_core.worker.view.recovery_clock import RecoveryClock
-from orch_core.worker.view.thread_bridge import Announcement, Handover
+from orch_core.worker.view.thread_bridge import Announcement, ControlBridge
 from tests.support.control import ControlPlane, until
 
 HANG_S = 60.0
@@ -28,11 +28,13 @@ class Member:
     """A worker whose script does nothing but hold State(0)."""
 
     def __init__(self, plane, worker, *, fingerprint="same", model=()):
-        setting = Setting(plane.job.spec, WorkerId(worker), coordinators=tuple(plane.addresses), token=plane.token)
+        setting = WorkerSettings(
+            plane.job.spec, WorkerId(worker), coordinators=tuple(plane.addresses), token=plane.token
+        )
         self.worker = worker
         self.left = []
-        self.handover = Handover(plane.job.spec.shards)
-        self.keeper = Keeper(setting, self.handover, lambda code, reason: self.left.append((code, reason)))
+        self.bridge = ControlBridge(plane.job.spec.shards)
+        self.keeper = ControlThread(setting, self.bridge, lambda code, reason: self.left.append((code, reason)))
         self.offers = []
         self.ended = threading.Event()
         self.announcement = Announcement(fingerprint, model, None)
@@ -41,22 +43,22 @@ class Member:
     def start(self):
         self.keeper.start()
         self._script.start()
-        self.handover.tell_now(announcement=self.announcement)
+        self.bridge.tell_now(announcement=self.announcement)
 
     def _run(self):
         with contextlib.suppress(Exception):
             while True:
-                match self.handover.next():
+                match self.bridge.next():
                     case EnterView() as entered:
                         self.offers.append(entered)
                     case Give():
-                        with self.handover as stepper:
+                        with self.bridge as stepper:
                             stepper.given()
                     case Take(step):
-                        with self.handover as stepper:
+                        with self.bridge as stepper:
                             stepper.take(step, stateful=False, over="")
                     case Open():
-                        with self.handover as stepper:
+                        with self.bridge as stepper:
                             stepper.leave_loops("steps")  # from here on it serves its state
         self.ended.set()
 
@@ -69,8 +71,8 @@ class Member:
 
     def stop(self):
         self.keeper.close()
-        self.handover.end()
-        self.handover.close()
+        self.bridge.end()
+        self.bridge.close()
         for offer in self.offers:
             if offer.links is not None:
                 offer.links.close()
@@ -146,7 +148,7 @@ def test_a_script_that_met_the_broken_link_first_has_closed_the_others_and_tells
 
             def loses():  # in the keeper's own thread, so that it has seen nothing
                 first.offer.links.close()
-                first.handover.lose(first.offer.plan.view.number, 2, quiet=frozenset({1}))
+                first.bridge.lose(first.offer.plan.view.number, 2, quiet=frozenset({1}))
 
             first.keeper._loop.call_soon_threadsafe(loses)
             await until(lambda: silent.left or first.left, HANG_S)
@@ -210,12 +212,12 @@ def test_a_worker_that_comes_when_the_job_runs_hears_so_and_is_taken_in():
         async with job("w0.1", "w1.1", min_workers=2) as (plane, members):  # w0.1 alone does not go on: no one follows
             await until(lambda: all(len(m.members()) == 2 for m in members), HANG_S)
             await asyncio.to_thread(members[1].stop)
-            members[0].handover.tell_now(paused=True)
+            members[0].bridge.tell_now(paused=True)
             late = Member(plane, "w1.2")
             late.keeper.start()
-            assert await asyncio.to_thread(late.handover.job_runs)
+            assert await asyncio.to_thread(late.bridge.job_runs)
             late._script.start()
-            late.handover.tell_now(announcement=late.announcement)
+            late.bridge.tell_now(announcement=late.announcement)
             try:
                 await until(lambda: late.members() == members[0].members() == ("w0.1", "w1.2"), HANG_S)
                 assert late.offer.plan.without_state == ("w1.2",)
@@ -230,7 +232,7 @@ def test_a_worker_that_comes_after_the_end_makes_room_as_one_that_was_left_out()
     async def scenario():
         async with job("w0.1") as (plane, (member,)):
             await until(lambda: bool(member.members()), HANG_S)
-            member.handover.tell_now(done=Finished(0, "digest", "weights", {}, Training(1, 8, 8)))
+            member.bridge.tell_now(done=Finished(0, "digest", "weights", {}, Training(1, 8, 8)))
             assert await asyncio.to_thread(member.ended.wait, HANG_S)  # the end is committed
             late = Member(plane, "w1.1")
             late.keeper.start()
@@ -240,7 +242,7 @@ def test_a_worker_that_comes_after_the_end_makes_room_as_one_that_was_left_out()
                 assert member.left == []
             finally:
                 late.keeper.close()
-                late.handover.end()
+                late.bridge.end()
 
     asyncio.run(scenario())
 

@@ -18,7 +18,7 @@ from orch_core.protocol.worker.stepper import ApplyBeside, Open, Pass, TakeBesid
 from orch_core.worker.view import thread_bridge as module
 from orch_core.worker.view.peers import _LENGTH, Greeting
 from orch_core.worker.view.state_receiver import Following
-from orch_core.worker.view.thread_bridge import Handover
+from orch_core.worker.view.thread_bridge import ControlBridge
 from tests.worker.view.test_feeds import snapshot
 
 HANG_S = 20.0
@@ -85,7 +85,7 @@ def follow():
     started = []
 
     def make(view):
-        following = Following(WorkerId("w9.1"), "token", lambda: [m.row for m in view], Handover(4), lambda: None)
+        following = Following(WorkerId("w9.1"), "token", lambda: [m.row for m in view], ControlBridge(4), lambda: None)
         started.append(following)
         following.start()
         return following
@@ -103,39 +103,39 @@ def until(truth):
         time.sleep(0.001)
 
 
-def install(handover, step):
+def install(bridge, step):
     """The script takes the state that has arrived."""
-    assert isinstance(handover.next(), TakeBeside)
-    with handover as stepper:
+    assert isinstance(bridge.next(), TakeBeside)
+    with bridge as stepper:
         stepper.go_on_from(Step(step), stateful=False, over="")
 
 
-def apply(handover, step):
+def apply(bridge, step):
     """... and the results of a step."""
-    task = handover.next()
+    task = bridge.next()
     assert isinstance(task, Open)
     assert task.step == step
-    with handover as stepper:
+    with bridge as stepper:
         stepper.enter()
-    task = handover.next()
+    task = bridge.next()
     if isinstance(task, Pass):
-        task = handover.next()
+        task = bridge.next()
     assert isinstance(task, ApplyBeside)
-    with handover as stepper:
+    with bridge as stepper:
         stepper.apply_beside(Step(step), (), stop=False, now=time.monotonic())
         stepper.begin()
 
 
 def test_a_state_and_the_results_behind_it_reach_the_script_in_order(members, follow):
-    handover = follow(members)._handover
+    bridge = follow(members)._bridge
     assert members[1].asked() is None
     members[1].send_state(5)
     for step in (5, 6):
         members[1].send_results(step)
-    install(handover, 5)
-    apply(handover, 5)
-    apply(handover, 6)
-    assert handover.read().position.applied == 6
+    install(bridge, 5)
+    apply(bridge, 5)
+    apply(bridge, 6)
+    assert bridge.read().position.applied == 6
 
 
 def test_when_its_feeder_goes_before_the_state_is_whole_it_begins_anew_elsewhere(members, follow):
@@ -151,7 +151,7 @@ def test_when_its_feeder_goes_later_it_asks_another_for_what_is_missing_and_take
     members[1].send_state(5)
     members[1].send_results(5)
     until(lambda: following.follower.had == 5)
-    install(following._handover, 5)
+    install(following._bridge, 5)
     members[1].hang_up()
     assert members[0].asked() == 5
     for step in (5, 6):
@@ -185,7 +185,7 @@ def test_who_stops_while_it_dials_leaves_no_connection(members):
         started[0].stop()
         return [members[0].row]
 
-    started.append(Following(WorkerId("w9.1"), "token", stops_in_between, Handover(4), lambda: None))
+    started.append(Following(WorkerId("w9.1"), "token", stops_in_between, ControlBridge(4), lambda: None))
     started[0].start()
     started[0]._thread.join(HANG_S)
     assert not started[0]._thread.is_alive()
@@ -194,20 +194,20 @@ def test_who_stops_while_it_dials_leaves_no_connection(members):
 
 def test_it_is_not_level_while_more_arrives(members, follow):
     """All members would wait for the rest of it."""
-    handover = follow(members[:1])._handover
+    bridge = follow(members[:1])._bridge
     members[0].asked()
     members[0].send_state(5)
     members[0].send_results(5)
     left = members[0].send_results(6, but=1)
-    until(lambda: handover._stepper._expected == 6)
-    install(handover, 5)
-    apply(handover, 5)
-    with handover as stepper:
+    until(lambda: bridge._stepper._expected == 6)
+    install(bridge, 5)
+    apply(bridge, 5)
+    with bridge as stepper:
         stepper.next(time.monotonic())
         assert not stepper.level
     members[0].send(left)
-    apply(handover, 6)
-    with handover as stepper:
+    apply(bridge, 6)
+    with bridge as stepper:
         stepper.next(time.monotonic())
         assert stepper.level
 
@@ -219,18 +219,18 @@ def test_who_is_told_that_it_cannot_keep_up_joins_without_a_state(members, follo
     following._thread.join(HANG_S)
     assert not following.follower.needs_feeding(level=False)
     assert not following.follower.lost
-    assert following._handover.read().position.applied is None
+    assert following._bridge.read().position.applied is None
 
 
 def test_a_script_that_takes_nothing_for_long_does_not_fill_the_memory(members, follow, monkeypatch):
     monkeypatch.setattr(module, "ARRIVED_BYTES", 20)  # one step's results have 12
-    handover = follow(members[:1])._handover
+    bridge = follow(members[:1])._bridge
     members[0].asked()
     members[0].send_state(5)
     for step in range(5, 9):
         members[0].send_results(step)
-    until(lambda: handover._stepper._expected == 7)
-    assert handover.read().position.applied == 6, "step 7 waits outside"
-    install(handover, 5)
+    until(lambda: bridge._stepper._expected == 7)
+    assert bridge.read().position.applied == 6, "step 7 waits outside"
+    install(bridge, 5)
     for step in range(5, 9):
-        apply(handover, step)
+        apply(bridge, step)

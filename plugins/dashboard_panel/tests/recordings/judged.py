@@ -16,7 +16,7 @@ from orch_dashboard_panel.names import Kind, Metric
 from orch_dashboard_panel.rings import Floats
 from orch_dashboard_panel.store import Store
 from recordings import stored
-from recordings.made import GIB, SHARES, Death, Made
+from recordings.made import GIB, SHARES, Death, GlobalStep
 
 HERE = Path(__file__).parent
 Why: TypeAlias = Mapping[str, str]
@@ -39,7 +39,7 @@ def recorded(name: str, about: str, says: Why | None = None, may: Why | None = N
 
 
 def made(name: str, about: str, says: Why | None = None, may: Why | None = None, **how: Any) -> Judged:
-    return Judged(name, about, lambda: Made(**how).store, says or {}, may or {})
+    return Judged(name, about, lambda: GlobalStep(**how).store, says or {}, may or {})
 
 
 def after(at_s: float, before: float, then: float) -> Callable[[Floats], Floats]:

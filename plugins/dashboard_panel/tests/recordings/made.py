@@ -37,7 +37,7 @@ class Death:
 
 
 @dataclass
-class Made:
+class GlobalStep:
     minutes: float = 30
     workers: int = 3
     per_host: int = 8

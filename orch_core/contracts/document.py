@@ -1,0 +1,7 @@
+"""Former names of :mod:`orch_core.contracts.cluster_state`, for programs that were written against them."""
+
+from orch_core.contracts.cluster_state import *  # noqa: F403
+from orch_core.contracts.cluster_state import ClusterState, Slot
+
+Document = ClusterState
+Place = Slot
