@@ -1,9 +1,8 @@
-"""Find, check, load and call plugins.
+"""Discovery, validation, loading and calling of plugins.
 
 pluggy's own loader imports every installed plugin and silently drops the second one of a name, even in another group.
-This one scans the entry points once without importing anything, and then imports and registers exactly what a job has
-chosen. Whatever is wrong is a :class:`PluginError` of one sentence that names the plugin, its distribution and the way
-out.
+This module scans the entry points once without importing anything, and then imports and registers only the plugins that
+a job has chosen. Every problem is a :class:`PluginError` that names the plugin, its distribution and the remedy.
 """
 
 import contextlib
@@ -31,11 +30,11 @@ from orch_core.contracts.job import JobSpec
 from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.contracts.options import Option, OptionValue, convert
 from orch_core.contracts.sync import GradientSync
+from orch_core.extras import CORE, EXTRAS, install_command
 
 if TYPE_CHECKING:
     import click
 
-CORE = "orch-core"
 LOCAL = "local"  # the checkpoint plugin for paths
 FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kind implements
     "consensus": "orch_make_consensus",
@@ -47,33 +46,7 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
     "integration": "orch_integrate",
     "command": "orch_make_command",
 }
-FLUSH_S = 0.5  # what an exporter may take from the end of a process
-OURS: Mapping[tuple[str, str], str] = {  # kind and name -> the distribution that has it
-    ("consensus", "raft"): "orch-consensus-raft",
-    ("sync", "allreduce"): "orch-sync-allreduce",
-    ("sync", "paramserver"): "orch-sync-paramserver",
-    ("sync", "powersgd"): "orch-sync-powersgd",
-    ("sync", "quantized"): "orch-sync-quantized",
-    ("sync", "topk"): "orch-sync-topk",
-    ("checkpoint", "local"): "orch-checkpoint-local",
-    ("checkpoint", "s3"): "orch-checkpoint-obstore",
-    ("checkpoint", "gs"): "orch-checkpoint-obstore",
-    ("checkpoint", "az"): "orch-checkpoint-obstore",
-    ("telemetry", "otlp"): "orch-telemetry-otlp",
-    ("dashboard", "panel"): "orch-dashboard-panel",
-    ("launch", "k8s"): "orch-launch-kubernetes",
-    ("launch", "kubernetes"): "orch-launch-kubernetes",
-    ("launch", "ray"): "orch-launch-ray",
-    ("launch", "slurm"): "orch-launch-slurm",
-    ("launch", "ssh"): "orch-launch-ssh",
-    ("integration", "accelerate"): "orch-integration-transformers",
-    ("integration", "lightning"): "orch-integration-lightning",
-    ("integration", "pytorch_lightning"): "orch-integration-lightning",
-    ("integration", "transformers"): "orch-integration-transformers",
-    ("command", "check"): "orch-check",
-    ("command", "demo"): "orch-demo",
-}
-CORE_ALONE = f'{CORE} is installed without plugins, and a job needs some: install "{CORE}[all]" in the same way'
+FLUSH_S = 0.5  # the longest that an exporter may delay the exit of a process
 BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
 
 logger = logging.getLogger(__name__)
@@ -81,7 +54,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Available:
-    """One installed plugin, as its distribution's metadata tells it. Nothing is imported for this."""
+    """An installed plugin, as described by its distribution's metadata. The plugin need not be imported."""
 
     kind: str
     name: str
@@ -91,7 +64,7 @@ class Available:
 
     @property
     def package(self) -> str:
-        """The Python package that it belongs to, which is also the name of its loggers."""
+        """The plugin's top-level Python package, which is also the name of its loggers."""
         return self.value.partition(":")[0].partition(".")[0]
 
     def __str__(self) -> str:
@@ -99,7 +72,7 @@ class Available:
 
 
 class Plugins:
-    """The plugins of one process: all that are installed, and the few that are loaded."""
+    """The plugin registry of a process: all installed plugins, and those that have been loaded."""
 
     def __init__(self, found: Iterable[EntryPoint] = (), core_version: str = __version__) -> None:
         self._found = {kind: [e for e in found if e.group == f"orch.{kind}"] for kind in FACTORIES}
@@ -111,17 +84,20 @@ class Plugins:
 
     @classmethod
     def installed(cls) -> "Plugins":
-        """Scan this environment: about 10 ms."""
+        """Return a registry of the plugins in this Python environment."""
         scanned = entry_points()
         return cls([entry for kind in FACTORIES for entry in scanned.select(group=f"orch.{kind}")])
 
     def available(self) -> list[Available]:
-        """Everything that is installed, sorted by kind and name, without importing any of it."""
+        """Return all installed plugins, sorted by kind and name, without importing them."""
         rows = [_describe(kind, entry) for kind, entries in self._found.items() for entry in entries]
         return sorted(rows, key=lambda row: (list(FACTORIES).index(row.kind), row.name, row.dist))
 
     def find(self, kind: str, name: str) -> Available:
-        """The one plugin of this kind and name, without importing it. Raises PluginError."""
+        """Return the plugin of this kind and name without importing it.
+
+        Raises PluginError unless there is exactly one.
+        """
         return _describe(kind, self._entry(kind, name))
 
     def load(self, kind: str, name: str) -> ModuleType:
@@ -132,27 +108,31 @@ class Plugins:
             self._check_core(plugin, entry)
             module = _import(plugin, entry)
             if not any(known == kind and other is module for (known, _), other in self._loaded.items()):
-                self._register(plugin, module)  # it may have several names, such as the schemes of URLs
+                # a module may have several entry points, such as one for each URL scheme
+                self._register(plugin, module)
             self._loaded[kind, name] = module
         return self._loaded[kind, name]
 
     def options(self, kind: str, name: str) -> tuple[Option, ...]:
-        """What the plugin lets its user set."""
+        """Return the options that a plugin declares."""
         return tuple(self._call(kind, name, "orch_add_options") or ())
 
     def convert(self, kind: str, name: str, given: Mapping[str, str]) -> dict[str, OptionValue]:
-        """Options as typed on a command line -> checked values, with the defaults filled in. Raises PluginError."""
+        """Validate and convert a plugin's options from command-line strings, and add the defaults.
+
+        Raises PluginError.
+        """
         return convert(f"{kind} plugin {name!r}", self.options(kind, name), given)
 
     def make_consensus(self, name: str, spec: ReplicaSpec) -> Consensus:
         return cast("Consensus", self._make("consensus", name, spec=spec))
 
     def make_sync(self, name: str, given: Mapping[str, str]) -> GradientSync[Any]:
-        """`given`: the options as typed, as in :attr:`JobSpec.sync_options`."""
+        """Create a sync strategy. `given` has its options as strings, as in :attr:`JobSpec.sync_options`."""
         return cast("GradientSync[Any]", self._make("sync", name, options=self.convert("sync", name, given)))
 
     def count_servers(self, name: str, given: Mapping[str, str]) -> int:
-        """Of a sync strategy. `given`: the options as typed."""
+        """Return the number of parameter servers that a sync strategy needs with the options `given`."""
         return int(self._call("sync", name, "orch_count_servers", options=self.convert("sync", name, given)) or 0)
 
     def make_checkpoint_store(self, url: str) -> CheckpointStore:
@@ -177,20 +157,21 @@ class Plugins:
         return cast("click.Command", self._make("command", name, name=name))
 
     def integrate(self, name: str, after_import: Callable[[str, Callable[[], object]], None]) -> None:
-        """A script has imported the module `name`."""
+        """Let the adapter for the framework `name` install itself, because the script has imported that framework."""
         self._call("integration", name, "orch_integrate", after_import=after_import)
 
     def check_alerts(self, name: str, path: Path) -> str:
-        """What is in a file of alert rules. Raises ConfigurationError if it is a bad one."""
+        """Validate a file of alert rules and return a summary of it. Raises ConfigurationError if it is invalid."""
         said = self._call("dashboard", name, "orch_check_alerts", path=path)
         if said is None:
             raise PluginError(f"{self.find('dashboard', name)} has no alerts")
         return str(said)
 
     def broadcast(self, hook: str, **arguments: Any) -> list[str]:
-        """Call a hook in every loaded plugin. One that raises is logged, named in the result and not called again.
+        """Call a hook in every loaded plugin, and return the names of the plugins that raised an exception.
 
-        pluggy would stop at the first exception, and not call the remaining plugins.
+        A plugin that raises is logged and not called again. pluggy would stop at the first exception and skip the
+        remaining plugins.
         """
         failed = []
         for (kind, name), module in self._loaded.items():
@@ -199,7 +180,7 @@ class Plugins:
                 continue
             try:
                 self._caller(hook, module)(**arguments)
-            except Exception:  # somebody else's code; the job must go on without it
+            except Exception:  # third-party code must not end the job
                 logger.warning("%s raised in %s and is not called again in this job", label, hook, exc_info=True)
                 self._quarantined.add(label)
                 failed.append(label)
@@ -208,7 +189,7 @@ class Plugins:
     def _entry(self, kind: str, name: str) -> EntryPoint:
         named = [entry for entry in self._found[kind] if entry.name == name]
         if not any(self._found.values()):
-            raise PluginError(CORE_ALONE)
+            raise PluginError(none_installed())
         if not named:
             raise PluginError(_unknown(kind, name, sorted({entry.name for entry in self._found[kind]})))
         if len(named) > 1:
@@ -217,7 +198,7 @@ class Plugins:
         return named[0]
 
     def _check_core(self, plugin: Available, entry: EntryPoint) -> None:
-        """A plugin made for another core must not even be imported: its errors would not name the cause."""
+        """Refuse a plugin that requires another version of orch-core, before its import fails with an obscure error."""
         from packaging.requirements import Requirement  # slow to import, and needed only here
         from packaging.utils import canonicalize_name
 
@@ -268,28 +249,36 @@ class Plugins:
 
 @functools.cache
 def installed() -> Plugins:
-    """This process's plugins; the environment is scanned at the first call."""
+    """Return this process's plugin registry. The first call scans the environment."""
     return Plugins.installed()
 
 
 def checkpoint_location(given: str) -> str:
-    """What a person has named for checkpoints: a URL as it is, or a path as an absolute one. Raises
-    ConfigurationError."""
+    """Normalize a checkpoint location from the user: a URL stays as it is, and a path becomes absolute.
+
+    Raises:
+        ConfigurationError: `given` looks like a URL that has lost a slash.
+    """
     if scheme_of(given):
         return given
     scheme, _, rest = given.partition(":/")
-    if ("checkpoint", scheme) in OURS:  # pathlib and os.path.normpath make this of a URL
+    if ("checkpoint", scheme) in EXTRAS:  # pathlib and os.path.normpath collapse the two slashes of a URL
         raise ConfigurationError(
             f"{given} has one slash where a URL has two: write {scheme}://{rest}, or ./{given} if it is a folder's name"
         )
     path = Path(given)
     if not path.exists():
-        path = path.expanduser()  # shells leave the ~ in --checkpoint=~/runs to us
+        path = path.expanduser()  # shells do not expand the ~ in --checkpoint=~/runs
     return str(path.resolve() if ".." in path.parts else path.absolute())
 
 
 def make_exporter(spec: JobSpec, process: str, role: str) -> Exporter | None:
-    """What the job exports this process's telemetry with; None: nothing. Raises PluginError, ConfigurationError."""
+    """Create the telemetry exporter for a process of a job, or return None if the process exports nothing.
+
+    Raises:
+        PluginError: The job's telemetry plugin is missing or fails.
+        ConfigurationError: The plugin's settings are invalid.
+    """
     if not spec.telemetry:
         return None
     resource = ProcessResource(spec.name, process, role, socket.gethostname())
@@ -298,10 +287,10 @@ def make_exporter(spec: JobSpec, process: str, role: str) -> Exporter | None:
 
 @contextlib.contextmanager
 def exporting(exporter: Exporter | None, flush_s: float = FLUSH_S) -> Iterator[Callable[[], None]]:
-    """Telemetry of a process from here to the end of the block. What goes wrong with it is no more than a line.
+    """Export this process's telemetry for the duration of the block. Errors of the exporter are only logged.
 
-    Yields a function that ends it earlier, for processes that exit inside the block. It may be called from any thread
-    and more than once, and takes `flush_s` at most.
+    Yields a function that closes the exporter earlier, for processes that exit inside the block. It may be called from
+    any thread and more than once, and takes at most `flush_s`.
     """
 
     def close() -> None:
@@ -314,7 +303,7 @@ def exporting(exporter: Exporter | None, flush_s: float = FLUSH_S) -> Iterator[C
     try:
         if exporter is not None:
             exporter.start()
-    except Exception:  # somebody else's code; the job must go on without it
+    except Exception:  # third-party code must not end the job
         logger.warning("event=telemetry-off why=start", exc_info=True)
     try:
         yield close
@@ -325,7 +314,10 @@ def exporting(exporter: Exporter | None, flush_s: float = FLUSH_S) -> Iterator[C
 def exporting_if_possible(
     spec: JobSpec, process: str, role: str
 ) -> contextlib.AbstractContextManager[Callable[[], None]]:
-    """For processes that train or keep the state: the agent has refused what is wrong, before it started them."""
+    """Export telemetry like :func:`exporting`, but only log a warning if the exporter cannot be created.
+
+    Workers and coordinators use this: the agent has already refused an invalid configuration before starting them.
+    """
     try:
         exporter = make_exporter(spec, process, role)
     except OrchError as error:
@@ -344,24 +336,28 @@ def _import(plugin: Available, entry: EntryPoint) -> ModuleType:
         module = import_module(entry.module)
     except KeyboardInterrupt:
         raise
-    except BaseException as error:  # sys.exit() in a module is no way to end orch
+    except BaseException as error:  # sys.exit() in a plugin must not end orch
         raise PluginError(f"{plugin} cannot be loaded from {entry.value}: {_cause(error)}") from error
     return module
 
 
 def missing(kind: str, name: str) -> str:
-    """How to install one of orch's own plugins, as a sentence. Not ``pip install NAME``, because no package index may
-    have it."""
-    folder = OURS[kind, name].removeprefix("orch-").replace("-", "_")
-    return (
-        f'the {kind} plugin {name!r} is not installed: install "{CORE}[all]" in the same way as {CORE}, or, in a '
-        f"clone of the repository, run pip install ./plugins/{folder}"
-    )
+    """Return the message for one of orch's own plugins that is not installed, with the command that installs it."""
+    return f"the {kind} plugin {name!r} is not installed: run {install_command(EXTRAS[kind, name])}"
+
+
+def none_installed() -> str:
+    """Return the message for an installation without any plugin."""
+    command = install_command("raft,allreduce,checkpoint-local")
+    return f"{CORE} is installed without plugins, and a job needs some: run {command}"
 
 
 def _unknown(kind: str, name: str, names: Sequence[str]) -> str:
-    """Never suggests to install a package of the name that was typed: anyone may have published one."""
-    if (kind, name) in OURS:
+    """Return the message for a plugin that is not installed.
+
+    It never suggests installing a package of the name that the user typed, because anyone may have published one.
+    """
+    if (kind, name) in EXTRAS:
         return missing(kind, name)
     near = difflib.get_close_matches(name, names, n=3, cutoff=0.5)
     if near:
@@ -380,7 +376,7 @@ def _near_hook(text: str) -> str:
 
 
 def _ends(error: BaseException) -> str:
-    """pluggy puts the plugin into the first line and what is wrong into the last."""
+    """Return the first and last line of a pluggy error, which name the plugin and the problem."""
     lines = str(error).strip().splitlines()
     return ": ".join(dict.fromkeys((lines[0], lines[-1])))
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError, PluginError
-from orch_core.plugins import CORE_ALONE, Plugins
+from orch_core.plugins import Plugins, none_installed
 
 SCRIPTS = Path(__file__).parent / "scripts"
 
@@ -44,7 +44,7 @@ PLAIN = """
 
 
 def test_the_core_alone_says_in_one_sentence_what_is_missing(tmp_path: Path) -> None:
-    with pytest.raises(PluginError, match='install "orch-core.all." in the same way'):
+    with pytest.raises(PluginError, match=r"run pip install .*\[raft,allreduce,checkpoint-local\]"):
         Plugins().load("consensus", "raft")
     script = tmp_path / "train.py"
     script.write_text(f"""
@@ -54,7 +54,7 @@ plugins.installed = plugins.Plugins
 runpy.run_path({str(SCRIPTS / "small.py")!r})
 """)
     done = subprocess.run([sys.executable, str(script)], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (1, f"orch: {CORE_ALONE}\n")
+    assert (done.returncode, done.stderr) == (1, f"orch: {none_installed()}\n")
 
 
 @pytest.fixture

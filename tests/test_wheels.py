@@ -81,15 +81,16 @@ def test_no_module_needs_one_that_is_not_shipped(wheels: list[Path]) -> None:
 def test_pip_finds_the_plugins_beside_a_core_that_it_builds(wheels: list[Path], tmp_path: Path) -> None:
     """For `pip install "orch-core[all] @ git+URL"`. Wheels of `make wheels` must not know this machine's folders."""
 
-    def plugins(wheel: Path) -> set[str]:
+    def plugins(wheel: Path, extra: str = "all") -> set[str]:
         lines = zipfile.ZipFile(wheel).read(f"{wheel.name.removesuffix('-py3-none-any.whl')}.dist-info/METADATA")
-        return set(re.findall(r"^Requires-Dist: (orch-.*?) ?; extra == 'all'", lines.decode(), re.MULTILINE))
+        return set(re.findall(rf"^Requires-Dist: (orch-.*?) ?; extra == '{extra}'", lines.decode(), re.MULTILINE))
 
     run("-m", "build", "--wheel", "--no-isolation", "-o", str(tmp_path), str(TREE), cwd=tmp_path, PIP_BUILD_TRACKER="x")
     [core] = [wheel for wheel in wheels if wheel.name.startswith("orch_core")]
     names = {f"orch-{dist.name.replace('_', '-')}": dist for dist in DISTS[1:]}
     assert plugins(core) == set(names)
     assert plugins(tmp_path / core.name) == {f"{name} @ {dist.as_uri()}" for name, dist in names.items()}
+    assert plugins(tmp_path / core.name, "topk") == {f"orch-sync-topk @ {names['orch-sync-topk'].as_uri()}"}
 
 
 def test_wheels_give_the_entry_points_of_the_editable_installs(site: Path) -> None:

@@ -70,7 +70,7 @@ def _plugin_command(verb: str) -> click.Command | None:
     """Load a plugin's verb. Raises PluginError, also if the verb belongs to one of our plugins that is missing."""
     from orch_core import plugins
 
-    if verb in _plugin_verbs() or ("command", verb) in plugins.OURS:
+    if verb in _plugin_verbs() or ("command", verb) in plugins.EXTRAS:
         return plugins.installed().make_command(verb)
     return None
 

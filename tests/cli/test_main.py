@@ -100,7 +100,7 @@ def test_a_verb_of_a_missing_plugin_says_how_to_install_it(
     monkeypatch.setattr(plugins, "installed", lambda: others)
     monkeypatch.setattr(cli, "_plugin_verbs", dict)
     assert cli._run(["check", "train.py"]) == 2
-    assert "pip install ./plugins/check" in capsys.readouterr().err
+    assert capsys.readouterr().err.endswith("[check]'\n")
 
 
 def test_no_command_shows_the_help_and_exits_2() -> None:

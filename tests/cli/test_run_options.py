@@ -77,8 +77,8 @@ def test_a_dashboard_that_is_not_installed_is_one_sentence_with_the_package(monk
         FakePlugins, "load", lambda self, kind, name: kind == "dashboard" and Plugins.load(self, kind, name)
     )
     said = refused("--dashboard", "train.py")
-    assert 'is not installed: install "orch-core[all]"' in said
-    assert said.endswith("pip install ./plugins/dashboard_panel")
+    assert "is not installed: run pip install " in said
+    assert said.endswith("[dashboard]'")
     assert parse_run(["train.py"]).asked.script == "train.py", "without it nothing changes"
 
 

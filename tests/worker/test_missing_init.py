@@ -83,10 +83,10 @@ def test_a_script_that_could_have_used_orch_is_refused_at_its_end(execute):
 
 
 @pytest.mark.parametrize(
-    ("integrations", "remedy"), [(False, "leave out --no-integrations"), (True, "./plugins/integration_transformers")]
+    ("integrations", "remedy"), [(False, "leave out --no-integrations"), (True, "[transformers]")]
 )
 def test_a_framework_script_without_its_adapter_is_told_how_to_get_it(execute, monkeypatch, integrations, remedy):
-    for kind, name in plugins.OURS:
+    for kind, name in plugins.EXTRAS:
         if kind == "integration":
             monkeypatch.delitem(sys.modules, name, raising=False)
     monkeypatch.setitem(sys.modules, "accelerate", ModuleType("accelerate"))

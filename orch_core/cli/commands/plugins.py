@@ -24,7 +24,7 @@ def command(ctx: click.Context, as_json: bool) -> None:
     elif rows:
         click.echo(_table([["KIND", "NAME", "PACKAGE", "VERSION", "MODULE"], *(list(row.values()) for row in rows)]))
     else:
-        click.echo(plugins.CORE_ALONE)
+        click.echo(plugins.none_installed())
 
 
 command.add_command(plugins_new.command)

@@ -25,6 +25,7 @@ from orch_core.cli.options.shared import location_of
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import NEWEST, JobSpec
+from orch_core.extras import install_command
 
 if TYPE_CHECKING:
     from orch_core.cli.resume.search import Resumed
@@ -276,7 +277,7 @@ def _resumed(
     if given["checkpoint"] == "off":
         checks.refuse(f"--checkpoint off with {ways[0]}: leave one out, because a resumed job needs a checkpoint")
     if not location:
-        checks.refuse(f"{ways[0]} needs checkpoints: install the plugin orch-checkpoint-local, or give --checkpoint")
+        checks.refuse(f"{ways[0]} needs checkpoints: give --checkpoint, or run {install_command('checkpoint-local')}")
     from orch_core.cli.resume import auto_resume, search
 
     where = location if given["checkpoint"] else None

@@ -68,7 +68,7 @@ def _adapted() -> set[str]:
 
 def _unadapted() -> list[str]:
     """Return the frameworks for which orch has an adapter that is not installed."""
-    return sorted({name for kind, name in plugins.OURS if kind == KIND} - _adapted())
+    return sorted({name for kind, name in plugins.EXTRAS if kind == KIND} - _adapted())
 
 
 def _is_in_unadapted_framework() -> bool:

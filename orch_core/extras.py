@@ -1,0 +1,68 @@
+"""The extras of orch-core that install its own plugins, and the pip command for them.
+
+The command names the source that orch-core itself came from, never a bare package name: orch is not on PyPI, where
+anyone could publish a package of that name.
+"""
+
+import json
+import shlex
+from collections.abc import Mapping
+from importlib.metadata import PackageNotFoundError, distribution
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+CORE = "orch-core"
+#: The extra that installs a plugin, by the plugin's kind and name.
+EXTRAS: Mapping[tuple[str, str], str] = {
+    ("consensus", "raft"): "raft",
+    ("sync", "allreduce"): "allreduce",
+    ("sync", "paramserver"): "paramserver",
+    ("sync", "powersgd"): "powersgd",
+    ("sync", "quantized"): "quantized",
+    ("sync", "topk"): "topk",
+    ("checkpoint", "local"): "checkpoint-local",
+    ("checkpoint", "s3"): "checkpoint-obstore",
+    ("checkpoint", "gs"): "checkpoint-obstore",
+    ("checkpoint", "az"): "checkpoint-obstore",
+    ("telemetry", "otlp"): "otlp",
+    ("dashboard", "panel"): "dashboard",
+    ("launch", "k8s"): "kubernetes",
+    ("launch", "kubernetes"): "kubernetes",
+    ("launch", "ray"): "ray",
+    ("launch", "slurm"): "slurm",
+    ("launch", "ssh"): "ssh",
+    ("integration", "accelerate"): "transformers",
+    ("integration", "lightning"): "lightning",
+    ("integration", "pytorch_lightning"): "lightning",
+    ("integration", "transformers"): "transformers",
+    ("command", "check"): "check",
+    ("command", "demo"): "demo",
+}
+
+
+def install_command(extras: str, origin: Mapping[str, Any] | None = None) -> str:
+    """Return the pip command that adds extras to this installation.
+
+    Args:
+        extras: Their names, separated by commas.
+        origin: The content of orch-core's ``direct_url.json`` (PEP 610). By default that of this installation.
+    """
+    origin = _origin() if origin is None else origin
+    requirement, url = f"{CORE}[{extras}]", str(origin.get("url", ""))
+    path = Path(unquote(urlsplit(url).path))
+    if vcs := origin.get("vcs_info"):
+        revision = f"@{vcs['requested_revision']}" if "requested_revision" in vcs else ""
+        arguments = [f"{requirement} @ {vcs['vcs']}+{url}{revision}"]
+    elif "dir_info" in origin:
+        arguments = [*(["--editable"] if origin["dir_info"].get("editable") else []), f"{path}[{extras}]"]
+    else:
+        arguments = ["--find-links", str(path.parent) if url.startswith("file:") else "FOLDER_OF_WHEELS", requirement]
+    return shlex.join(["pip", "install", *arguments])
+
+
+def _origin() -> Mapping[str, Any]:
+    try:
+        return dict(json.loads(distribution(CORE).read_text("direct_url.json") or "{}"))
+    except (PackageNotFoundError, ValueError):
+        return {}
