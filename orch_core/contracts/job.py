@@ -81,11 +81,11 @@ class JobSpec:
     resume: tuple[str, ...] = ()  # checkpoints to begin with, the best one last; or NEWEST, whatever each host has
     auto_resume: bool = False  # with NEWEST: the job begins if there is none at all
     integrations: bool = True  # plugins fit the frameworks that the script imports to orch
-    per_worker_batches: int = 0  # each of this many shards gets a whole batch of a framework; 0: they share one
     script: str = ""
     module: bool = False  # `-m MODULE`
     args: tuple[str, ...] = ()
     version: Literal[1] = 1
+    per_worker_batches: int = 0  # each of this many shards gets a whole batch of a framework; 0: they share one
 
     @property
     def shares_place(self) -> bool:

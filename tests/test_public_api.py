@@ -1,0 +1,42 @@
+"""The guard of the public API tells compatible changes from breaks."""
+
+import abc
+import runpy
+from pathlib import Path
+
+import pytest
+
+GUARD = runpy.run_path(str(Path(__file__).parents[1] / ".ci" / "public_api.py"))
+
+
+def breaks(before, now):
+    return GUARD["breaks"](dict(GUARD["describe"]("name", before)), dict(GUARD["describe"]("name", now)))
+
+
+@pytest.mark.parametrize(
+    ("now", "is_break"),
+    [
+        (lambda a, b=1, *, c: 0, False),
+        (lambda a, b=1, d=2, *, c=3, e=4, **more: 0, False),
+        (lambda a, b=1, c=2: 0, False),
+        (lambda x, b=1, *, c: 0, True),
+        (lambda a, b, *, c: 0, True),
+        (lambda a, *, b=1, c: 0, True),
+        (lambda a, d=2, b=1, *, c: 0, True),
+        (lambda a, b=1, *, c, d: 0, True),
+        (lambda a, b=1: 0, True),
+    ],
+)
+def test_a_function_may_only_gain_optional_parameters(now, is_break):
+    assert bool(breaks(lambda a, b=1, *, c: 0, now)) is is_break
+
+
+def test_a_class_may_lose_no_method_and_gain_no_abstract_one():
+    def contract(**members):
+        return type("Contract", (abc.ABC,), {"__module__": "orch_core", **members})
+
+    before = contract(read=lambda self: 0)
+    assert breaks(before, contract(read=lambda self: 0, write=lambda self: 0)) == []
+    assert breaks(before, contract()) == ["name.read is gone"]
+    [found] = breaks(before, contract(read=lambda self: 0, write=abc.abstractmethod(lambda self: 0)))
+    assert found.startswith("name.write is abstract")
