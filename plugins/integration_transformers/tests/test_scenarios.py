@@ -41,7 +41,7 @@ LOOPS = {
     "in functions": (True, None),
     "shared function": (True, None),
     "in eval mode": (True, None),
-    "loss with a buffer": (True, None),
+    "loss with a buffer": (True, "criterion._buffers"),  # the check for values that passes leave behind
     "while": (True, None),
     "next": (False, "not read by a `for` loop"),
     "wrapped": (False, "doubled()"),
