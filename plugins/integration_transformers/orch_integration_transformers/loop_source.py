@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from inspect import CO_GENERATOR
 from itertools import islice
 from types import FrameType
+from typing import TypeGuard
 
 from orch_core.adapters import is_own_module, parsed, script_frames
 
@@ -97,11 +98,19 @@ def is_for_main(frame: FrameType | None) -> bool:
     return any(one.f_lineno in lines for one in callers for lines in _main_only(one.f_code.co_filename))
 
 
+def main_only_lines(loop: Loop) -> list[int]:
+    """Return the lines at which the loop, or a function that it calls, tests the process's rank."""
+    return sorted({node.lineno for node in _reachable(loop) if _is_guard(node)})
+
+
+def _is_guard(node: ast.AST) -> TypeGuard[ast.If]:
+    return isinstance(node, ast.If) and MAIN_TEST.search(ast.unparse(node.test)) is not None
+
+
 @functools.cache
 def _main_only(path: str) -> list[range]:
     """Return the lines of a file that a test of the process's rank guards."""
-    tests = (node for node in ast.walk(parsed(path) or ast.Pass()) if isinstance(node, ast.If))
-    guards = (node for node in tests if MAIN_TEST.search(ast.unparse(node.test)))
+    guards = filter(_is_guard, ast.walk(parsed(path) or ast.Pass()))
     return [range(node.body[0].lineno, (node.body[-1].end_lineno or 0) + 1) for node in guards]
 
 
