@@ -10,6 +10,7 @@ The adapters do not infer from a script's settings what its batches, losses and 
 * :mod:`.own_loop` does the same for a script that has a training loop of its own.
 """
 
+from orch_core.adapters.changes import APPEND, Snapshot
 from orch_core.adapters.evaluation import load, share
 from orch_core.adapters.liveness import parsed
 from orch_core.adapters.main_first import main_first
@@ -23,6 +24,7 @@ from orch_core.worker.internals.frames import readers
 from orch_core.worker.seeds import Generators
 
 __all__ = [
+    "APPEND",
     "EarlierState",
     "EarlierVariables",
     "Generators",
@@ -31,6 +33,7 @@ __all__ = [
     "Outcome",
     "OwnLoop",
     "Piece",
+    "Snapshot",
     "Training",
     "count_tokens",
     "is_own",

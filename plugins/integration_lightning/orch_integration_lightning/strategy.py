@@ -22,7 +22,7 @@ from typing import Any
 import torch
 
 from orch_core import adapters
-from orch_core.adapters import EarlierState, Outcome, Piece, Training, say
+from orch_core.adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, say
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_lightning import logged, refused
 from orch_integration_lightning.batches import Placeholder, TrainBatches
@@ -32,6 +32,7 @@ from orch_integration_lightning.kept import Callbacks, Counters, Results, load_e
 from orch_integration_lightning.validation import Row, SharedBatches
 
 OUTPUT, STOPS = "the output of training_step()", "trainer.should_stop"
+BATCH_HOOKS = ("on_train_batch_start", "on_train_batch_end")
 IGNORED = ("_trainer", "_current_fx_name", "_metric_attributes")  # attributes of the module that the Trainer sets
 
 
@@ -68,6 +69,7 @@ class OnOrch:
         self._epochs: Any = None  # JobEpochs, while it trains
         self._is_training = False
         self._outcomes: Sequence[Outcome] = ()  # of the present step's batches
+        self._applied: Snapshot | None = None  # the script's objects after the newest of those batches
         self._grads: list[tuple[torch.nn.Parameter, torch.Tensor | None]] = []
         self._replaced: list[tuple[Any, str]] = []
         self._in_pass = False
@@ -250,10 +252,14 @@ class OnOrch:
             )
         if not given.number:
             self._compute_step(given, rest)
+        elif given.size:
+            self._check_hooks()
         if not given.size:
             return torch.zeros((), device=self.root_device, requires_grad=True)
         outcome, trainer = self._outcomes[given.number], self._trainer
         self.training.apply(outcome)
+        is_followed = given.number + 1 < len(self._outcomes) and self.overrides(*BATCH_HOOKS)
+        self._applied = Snapshot(self.training.objects) if is_followed else None
         shown = logged.replay(self.lightning_module, outcome, outcome.parts if self.training.ranks else ())
         self.run.log(**{"loss as logged" if name == "loss" else name: value for name, value in shown.items()})
         trainer.should_stop = trainer.should_stop or any(one.results.get(STOPS) for one in outcome.parts or [outcome])
@@ -261,6 +267,16 @@ class OnOrch:
             return None
         loss = torch.tensor(outcome.loss * trainer.accumulate_grad_batches, device=self.root_device, requires_grad=True)
         return {"loss": loss, **outcome.results.get(OUTPUT, {})}
+
+    def _check_hooks(self) -> None:
+        """Warn of attributes of the module that hooks have set for a batch that was computed before they ran."""
+        changed = {} if self._applied is None else self._applied.changes()
+        for path, (operation, _) in changed.items():
+            if path[:2] == ("", "self") and len(path) == 3 and operation != APPEND:
+                self.training.warn(
+                    f"a hook sets self.{path[2]} between the batches of one optimizer step, which orch computes "
+                    f"together, so training_step() sees the first value: if it reads that attribute, set it there"
+                )
 
     def _compute_step(self, given: Placeholder, rest: tuple[Any, ...]) -> None:
         parameters = [*self.lightning_module.parameters()]

@@ -31,4 +31,7 @@ EXPECTED = {
 
 
 def test_a_module_computes_and_logs_what_it_does_under_plain_python(tmp_path):
-    scenarios.check(scenarios.run(SCRIPT, tmp_path, env=ENVIRONMENT), EXPECTED, BATCH)
+    found = scenarios.run(SCRIPT, tmp_path, env=ENVIRONMENT)
+    (late,) = found.pop("hook between batches").messages
+    assert "a hook sets self.weight between the batches" in late
+    scenarios.check(found, EXPECTED, BATCH)

@@ -139,6 +139,16 @@ class Buffer(Module):
         self.log("validated", self.validated.clone())
 
 
+class Anneals(Module):
+    weight = 0.0
+
+    def on_train_batch_start(self, batch, batch_idx):
+        self.weight = 0.1 * batch_idx
+
+    def more(self, loss, logits, y, batch_idx):
+        return {"loss": loss + self.weight * logits.pow(2).mean()}
+
+
 class Shorter(BatchSampler):
     def __iter__(self):
         return (batch[number % 2 :] for number, batch in enumerate(super().__iter__()))
@@ -173,6 +183,7 @@ SCENARIOS = {
     "macro F1, two batches": lambda: fit(Macro, accumulate_grad_batches=2),
     "Pearson": lambda: fit(Pearson),
     "confusion matrix": lambda: fit(Confusion),
+    "hook between batches": lambda: fit(Anneals, accumulate_grad_batches=2),
     "buffer": lambda: fit(Buffer),
     "batch sampler": lambda: fit(
         make_loader=lambda data: DataLoader(data, batch_sampler=Shorter(SequentialSampler(data), BATCH, False))
