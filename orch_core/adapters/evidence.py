@@ -1,16 +1,21 @@
 """What trials have shown about a training loop, and the division of a batch that follows from it."""
 
-from collections.abc import Sequence
+import zlib
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import accumulate, pairwise
 from typing import NamedTuple
+
+from torch import Tensor
 
 from orch_core.adapters.merging import COUNTS
 from orch_core.protocol.sharding.sample_order import cut
 
 FIRST_TRIALS = 3  # conclusive trials before a batch is divided. One is not enough: totals begin at zero
 MAX_ATTEMPTS = 30  # trials without a usable gradient, after which the batch stays whole
+MAX_GRAPHS = 16  # that cause a trial. A model that skips layers at random has many
+GRAPH_NODES = 64  # of the autograd graph, nearest to the loss, that identify it
 
 
 class Division(Enum):
@@ -40,6 +45,8 @@ class Evidence:
         part_rules: For each value that passes produce, the rules that merge the parts of a micro-batch.
         sequence_rules: The same for consecutive micro-batches.
         obstacle: Why a division was ruled out, for people.
+        graphs: The checksums of the autograd graphs that the loss has had.
+        is_due: Whether the loss has had a new graph since the last trial.
     """
 
     trials: int = 0
@@ -49,12 +56,19 @@ class Evidence:
     part_rules: dict[str, list[str]] = field(default_factory=dict)
     sequence_rules: dict[str, list[str]] = field(default_factory=dict)
     obstacle: str = ""
+    graphs: list[int] = field(default_factory=list)
+    is_due: bool = False
+
+    def add_graphs(self, graphs: Collection[int]) -> None:
+        """Record the graphs of a step's losses. A new one, such as a term after a warm-up, calls for a trial."""
+        if (new := sorted(set(graphs).difference(self.graphs))) and len(self.graphs) < MAX_GRAPHS:
+            self.graphs, self.is_due = [*self.graphs, *new], True
 
     def wants_trial(self, step: int) -> bool:
-        """Return whether this step has a trial: the first steps, then steps 10, 100, 1000 and so on."""
+        """Return whether this step has a trial: the first steps, steps 10, 20, 40 and so on, and when one is due."""
         if self.trials < FIRST_TRIALS:
             return self.attempts < MAX_ATTEMPTS
-        return step >= 10 and str(step).rstrip("0") == "1"
+        return self.is_due or (step % 10 == 0 and (step // 10).bit_count() == 1)
 
     def division(self, micro_batches: int, shards: int) -> Division:
         """Return the division of a step that is known to give the result of a single process."""
@@ -88,6 +102,15 @@ class Evidence:
     def count(self, division: Division) -> str:
         """Return the count by which the shards' gradients are weighted."""
         return (self.split if division is Division.SPLIT else self.whole)[0]
+
+
+def graph_checksum(loss: Tensor) -> int:
+    """Return a checksum of the last operations that have computed a loss."""
+    nodes = [] if loss.grad_fn is None else [loss.grad_fn]
+    for node in nodes:  # breadth first
+        if len(nodes) < GRAPH_NODES:
+            nodes += [child for child, _ in node.next_functions if child is not None]
+    return zlib.crc32(" ".join(node.name() for node in nodes).encode())
 
 
 def divide(sizes: Sequence[int], shards: int, division: Division) -> list[list[Span]]:

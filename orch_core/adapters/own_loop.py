@@ -126,6 +126,8 @@ class OwnLoop(Iterations):
             run()
             return
         self._loss = loss if isinstance(loss, Tensor) and loss.numel() == 1 else None
+        if self._loss is not None:
+            self._training.note_loss(self._loss)
         if stage is IterationStage.AGAIN or self._training.division is not Division.NONE:
             self._observe(sys._getframe(1), is_replay=stage is IterationStage.AGAIN)
         super().backward(loss, run)

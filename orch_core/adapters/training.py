@@ -18,12 +18,12 @@ from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from orch_core.adapters import changes, loaders, merging, outcomes
 from orch_core.adapters.changes import SENT_BYTES, UNSENDABLE, Snapshot
-from orch_core.adapters.evidence import FIRST_TRIALS, Division, Evidence, Span
+from orch_core.adapters.evidence import FIRST_TRIALS, Division, Evidence, Span, graph_checksum
 from orch_core.adapters.loaders import IndexedMicroBatches, StreamMicroBatches
 from orch_core.adapters.merging import ADD, CONCATENATE, MEANS, SAMPLES, Parts
 from orch_core.adapters.objects import Path, ScriptObjects, is_own, scopes_of
@@ -83,6 +83,7 @@ class Training:
         self.shares_evaluations = True
         self._evidence: dict[str, Evidence] = defaultdict(Evidence)
         self._warned: set[str] = set()
+        self._graphs: set[int] = set()
         self._loader: MicroBatchLoader | None = None
         self._carried: Carried | None = None
 
@@ -176,7 +177,7 @@ class Training:
 
     def open_step(self, loader: MicroBatchLoader) -> Snapshot:
         """Note that a step of `loader` begins, and return the script's objects as they are now."""
-        self._loader = loader
+        self._loader, self._graphs = loader, set()
         self.report_arrival()
         return self.state.hold()
 
@@ -261,6 +262,10 @@ class Training:
                 before.restore(paths)
         return found
 
+    def note_loss(self, loss: Tensor) -> None:
+        """Record how a loss was computed, so that a change of its formula is noticed. Call it before `backward`."""
+        self._graphs.add(graph_checksum(loss))
+
     def send(self, pieces: Sequence[Piece], found: Sequence[Outcome], weight: float, log_scale: float = 1.0) -> None:
         """Hand the present pass's outcomes to the exchange. `log_scale` multiplies the loss that orch shows."""
         assert self._carried is not None
@@ -273,7 +278,8 @@ class Training:
             (piece.micro_batch, loss, self._sendable(one.results), one.changes, dict(one.counts))
             for piece, loss, one in zip(pieces, losses, found, strict=True)
         ]
-        self._carried.outcomes = weight, rows
+        self._carried.outcomes = weight, rows, sorted(self._graphs)
+        self._graphs = set()
 
     def _sendable(self, results: Mapping[str, Any]) -> dict[str, Any]:
         return {name: value if changes.can_send(value, SENT_BYTES) else UNSENDABLE for name, value in results.items()}
@@ -293,9 +299,10 @@ class Training:
         division, sent = self.division, [shard["outcomes"] for shard in self._carried if shard["outcomes"] is not None]
         self._carried.outcomes = None
         self.close_step()
-        total = sum(weight for weight, _ in sent)
+        total = sum(weight for weight, _, _ in sent)
         parts: dict[int, list[Outcome]] = defaultdict(list)
-        for weight, rows in sent:
+        for weight, rows, graphs in sent:
+            self.evidence.add_graphs(graphs)
             for number, loss, results, *rest in rows:
                 weighted = loss if loss is None or weight == total else loss * weight / total if weight else 0.0
                 parts[number].append(Outcome(weighted, self._without_unsendable(results), *rest))

@@ -104,7 +104,7 @@ class Trial:
             ConfigurationError: A pass changes parameters, which cannot be undone.
         """
         self._session.steps.gradients.stop_watching()
-        found = replace(evidence, attempts=evidence.attempts + 1)
+        found = replace(evidence, attempts=evidence.attempts + 1, is_due=False)
         weights = _sketch(self._prepared.parameters)
         reference = self._run(batches)
         if not torch.equal(weights.nan_to_num(), _sketch(self._prepared.parameters).nan_to_num()):

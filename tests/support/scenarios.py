@@ -13,16 +13,17 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 SHARDS = 3
 HANG_S = 600
-_sizes: list[int] = []  # here, because orch would undo and merge changes to a list of the script's
+_sizes: SimpleQueue[int] = SimpleQueue()  # not a list, whose changes orch would undo and merge
 
 
 def note_size(samples: int) -> None:
     """Record the number of samples in a forward pass, from which a test sees whether batches are divided."""
-    _sizes.append(samples)
+    _sizes.put(samples)
 
 
 @dataclass(frozen=True)
@@ -43,8 +44,9 @@ class Compared:
 
 def main(scenarios: Mapping[str, Callable[[], Any]], adopt: Callable[[], None]) -> None:
     """Run the scenarios that the command line names, or all, and print their results as JSON."""
-    found = {}
-    for name in sys.argv[1:] or scenarios:
+    found, names = {}, sys.argv[1:] or [*scenarios]
+    while names:  # the adapter for Accelerate would take a `for` loop around the training for a part of the script
+        name = names.pop(0)
         found[name] = [_in_fork(scenarios[name], lambda: None), _in_fork(scenarios[name], adopt)]
     print(json.dumps(found))
 
@@ -110,7 +112,7 @@ def _in_fork(scenario: Callable[[], Any], prepare: Callable[[], None]) -> dict[s
             except BaseException:
                 error = traceback.format_exc()
             finally:
-                found = {"result": result, "error": error, "sizes": _sizes}
+                found = {"result": result, "error": error, "sizes": [_sizes.get() for _ in range(_sizes.qsize())]}
                 path.write_text(json.dumps(found, default=lambda value: value.tolist()))
                 os._exit(0)
         os.waitpid(child, 0)

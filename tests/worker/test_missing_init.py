@@ -82,9 +82,7 @@ def test_a_script_that_could_have_used_orch_is_refused_at_its_end(execute):
     assert (weight, "trains without orch" in message) == (0.0, True)
 
 
-@pytest.mark.parametrize(
-    ("integrations", "remedy"), [(False, "leave out --no-integrations"), (True, "[transformers]")]
-)
+@pytest.mark.parametrize(("integrations", "remedy"), [(False, "leave out --no-integrations"), (True, "[transformers]")])
 def test_a_framework_script_without_its_adapter_is_told_how_to_get_it(execute, monkeypatch, integrations, remedy):
     for kind, name in plugins.EXTRAS:
         if kind == "integration":

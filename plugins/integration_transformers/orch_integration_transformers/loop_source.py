@@ -110,8 +110,13 @@ def _is_guard(node: ast.AST) -> TypeGuard[ast.If]:
 @functools.cache
 def _main_only(path: str) -> list[range]:
     """Return the lines of a file that a test of the process's rank guards."""
-    guards = filter(_is_guard, ast.walk(parsed(path) or ast.Pass()))
-    return [range(node.body[0].lineno, (node.body[-1].end_lineno or 0) + 1) for node in guards]
+    found = []
+    for parent in ast.walk(parsed(path) or ast.Pass()):
+        for guard in filter(_is_guard, ast.iter_child_nodes(parent)):
+            leaves = isinstance(guard.body[-1], ast.Return | ast.Continue)  # `if not is_main_process: return`
+            last = getattr(parent if leaves else guard.body[-1], "end_lineno", 0)
+            found.append(range(guard.body[0].lineno, last + 1))
+    return found
 
 
 def _reachable(loop: Loop) -> Iterator[ast.AST]:

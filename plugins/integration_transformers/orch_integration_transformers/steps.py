@@ -136,6 +136,11 @@ class Steps:
         finally:
             self.logged = None
 
+    def weighted(self, loss: torch.Tensor) -> torch.Tensor:
+        """Return the loss of the present piece, scaled for the backward pass."""
+        self._training.note_loss(loss)
+        return loss if self.scale == 1.0 else loss * self.scale
+
     def _weigh_rank(self, pieces: Sequence[Piece]) -> float:
         """Under torchrun ranks count equally, unless the loss is divided by the number of items of all of them."""
         items = self._items(pieces)

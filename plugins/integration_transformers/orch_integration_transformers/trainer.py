@@ -158,7 +158,7 @@ class ScalesLoss(CountsRanks):
     steps: Steps
 
     def backward(self, loss: torch.Tensor, **options: Any) -> None:
-        super().backward(loss if self.steps.scale == 1.0 else loss * self.steps.scale, **options)  # type: ignore[misc]
+        super().backward(self.steps.weighted(loss), **options)  # type: ignore[misc]
 
 
 class OnOrch(Evaluates):

@@ -59,6 +59,9 @@ def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path):
 def test_a_loop_for_accelerate_computes_what_it_computes_under_plain_python(tmp_path):
     found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, env=ENVIRONMENT)
     cycle, folds = found.pop("cycle"), found.pop("folds")
+    changed = found.pop("after a warm-up")
+    assert changed.messages[0].startswith("step 22 shows that"), changed.messages
+    assert not changed.is_split(BATCH)
     (doubt,) = found.pop("zero at first").messages
     assert doubt.startswith("hits was computed on parts of a batch")
     scenarios.check(found, LOOPS, BATCH)

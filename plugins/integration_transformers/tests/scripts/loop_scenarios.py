@@ -153,7 +153,7 @@ def zero_at_first():
     total = 0.0
     for _epoch in range(1):
         for number, (x, y) in enumerate(data):
-            hits = (y >= 0).float().sum() * (number > 3)
+            hits = (y >= 0).float().sum() * (number > 4)
             accelerator.backward(F.cross_entropy(model(x), y))
             optimizer.step()
             optimizer.zero_grad()
@@ -271,7 +271,22 @@ def folds():
             step(accelerator, model, optimizer, batch)
 
 
+def after_warm_up():
+    accelerator, model, optimizer, data, _ = begin()
+    for epoch in range(5):
+        for x, y in data:
+            logits = model(x)
+            loss = F.cross_entropy(logits, y)
+            if epoch >= 3:
+                loss = loss + F.cross_entropy(logits @ logits.T, torch.arange(len(x)))
+            accelerator.backward(loss)
+            optimizer.step()
+            optimizer.zero_grad()
+    return []
+
+
 SCENARIOS = {
+    "after a warm-up": after_warm_up,
     "totals": totals,
     "meter": meter,
     "contrastive": contrastive,
