@@ -24,7 +24,7 @@ from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.sharding.shard_assignment import Position
 from orch_core.protocol.worker.member import make_plan
 from orch_core.testing.checkpoint import MemoryStore, write_empty
-from orch_core.worker.checkpoint import writer
+from orch_core.worker.checkpoint import store_connection, write_queue
 from orch_core.worker.checkpoint.cleanup import RESERVE
 from orch_core.worker.checkpoint.storage_format import load, share
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
@@ -116,7 +116,7 @@ def test_members_find_a_shared_store_that_cannot_tell_who_is_first(monkeypatch):
         def put_if_absent(self, key, data):
             raise ConfigurationError("there are neither hard links nor exclusive renames")
 
-    monkeypatch.setattr(writer, "SETTLED_S", 0.2)
+    monkeypatch.setattr(store_connection, "SETTLED_S", 0.2)
     stores = [Plain(), Plain()]
     members = [Checkpoints(lambda store=store: store, Policy(FACTS, Rule(), one_host=False)) for store in 4 * stores]
     with ThreadPoolExecutor(len(members)) as pool:
@@ -182,7 +182,7 @@ def test_members_with_stores_of_their_own_write_a_whole_state_each(job):
     (first, second, third), store = job(3, one_host=False)
     assert first.number == second.number > 1
     elsewhere = MemoryStore()
-    third.checkpoints._store = elsewhere
+    third.checkpoints._connection.store = elsewhere
     for member in (first, second, third):
         member.enter(1, WORKERS[:3], (first.number, second.number, 5))
         member.save(12, 1)
@@ -458,7 +458,7 @@ def test_a_store_that_hangs_at_the_end_holds_nobody_up_and_a_slow_one_gets_its_t
                 data = b"".join(piece for piece in data if not self.go_on.wait(self.pause_s))
             super().put(key, data)
 
-    monkeypatch.setattr(writer, "STALLED_S", 1.0)
+    monkeypatch.setattr(write_queue, "STALLED_S", 1.0)
     store = Pausing()
     [member], _ = job(1, store)
     member.save(12, 1)
@@ -589,7 +589,7 @@ class Gated(MemoryStore):
 
 
 def test_a_state_that_was_saved_in_vain_is_not_written_once_training_has_gone_on(job, monkeypatch):
-    monkeypatch.setattr(writer, "STALLED_S", 0.1)
+    monkeypatch.setattr(write_queue, "STALLED_S", 0.1)
     store = Gated()
     [member], _ = job(1, store)
     weight = torch.zeros(4)
@@ -609,7 +609,7 @@ def test_an_older_checkpoint_that_becomes_whole_meanwhile_is_not_the_last_state(
     member.save(10, 1)
     with ThreadPoolExecutor(1) as pool:
         saved = pool.submit(member.checkpoints.save_alone, alone(member.me, ViewNumber(1)), lambda: snapshot(15))
-        wait_until(lambda: len(member.checkpoints._parts) == 2)
+        wait_until(lambda: len(member.checkpoints._queue) == 2)
         store.may.set()
         assert saved.result(HANG_S) == ""
     assert [manifests.step_of(name) for name, _ in member.saved] == [10]
@@ -624,9 +624,9 @@ def test_a_store_that_puts_a_large_object_together_in_silence_gets_its_time(job,
             time.sleep(0.0 if isinstance(data, bytes) else 0.5)
             super().put(key, whole)
 
-    monkeypatch.setattr(writer, "STALLED_S", 0.0)
-    monkeypatch.setattr(writer, "HANGS_S", 0.0)
-    monkeypatch.setattr(writer, "JOINED_PER_S", 1.0)  # bytes
+    monkeypatch.setattr(write_queue, "STALLED_S", 0.0)
+    monkeypatch.setattr(write_queue, "HANGS_S", 0.0)
+    monkeypatch.setattr(write_queue, "JOINED_PER_S", 1.0)  # bytes
     [member], _ = job(1, Joins())
     member.save(12, 1)
     assert member.checkpoints.willing(2) == 1, "it is still being written"
@@ -648,7 +648,7 @@ def test_a_disk_that_hangs_keeps_no_other_host_from_its_checkpoints(job, monkeyp
     [member], _ = job(1, Hangs())
     member.save(12, 1)
     assert member.checkpoints.willing(2) == 1
-    monkeypatch.setattr("orch_core.worker.checkpoint.writer.HANGS_S", 0.0)
+    monkeypatch.setattr("orch_core.worker.checkpoint.write_queue.HANGS_S", 0.0)
     wait_until(lambda: member.checkpoints.willing(2) == 2)
     member.save(13, 2)
     assert [order for order, _ in member.unsaved] == [2]
@@ -684,7 +684,7 @@ def test_a_store_that_is_back_later_than_the_workers_is_waited_for_unless_others
             raise OSError("connection refused")
         return store
 
-    monkeypatch.setattr("orch_core.worker.checkpoint.writer.AGAIN_S", 0.001)
+    monkeypatch.setattr("orch_core.worker.checkpoint.reader.AGAIN_S", 0.001)
     late = Checkpoints(slow, Policy(FACTS, Rule()), news=lambda: News(0, others))
     assert late.open() == 0
     found = late.read([name], {"weight": TENSORS[0], "bias": TENSORS[1]})

@@ -1,0 +1,200 @@
+"""Writing one member's part of a checkpoint, and completing the checkpoint once all parts are in the store."""
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from orch_core.checkpoints import manifests
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.ids import WorkerId
+from orch_core.protocol.checkpoint.parts import News, are_gone, left_to, why_given_up
+from orch_core.worker.checkpoint import cost_metrics
+from orch_core.worker.checkpoint.cleanup import CheckpointCleanup, NoRoom
+from orch_core.worker.checkpoint.notices import warnings
+from orch_core.worker.checkpoint.policy import Policy
+from orch_core.worker.checkpoint.reporter import CheckpointReporter
+from orch_core.worker.checkpoint.schedule import SaveSchedule
+from orch_core.worker.checkpoint.storage_format import Part, complete, missing, write
+from orch_core.worker.checkpoint.store_connection import StoreConnection
+from orch_core.worker.checkpoint.write_queue import Amendment, QueuedPart, WriteQueue
+
+PATIENCE_S = 60.0  # the wait for other members' parts, or ten times as long as this member's part took if that is more
+ROOM_S = 10.0  # the wait for the first member to delete older checkpoints from a full disk
+POLL_S = 0.1
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+
+class Abandoned(Exception):
+    """The exception that stops the writing of a checkpoint that is no longer needed or cannot be completed."""
+
+
+class PartWriter:
+    """The store operations of the writer thread. `origins` returns the checkpoints that this job was resumed from."""
+
+    def __init__(
+        self,
+        connection: StoreConnection,
+        queue: WriteQueue,
+        schedule: SaveSchedule,
+        reporter: CheckpointReporter,
+        policy: Policy,
+        news: Callable[[], News],
+        origins: Callable[[], Sequence[str]],
+    ) -> None:
+        self._connection, self._queue, self._schedule, self._reporter = connection, queue, schedule, reporter
+        self._policy, self._news, self._origins = policy, news, origins
+        self._cleanup: CheckpointCleanup | None = None
+
+    def write(self, queued: QueuedPart) -> None:
+        """Write a queued part, and complete the checkpoint if that is this member's task. Errors are reported."""
+        part, size, costs = queued
+        try:
+            self._write(part, size, costs)
+        except Abandoned as why_not:
+            logger.warning("event=checkpoint-given-up name=%s why=%r", part.name, str(why_not))
+            if part.last:
+                self._reporter.failed(part, str(why_not))
+            costs.failed(cost_metrics.GIVEN_UP)
+        except Exception as error:  # noqa: BLE001 - training continues whatever a store plugin raises
+            self._reporter.failed(part, str(error) or type(error).__name__)
+            costs.failed(cost_metrics.reason_of(error))
+        costs.end()
+
+    def amend(self, amendment: Amendment) -> None:
+        """Add metric values to the manifest of an existing checkpoint. Errors are only logged."""
+        assert self._cleanup is not None
+        name, values = amendment
+        try:
+            self._cleanup.amend(name, values)
+        except Exception as error:  # noqa: BLE001 - a store error, or the checkpoint was never completed
+            logger.warning("event=checkpoint-not-amended name=%s why=%r", name, str(error) or type(error).__name__)
+
+    def _write(self, part: Part, state_size: int, costs: cost_metrics.Costs) -> None:
+        store, queue, began = self._connection.store, self._queue, time.monotonic()
+        assert store is not None
+        if queue.alone is not None and (existing := manifests.as_new_as(store, part.name)):
+            self._completed(existing, part)  # members that had to exit at the same time have saved the state
+            costs.is_spare = True
+            return
+        if queue.heir_of is not None and not self._inherits(store, part, *queue.heir_of):
+            costs.is_spare = True
+            return
+        cleanup = self._cleanup = self._cleanup or CheckpointCleanup(
+            store, self._policy.keep, self._policy.run_id, self._origins
+        )
+        if part.writers.index == 0:
+            cleanup.tidy(part.name, begins=True)
+        self._find_room(cleanup, part, state_size)
+        self._retry_if_full(
+            lambda: write(store, part, lambda: self._check(part, self._news())), cleanup, part, state_size
+        )
+        costs.written()
+        took = time.monotonic() - began
+        queue.written(took)
+        self._schedule.written(began, took)
+        if self._await_parts(store, part, max(PATIENCE_S + queue.joining_s, 10 * took)):
+            manifest = self._retry_if_full(lambda: complete(store, part), cleanup, part, state_size)
+            written = cleanup.add(part.name, manifest)
+            costs.whole(written.size)
+            self._completed(part.name, part)
+            for text in warnings(cleanup.there, manifest, self._policy.keep.best):
+                self._reporter.warn(text)
+            cleanup.tidy(part.name)
+
+    def _inherits(self, store: CheckpointStore, part: Part, name: str, before: Sequence[WorkerId]) -> bool:
+        """Wait to see whether this late joiner must write the final checkpoint because the members `before` are gone.
+
+        Returns False if the final state is already saved, or if one of those members is still alive after `PATIENCE_S`.
+        """
+        until = time.monotonic() + PATIENCE_S
+        while time.monotonic() < until:
+            news = self._news()  # before listing the store, as in `_await_parts`
+            if manifests.as_new_as(store, name):
+                return False
+            self._check(part, news)
+            if are_gone(before, news):
+                return True
+            time.sleep(POLL_S)
+        return False
+
+    def _completed(self, name: str, part: Part) -> None:
+        self._queue.completed(name, part)
+        self._reporter.saved(name, part.save_order)
+
+    def _retry_if_full(self, act: Callable[[], T], cleanup: CheckpointCleanup, part: Part, state_size: int) -> T:
+        """Call `act`. If the disk has filled up since the last check, make room and call it once more."""
+        try:
+            return act()
+        except OSError as error:
+            if cost_metrics.reason_of(error) != cost_metrics.FULL:
+                raise
+        self._find_room(cleanup, part, state_size, full=True)
+        return act()
+
+    def _find_room(self, cleanup: CheckpointCleanup, part: Part, state_size: int, *, full: bool = False) -> None:
+        """Ensure that the store has room for the checkpoint, or raise NoRoom.
+
+        The first member deletes checkpoints that are not needed, and the others wait for that. This runs in the writer
+        thread, because even a query for free space blocks on a hung disk.
+        """
+        if part.writers.index == 0:
+            cleanup.make_room(state_size, full=full)
+            return
+        until = time.monotonic() + ROOM_S
+        while cleanup.lacks(part.size):
+            if time.monotonic() > until:
+                raise NoRoom(cleanup.why_not(part.size))
+            self._check(part, self._news())
+            time.sleep(POLL_S)
+
+    def _check(self, part: Part, news: News, missing: Sequence[WorkerId] = ()) -> None:
+        """Record that the store has made progress, and raise Abandoned if the checkpoint should be given up."""
+        self._queue.made_progress()
+        if why := self._queue.why_abandoned(part) or why_given_up(part.save_order, missing, news, last=part.last):
+            raise Abandoned(why)
+
+    def _await_parts(self, store: CheckpointStore, part: Part, patience_s: float) -> bool:
+        """Return True once all parts are in the store, or False if another member is responsible for the manifest.
+
+        For the final checkpoint, the first living member also writes the parts of dead members.
+        """
+        until = time.monotonic() + patience_s
+        while True:
+            news = self._news()  # before listing the store: a member that is gone by now writes nothing afterwards
+            holds = part.last and self._queue.make_final_part is not None
+            if part.writers.index > 0 and not holds:
+                return False
+            absent = missing(store, part)
+            mine = left_to(part.writers, absent, news) if holds else ()
+            if mine is None and manifests.whole(store.list(f"{part.name}/")):
+                return False
+            for index in mine or ():
+                self._write_for_dead_member(store, part, index)
+            left = [part.writers.workers[index] for index in absent if index not in (mine or ())]
+            if mine is not None and not left:
+                return True
+            self._check(part, news, () if holds else left)
+            if self._queue.alone is not None:
+                raise Abandoned("this worker has to go, and saves the whole state")
+            if time.monotonic() > until:
+                what = f"{left[0]} has not written its part" if left else "nobody has written the manifest"
+                raise TimeoutError(f"{what} within {patience_s:.0f} s")
+            time.sleep(POLL_S)
+
+    def _write_for_dead_member(self, store: CheckpointStore, part: Part, index: int) -> None:
+        """Write part `index` of the final checkpoint. Raise Abandoned if the script releases the state meanwhile."""
+        make = self._queue.make_final_part
+
+        def check() -> None:
+            self._check(part, self._news())
+            if self._queue.make_final_part is None:
+                raise Abandoned(f"{part.writers.workers[index]} is gone, and its part is missing")
+
+        if make is not None:
+            logger.info("event=part-taken-over name=%s of=%s", part.name, part.writers.workers[index])
+            write(store, make(index), check)
+        check()

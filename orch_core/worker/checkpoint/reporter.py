@@ -1,0 +1,54 @@
+"""Reports to the leader about checkpoints that were saved or failed."""
+
+import logging
+from typing import Protocol
+
+from orch_core.worker.checkpoint.storage_format import Part
+
+MISSING = "the last checkpoint is missing, and the older ones are good"
+WARNINGS_KEPT = 4
+
+logger = logging.getLogger(__name__)
+
+
+class UpdateStatus(Protocol):
+    """A callback that sets the checkpoint fields of :class:`orch_core.contracts.status.WorkerStatus`."""
+
+    def __call__(
+        self,
+        *,
+        saved: tuple[str, int] | None = None,
+        unsaved: tuple[int, str] | None = None,
+        warnings: tuple[str, ...] = (),
+    ) -> None: ...
+
+
+class CheckpointReporter:
+    """The source of the checkpoint results and warnings in a worker's status."""
+
+    def __init__(self, update_status: UpdateStatus) -> None:
+        self._update_status = update_status
+        self._warnings: tuple[str, ...] = ()
+
+    def saved(self, name: str, order: int) -> None:
+        """Report that the checkpoint `name` is complete and fulfils the save request numbered `order`."""
+        self._update_status(saved=(name, order))
+
+    def unsaved(self, order: int, why: str) -> None:
+        """Report that this worker cannot fulfil the save request numbered `order`."""
+        self._update_status(unsaved=(order, why))
+
+    def failed(self, part: Part, why: str) -> None:
+        """Log and report that the checkpoint to which `part` belongs could not be written."""
+        logger.warning("event=checkpoint-failed name=%s why=%r", part.name, why)
+        if part.last:  # the final checkpoint was never requested, so it takes the next request number
+            self.unsaved(part.save_order + 1, f"{why}: {MISSING}")
+        else:
+            self.unsaved(part.save_order, why)
+
+    def warn(self, text: str) -> None:
+        """Log and report a warning, unless it is among the last `WARNINGS_KEPT` warnings."""
+        if text not in self._warnings:
+            logger.info("event=checkpoint-warning why=%r", text)
+            self._warnings = (*self._warnings, text)[-WARNINGS_KEPT:]
+            self._update_status(warnings=self._warnings)

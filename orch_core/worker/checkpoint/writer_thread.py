@@ -1,0 +1,45 @@
+"""The background thread that opens the checkpoint store and writes queued parts one after the other."""
+
+import threading
+import time
+
+from orch_core.local.priority import carry_data
+from orch_core.worker.checkpoint.part_writer import PartWriter
+from orch_core.worker.checkpoint.reporter import CheckpointReporter
+from orch_core.worker.checkpoint.store_connection import StoreConnection
+from orch_core.worker.checkpoint.write_queue import Amendment, WriteQueue
+
+
+class WriterThread(threading.Thread):
+    """The daemon thread that opens the checkpoint store and then works through a :class:`WriteQueue`."""
+
+    def __init__(
+        self, connection: StoreConnection, queue: WriteQueue, writer: PartWriter, reporter: CheckpointReporter
+    ) -> None:
+        super().__init__(name="orch-checkpoints", daemon=True)
+        self._connection, self._queue, self._writer, self._reporter = connection, queue, writer, reporter
+
+    def run(self) -> None:
+        carry_data()
+        self._connection.open()
+        while (task := self._queue.next()) is not None:
+            if isinstance(task, Amendment):
+                self._writer.amend(task)
+            else:
+                self._writer.write(task)
+                self._queue.part_done()
+
+    def close(self, at_most_s: float) -> None:
+        """Wait until the queue is written. Abandon it if the store stalls or `at_most_s` seconds have passed."""
+        self._queue.close()
+        began = time.monotonic()
+        while self.is_alive():
+            left_s = min(self._queue.stalls_at(began), began + at_most_s) - time.monotonic()
+            if left_s <= 0:
+                self._abandon()  # the script continues, and may change the tensors
+                return
+            self.join(left_s)
+
+    def _abandon(self) -> None:
+        why = f"the store has not answered for {self._queue.patience_s:.0f} s"
+        self._queue.abandon(lambda part: self._reporter.failed(part, why))
