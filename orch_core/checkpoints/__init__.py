@@ -1,1 +1,1 @@
-"""Checkpoints in a store, without torch: what is there, which run goes on, and their tensors as bytes."""
+"""Access to stored checkpoints without torch: listing them, choosing the run to resume, and reading tensor bytes."""

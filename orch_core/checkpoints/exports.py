@@ -1,4 +1,4 @@
-"""A checkpoint's weights as safetensors files: one, or a folder as Hugging Face's `from_pretrained` reads it."""
+"""Export of a checkpoint's weights to one safetensors file, or to a folder for Hugging Face's `from_pretrained`."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local.atomic import write_atomically
 
-SHARD_BYTES = 5_000_000_000  # of a file in a folder, if it has several: what transformers writes by default
+SHARD_BYTES = 5_000_000_000  # the size limit per file in a folder; the default of transformers
 WEIGHTS_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
 
@@ -22,8 +22,11 @@ Piece = tuple[Stored, int, memoryview]
 
 
 def write_file(store: CheckpointStore, manifest: Mapping[str, Any], path: Path, tell: Tell) -> dict[str, str]:
-    """All models in one file. A shared tensor stands there under each of its names, as `load_state_dict` wants it.
-    Gives the names of tensors whose dtype the format lacks, with the dtype. Raises MalformedMessage, OSError."""
+    """Write the weights of all models in a checkpoint to one safetensors file.
+
+    A shared tensor is written under each of its names, as `load_state_dict` expects. Returns the name and dtype of each
+    tensor whose dtype safetensors lacks. Raises MalformedMessage for a damaged checkpoint, and OSError.
+    """
     models = tensors.weights(manifest)
     names: dict[str, list[str]] = {}
     for index, model in enumerate(models):
@@ -42,9 +45,12 @@ def write_file(store: CheckpointStore, manifest: Mapping[str, Any], path: Path, 
 def write_folder(
     store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, tell: Tell, *, shard_bytes: int = SHARD_BYTES
 ) -> dict[str, str]:
-    """One model, in files of at most `shard_bytes` if its tensors are smaller. Each tensor stands there once:
-    `from_pretrained` ties those that belong together. Gives and raises what :func:`write_file` does, and
-    ConfigurationError."""
+    """Write the weights of a checkpoint's only model to a folder that `from_pretrained` can read.
+
+    A file holds at most `shard_bytes`, unless a single tensor is larger. A shared tensor is written once, because
+    `from_pretrained` ties weights itself. Returns and raises the same as :func:`write_file`, and raises
+    ConfigurationError if the job has several models or the folder already has weights.
+    """
     models = tensors.weights(manifest)
     if len(models) > 1:
         raise ConfigurationError(f"a folder for from_pretrained has one model, and this job has {len(models)}")
@@ -62,10 +68,10 @@ def write_folder(
         files = [f"model-{number:05}-of-{len(shards):05}.safetensors" for number in range(1, len(shards) + 1)]
         files = files if len(shards) > 1 else [WEIGHTS_FILE]
         pieces = tensors.read(store, parts, names.__contains__, tell)
-        ahead: list[Piece] = []  # the first one of the next file
+        ahead: list[Piece] = []  # the first piece of the next file, which was read ahead
         for file, shard in zip(files, shards, strict=True):
             write_atomically(scratch / file, partial(_fill, shard, Layout.of(shard, names), pieces, ahead))
-        for _ in pieces:  # the rest of the last part, for its checksum
+        for _ in pieces:  # read the rest of the last part to verify its checksum
             pass
         for file in files:
             os.replace(scratch / file, folder / file)
@@ -80,7 +86,7 @@ def write_folder(
 
 
 def _shards(found: Iterable[Stored], limit: int) -> Iterator[list[Stored]]:
-    """Consecutive tensors, as many as fit."""
+    """Split the tensors into consecutive groups of at most `limit` bytes. A larger tensor forms its own group."""
     shard: list[Stored] = []
     size = 0
     for tensor in found:
@@ -95,6 +101,7 @@ def _shards(found: Iterable[Stored], limit: int) -> Iterator[list[Stored]]:
 def _fill(
     shard: Iterable[Stored], layout: Layout, pieces: Iterator[Piece], ahead: list[Piece], file: IO[bytes]
 ) -> None:
+    """Write one file from `pieces`, leaving the first piece that belongs to the next file in `ahead`."""
     own = {tensor.key for tensor in shard}
 
     def mine() -> Iterator[Piece]:

@@ -1,4 +1,7 @@
-"""What is in a store of checkpoints, without reading any tensor: :mod:`orch_core.worker.checkpoint.storage_format`."""
+"""Functions for checkpoint names and manifests, which inspect a store without reading any tensor.
+
+:mod:`orch_core.worker.checkpoint.storage_format` describes the layout of a checkpoint.
+"""
 
 import hashlib
 import json
@@ -15,22 +18,22 @@ from orch_core.contracts.metric import Metric
 
 FORMAT = 1
 MANIFEST = "manifest.json"
-FINISHED = "steps"  # why there are no more steps: see Stepper.over
-WEIGHTS = "model/"  # how the keys of parameters and buffers begin
+FINISHED = "steps"  # the value of Stepper.over when the script has done all its steps
+WEIGHTS = "model/"  # the key prefix of parameters and buffers
 
 
 def found(store: CheckpointStore) -> list[str]:
-    """The names of all checkpoints with a manifest, oldest first."""
+    """Return the names of all complete checkpoints (those with a manifest) in `store`, oldest first."""
     return sorted(whole(store.list("")), key=age_of)
 
 
 def whole(keys: Iterable[str]) -> list[str]:
-    """The same, of a store's keys in order."""
+    """Return the names of the checkpoints whose manifest is among the store keys `keys`, in the order of the keys."""
     return [key.partition("/")[0] for key in keys if key.endswith(f"/{MANIFEST}")]
 
 
 def halves(keys: Iterable[str]) -> dict[str, list[str]]:
-    """The keys of each one that has no manifest: it is being written, or its writers are dead."""
+    """Return the keys of each checkpoint that has no manifest, because it is still being written or its writers died."""
     found: dict[str, list[str]] = {}
     for key in keys:
         found.setdefault(key.partition("/")[0], []).append(key)
@@ -38,62 +41,82 @@ def halves(keys: Iterable[str]) -> dict[str, list[str]]:
 
 
 def as_new_as(store: CheckpointStore, name: str) -> str:
-    """A whole checkpoint of the same run, of the same or a later step and view; "" if there is none. One of an earlier
-    view may be damaged: then the run has gone back since."""
+    """Return a complete checkpoint of the same run whose step and view are at least those of `name`, or "".
+
+    A checkpoint of an earlier view does not count: it may be damaged, so that the run has since gone back to an older
+    one.
+    """
     run, view, step = age_of(name)
     ages = ((other, age_of(other)) for other in reversed(found(store)))
     return next((other for other, age in ages if age[0] == run and age[1] >= view and age[2] >= step), "")
 
 
 def jobs(store: CheckpointStore) -> list[str]:
-    """Of a place that several jobs share, which have a checkpoint; the one with the newest one first."""
+    """Return the jobs that have a checkpoint in a store shared by several jobs, the most recently started first."""
     keys = [key.split("/") for key in store.list("") if key.endswith(f"/{MANIFEST}")]
     newest = {job: name for job, name, _ in sorted(key for key in keys if len(key) == 3)}
     return sorted(newest, key=newest.__getitem__, reverse=True)
 
 
 def name_of(started_at: float, step: int, view: int) -> str:
-    """`started_at`: when the job did, Unix seconds. So the names of a job that resumes another one come later."""
+    """Return the name of a run's checkpoint at global step `step` in view `view`.
+
+    `started_at` is the run's start time in Unix seconds, so the names of a resumed run sort after those of earlier
+    runs.
+    """
     return f"{int(1000 * started_at):011x}-step-{step:09d}-{view}"
 
 
 def step_of(name: str) -> int | None:
-    """What :func:`name_of` was given. None: the name is not one of its."""
+    """Return the global step in a checkpoint name, or None if the name was not made by :func:`name_of`."""
     found = re.search(r"-step-(\d+)-", name)
     return None if found is None else int(found[1])
 
 
 def age_of(name: str) -> tuple[str, int, int]:
-    """Sorts names by when they were written. Not by the step: a run whose newest ones could not be read has gone back,
-    in a later view."""
+    """Return the key (run, view, step), which sorts checkpoint names in the order in which they were written.
+
+    The step alone is not enough: a run whose newest checkpoints were unreadable repeats steps in a later view.
+    """
     found = re.search(r"-step-(\d+)-(\d+)", name)
     return (run_of(name), int(found[2]), int(found[1])) if found is not None else (run_of(name), 0, 0)
 
 
 def run_of(name: str) -> str:
-    """Equal for all checkpoints between a job's start and its end, and for their keys."""
+    """Return the run id in a checkpoint name or key. It is the same for all checkpoints from one start of a job."""
     return name.partition("-")[0]
 
 
 def origins(manifest: Mapping[str, Any]) -> tuple[str, ...]:
-    """The checkpoints with which the run that has written this one began, and those before it; the oldest first."""
+    """Return the checkpoints from which this manifest's run and its predecessors were resumed, oldest first."""
     found = manifest["header"].get("origins")
-    return tuple(manifest.get("resumed", ()) if found is None else found)  # releases without them named all they knew
+    # older releases list all they knew in "resumed"
+    return tuple(manifest.get("resumed", ()) if found is None else found)
 
 
 def digest(data: bytes | Sequence[str]) -> str:
-    """Of a script, or of its arguments: manifests do not repeat them, because they may contain passwords."""
+    """Return a short hash of a script or its arguments.
+
+    Manifests store only the hash, as both may contain passwords.
+    """
     return hashlib.sha256(data if isinstance(data, bytes) else json.dumps(list(data)).encode()).hexdigest()[:16]
 
 
 def is_continued(name: str, origins: Iterable[str]) -> bool:
-    """Whether a run with these origins contains the training of the checkpoint `name`, of another run. What that run
-    wrote later is not part of it: it may still be alive elsewhere."""
+    """Return whether a run resumed from `origins` includes the training up to `name`, a checkpoint of another run.
+
+    Checkpoints that the other run wrote after the origin are not included: that run may still be alive elsewhere.
+    """
     return any(run_of(name) == run_of(origin) and age_of(name) <= age_of(origin) for origin in origins)
 
 
 def read(store: CheckpointStore, name: str) -> Mapping[str, Any]:
-    """A checkpoint's manifest. Raises MalformedMessage, KeyError if there is none."""
+    """Read the manifest of the checkpoint `name`.
+
+    Raises:
+        KeyError: The checkpoint has no manifest.
+        MalformedMessage: The manifest is damaged or has another format version.
+    """
     try:
         manifest: Any = json.loads(store.get(f"{name}/{MANIFEST}"))
         known = manifest["format"]
@@ -107,7 +130,7 @@ def read(store: CheckpointStore, name: str) -> Mapping[str, Any]:
 
 
 def known(name: str, manifest: Mapping[str, Any]) -> Checkpoint:
-    """What a manifest says of its checkpoint. One of an earlier release does not say that its weights are spoilt."""
+    """Summarize a manifest as a `Checkpoint`. Manifests of older releases never mark their weights as non-finite."""
     return Checkpoint(
         name,
         made(manifest),
@@ -120,12 +143,16 @@ def known(name: str, manifest: Mapping[str, Any]) -> Checkpoint:
 
 
 def metric(manifest: Mapping[str, Any]) -> Metric | None:
-    """By which the best checkpoint of its job is chosen."""
+    """Return the ``--keep-best`` metric of the job that wrote the manifest, or None if it had none."""
     return Metric.of(manifest["keep_best"]) if manifest.get("keep_best") else None
 
 
 def values(manifest: Mapping[str, Any]) -> dict[str, float]:
-    """What the script has logged of this state: the last step's values where there is nothing better."""
+    """Return the values that the script logged for a checkpoint's state.
+
+    For each name, a measurement of these weights takes precedence over the mean of recent steps, and that over the last
+    step's value.
+    """
     header = manifest["header"]
     return {
         **header.get("means", {}),
@@ -136,35 +163,38 @@ def values(manifest: Mapping[str, Any]) -> dict[str, float]:
 
 
 def spoilt(manifest: Mapping[str, Any]) -> str:
-    """The name of a weight with a NaN or an infinity in it. "": there is none, as far as is known."""
+    """Return the name of a weight in the checkpoint that contains NaN or infinity, or "" if none is known."""
     return next((str(row["spoilt"]) for row in manifest["parts"] if row.get("spoilt")), "")
 
 
 def delete(store: CheckpointStore, name: str) -> None:
-    """First what makes it a checkpoint: without that nobody reads the rest."""
+    """Delete a checkpoint, starting with its manifest so that no reader uses the remaining files."""
     for key in [f"{name}/{MANIFEST}", *store.list(f"{name}/")]:
         store.delete(key)
 
 
 def is_beginning(manifest: Mapping[str, Any]) -> bool:
-    """Whether a job can go on from there. Where epochs are irregular it can only with one, and may have been stopped in
-    the middle: that state is for export."""
+    """Return whether a job can resume from the checkpoint.
+
+    A job with irregular epochs can resume only at the start of an epoch. If it was stopped in the middle of one, that
+    checkpoint is only good for export.
+    """
     header = manifest["header"]
     return not header["irregular"] or Cursor.of(header["cursor"]).is_epoch_start
 
 
 def made(manifest: Mapping[str, Any]) -> GlobalStep:
-    """Steps of the script until then."""
+    """Return the number of global steps that were done when the checkpoint was taken."""
     return Cursor.of(manifest["header"]["cursor"]).made(Step(int(manifest["step"])))
 
 
 def is_end(manifest: Mapping[str, Any]) -> bool:
-    """Whether all epochs or steps are done that the script has asked for, and its loops have ended."""
+    """Return whether the checkpoint was taken after all epochs or steps that the script asked for."""
     header = manifest["header"]
     limit = Training(*header["training"]).limit
     return header["over"] == FINISHED or (limit is not None and made(manifest) >= limit)
 
 
 def planned(manifest: Mapping[str, Any]) -> int | None:
-    """How many steps the whole training has. None: nobody can know."""
+    """Return the total number of global steps that the job plans, or None if that cannot be known."""
     return Training(*manifest["header"]["training"]).steps

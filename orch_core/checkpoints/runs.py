@@ -1,7 +1,7 @@
-"""The runs of a job, as far as their checkpoints show them, and which one goes on when the job is resumed.
+"""The runs of a job as recorded in its checkpoints, and the choice of the run to resume.
 
-Each start of a job is a *run*. All runs of one name write to the same place, and none deletes what another one has
-reached without finishing. So after a power cut, and the same command again without ``--resume``, there are two of them.
+Each start of a job is a *run*. All runs with the same job name write to the same location, and no run deletes the
+progress of another unfinished run. So after a power cut, repeating the command without ``--resume`` leaves two runs.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,43 +15,47 @@ from orch_core.contracts.errors import MalformedMessage
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A run that has a checkpoint that can be read and lacks no part."""
+    """One start of a job that has at least one checkpoint with a readable manifest and all its parts."""
 
     id: str  # see manifests.run_of
-    latest: str  # the newest one; if its weights are spoilt, the newest one whose are not
-    names: tuple[str, ...]  # those from which a job can go on, also of the runs that it continues; the best one last
-    manifest: Mapping[str, Any]  # of the newest one
-    has_finished: bool = False  # all that its script has asked for is done. A run that was stopped may go on
-    spoilt: str = ""  # a weight that is not finite in newer ones
-    newer: tuple[str, ...] = ()  # these: a job goes on from one only if somebody names it
+    latest: str  # the run's newest checkpoint, preferring one with finite weights
+    names: tuple[str, ...]  # resumable checkpoints, including those of runs that it continues; the best last
+    manifest: Mapping[str, Any]  # of the run's newest checkpoint
+    has_finished: bool = False  # the script did all its epochs or steps; False for a run that was stopped
+    spoilt: str = ""  # a weight that is not finite in `newer`
+    newer: tuple[str, ...] = ()  # the newest checkpoints, if their weights are not finite; not preferred for resuming
 
     @property
     def step(self) -> int:
-        """With which it goes on, if it can."""
+        """The global step at which the run would resume, or that of `latest` if it cannot be resumed."""
         return manifests.step_of(self.names[-1] if self.names else self.latest) or int(self.manifest["step"])
 
     @property
     def size(self) -> int:
-        """Of what it has left, in bytes. Its checkpoints are about equally large."""
+        """The estimated bytes of the run's own resumable checkpoints, assuming that all are as large as the newest."""
         own = [name for name in self.names if manifests.run_of(name) == self.id]
         return len(own) * sum(int(part["bytes"]) for part in self.manifest["parts"])
 
     def contains(self, name: str) -> bool:
-        """This run has written the checkpoint, or continues from there."""
+        """Return whether this run wrote the checkpoint `name`, or was resumed from it or from a successor of it."""
         return manifests.run_of(name) == self.id or manifests.is_continued(name, manifests.origins(self.manifest))
 
     def continues(self, other: "Run") -> bool:
+        """Return whether this run descends from a checkpoint of the run `other`."""
         return other.id in map(manifests.run_of, manifests.origins(self.manifest))
 
     def trains_like(self, other: "Run") -> bool:
-        """The same script, word for word, with the same arguments and seed. Then the weights are the same, too."""
+        """Return whether both runs had the same script source, arguments and seed, and so compute the same weights."""
         mine, theirs = ([run.manifest.get(key) for key in ("source", "args", "seed")] for run in (self, other))
         return mine == theirs and None not in mine
 
 
 @dataclass(frozen=True, slots=True)
 class Runs:
-    """What is in one place. `all`: the oldest run first. `damaged`: why a checkpoint cannot be used, if one cannot."""
+    """The runs in one checkpoint location.
+
+    `all` lists the oldest run first. `damaged` is the reason why some checkpoint is unusable, or empty.
+    """
 
     all: tuple[Run, ...] = ()
     damaged: str = ""
@@ -61,12 +65,12 @@ class Runs:
 
     @property
     def meant(self) -> Run | None:
-        """The one that people mean if they name none."""
+        """The default run, which commands use if the user names none."""
         return self._meant[-1] if self.all else None
 
     @property
     def next(self) -> Run | None:
-        """The one that goes on. If none of its checkpoints can be read, those of others that are meant are as good."""
+        """The run to resume, or None. Its `names` begin with the checkpoints of equivalent runs, as fallbacks."""
         meant = [run for run in self._meant if run.names] if self.all else []
         if not meant:
             return None
@@ -74,8 +78,10 @@ class Runs:
         return replace(meant[-1], names=(*more, *meant[-1].names))
 
     def of(self, facts: Mapping[str, Any], *, strictly: bool) -> "Runs":
-        """Those of the command whose manifests say the same as `facts`; unless `strictly`, those of its script if there
-        are none, or else all."""
+        """Return only the runs whose script and arguments match those in `facts`.
+
+        If none matches and `strictly` is false, fall back to the runs of the same script, and then to all runs.
+        """
         for keys in (("script", "args"), ("script",)):
             same = tuple(run for run in self.all if all(run.manifest.get(key) == facts.get(key) for key in keys))
             if same or strictly:
@@ -83,7 +89,10 @@ class Runs:
         return self
 
     def named(self, which: str) -> Run | None:
-        """`which`: a run's id, or a checkpoint of it; then that is the only one to go on from."""
+        """Return the run identified by a run id or a checkpoint name, or None.
+
+        If `which` is a checkpoint, it becomes the only one that the returned run resumes from.
+        """
         for run in self.all:
             if which == run.id and run.names:
                 return run
@@ -92,24 +101,28 @@ class Runs:
         return None
 
     def further_than(self, chosen: Run) -> Run | None:
-        """Another run that could go on."""
+        """Return the most advanced unfinished run that has done more steps than `chosen`, or None."""
         others = [run for run in self.unfinished if run.step > chosen.step]
         return max(others, key=lambda run: run.step, default=None)
 
     @property
     def unfinished(self) -> list[Run]:
-        """Those that could go on, and have not."""
+        """The resumable runs that have not finished and that no other run continues."""
         return [run for run in self._ends if run.names and not run.has_finished]
 
     @property
     def _ends(self) -> list[Run]:
+        """The runs that no other run continues."""
         return [run for run in self.all if not any(other.continues(run) for other in self.all)]
 
     @property
     def _meant(self) -> list[Run]:
-        """The newest run that no other one continues, and earlier ones that have trained the same: they only differ in
-        how far they have come. If one of them has finished, what was started after it is a new training. The one that
-        has come furthest is the last."""
+        """The candidates for the default run, the most advanced last.
+
+        They are the newest run that no other run continues, and earlier runs with the same script, arguments and seed,
+        which differ only in their progress. The search stops at a finished run: whatever was started after it trains
+        afresh.
+        """
         *others, newest = self._ends
         meant = [newest]
         for run in reversed(others):
@@ -121,14 +134,14 @@ class Runs:
 
 
 def read(store: CheckpointStore) -> Runs:
-    """Raises what the store raises if it does not answer."""
+    """Return the runs that have checkpoints in `store`. Errors of the store propagate."""
     contents = _Contents(store)
     runs = [contents.run(run) for run in sorted({manifests.run_of(name) for name in contents.names})]
     return Runs(tuple(run for run in runs if run is not None), contents.damaged)
 
 
 class _Contents:
-    """Reads no more manifests than it has to."""
+    """A listing of a store's checkpoints that reads manifests lazily and caches them."""
 
     def __init__(self, store: CheckpointStore) -> None:
         self._store = store
@@ -152,8 +165,11 @@ class _Contents:
         return Run(run, latest.name, tuple(names), manifest, manifests.is_end(manifest), spoilt, tuple(newer))
 
     def _start(self, names: Sequence[str]) -> tuple[str, Sequence[str]]:
-        """The newest one from which a job can go on, as :func:`orch_core.protocol.checkpoint.retention.to_go_on_from` has it; and
-        newer ones that are spoilt."""
+        """Return the checkpoint to resume from, and the checkpoints with non-finite weights that were passed over.
+
+        The rule is that of :mod:`orch_core.protocol.checkpoint.retention`: the newest resumable checkpoint with finite
+        weights, or else the newest resumable one.
+        """
         spoilt: list[str] = []
         for one in self._good(names):
             if one.is_beginning and one.is_finite:
@@ -163,7 +179,7 @@ class _Contents:
         return next(iter(spoilt), ""), spoilt
 
     def _good(self, names: Sequence[str]) -> Iterator[Checkpoint]:
-        """The newest first."""
+        """Yield the checkpoints among `names` that have a readable manifest and all their parts, newest first."""
         for name in reversed(names):
             try:
                 if name not in self._manifests:

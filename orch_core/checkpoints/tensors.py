@@ -1,6 +1,7 @@
-"""The tensors of a checkpoint as bytes: read piece by piece, checked, and written as safetensors files.
+"""Streaming access to a checkpoint's tensors as bytes: reading, verifying, and writing safetensors files.
 
-Nothing here holds more than a piece of a tensor, so memory does not grow with the state, and torch is not needed.
+Only a few pieces are in memory at a time, so memory use does not grow with the state, and torch is not needed.
+
 https://github.com/huggingface/safetensors#format
 """
 
@@ -19,25 +20,25 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.local.parameter_names import exported
 
-PIECE = 16 << 20  # bytes that are read at a time. For larger ones the C library fetches new memory each time
-AHEAD = 2  # pieces that are on their way
-ALIGNED = 8  # a file's header ends there
-METADATA = "__metadata__"  # in its header: strings, under any names
-MISSING = "dtype of "  # with a tensor's name behind it, the metadata's name of a dtype that the format lacks
+PIECE = 16 << 20  # bytes per read. For larger pieces the C library maps new memory each time
+AHEAD = 2  # pieces that are read ahead
+ALIGNED = 8  # a file's header is padded to a multiple of this many bytes
+METADATA = "__metadata__"  # the header entry that holds arbitrary strings
+MISSING = "dtype of "  # prefix of the metadata key that names a tensor's dtype if the format lacks it
 
-Tell = Callable[[int], None]  # is called with the number of bytes that have been read since the last call
+Tell = Callable[[int], None]  # a progress callback: gets the number of bytes read since the last call
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A tensor in a part of a checkpoint."""
+    """The description of one tensor in a checkpoint part: its key, dtype, shape and byte range."""
 
     key: str
-    stored: str  # the dtype of its numbers, as safetensors names it
-    dims: tuple[int, ...]  # of these numbers
-    begin: int  # in the part's file
+    stored: str  # the dtype in the file, as safetensors names it
+    dims: tuple[int, ...]  # the shape in the file
+    begin: int  # byte offset in the part's file
     end: int
-    missing: str = ""  # torch's name of the dtype, if the format lacks it: each value is several numbers
+    missing: str = ""  # torch's name of the dtype if the format lacks it; each value is then several numbers
 
     @property
     def dtype(self) -> str:
@@ -57,11 +58,11 @@ class Stored:
         return int(found[0]) if found else 8  # BOOL
 
 
-Part = tuple[Mapping[str, Any], Sequence[Stored]]  # as the manifest lists it, and what is in it
+Part = tuple[Mapping[str, Any], Sequence[Stored]]  # a part's row in the manifest, and its tensors
 
 
 def parts(store: CheckpointStore, manifest: Mapping[str, Any]) -> list[Part]:
-    """What is in each part: only their headers are read. Raises MalformedMessage."""
+    """List the tensors in each part of a checkpoint, reading only the file headers. Raises MalformedMessage."""
     return [(row, _stored(store, row)) for row in manifest["parts"]]
 
 
@@ -86,10 +87,10 @@ def _stored(store: CheckpointStore, row: Mapping[str, Any]) -> list[Stored]:
 def read(
     store: CheckpointStore, all_parts: Iterable[Part], wanted: Callable[[str], bool], tell: Tell = lambda _: None
 ) -> Iterator[tuple[Stored, int, memoryview]]:
-    """Pieces of the wanted tensors, each with its place in the tensor.
+    """Yield (tensor, byte offset in the tensor, bytes) for each piece of the tensors whose key is `wanted`.
 
-    A part without any is not read. The others are read to their ends, where MalformedMessage is raised if one is not
-    what was written: until then trust nothing of it.
+    Parts without a wanted tensor are skipped. The others are read to the end, and only then is MalformedMessage raised
+    if the checksum is wrong, so do not trust any piece before that.
     """
     for row, inside in all_parts:
         chosen = [tensor for tensor in inside if tensor.size and wanted(tensor.key)]
@@ -114,14 +115,17 @@ def _read(
 
 
 def check(store: CheckpointStore, manifest: Mapping[str, Any], tell: Tell = lambda _: None) -> None:
-    """Read all of it. Raises MalformedMessage if it is not what was written."""
+    """Read a whole checkpoint, and raise MalformedMessage if a part is missing or has the wrong size or checksum."""
     for row in manifest["parts"]:
         for _ in pieces(store, row, tell):
             pass
 
 
 def pieces(store: CheckpointStore, row: Mapping[str, Any], tell: Tell = lambda _: None) -> Iterator[bytes]:
-    """All of a part; the next pieces are read while one is used. Raises MalformedMessage."""
+    """Yield the bytes of one checkpoint part, reading ahead in background threads.
+
+    Raises MalformedMessage if the part is missing, or at the end if its size or checksum is wrong.
+    """
     key, size = row["key"], int(row["bytes"])
     spans = iter([*((at, min(at + PIECE, size)) for at in range(0, size, PIECE)), (size, size + 1)])
     seen = crc = 0
@@ -146,19 +150,21 @@ def pieces(store: CheckpointStore, row: Mapping[str, Any], tell: Tell = lambda _
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Where the bytes of each tensor go in a safetensors file."""
+    """The header of a safetensors file to be written, and the position of each tensor in that file."""
 
     header: bytes
-    offsets: Mapping[str, Sequence[int]]  # a stored tensor's key -> its places in the file
+    offsets: Mapping[str, Sequence[int]]  # a stored tensor's key -> its byte offsets in the file, one per name
     size: int  # of the file
-    missing: dict[str, str]  # the names there of tensors whose dtype the format lacks -> the dtype
+    missing: dict[str, str]  # exported name -> dtype, for tensors whose dtype the format lacks
 
     @classmethod
     def of(cls, tensors: Iterable[Stored], names: Mapping[str, Sequence[str]]) -> "Layout":
-        """`names`: of each stored tensor; a shared one may have several. Large items come first, as the library writes
-        them: so each tensor is aligned to its own items."""
+        """Lay out `tensors` in a file. `names` maps each key to its exported names; a shared tensor may have several.
+
+        Tensors with larger items come first, as in the safetensors library, so each tensor is aligned to its item size.
+        """
         missing: dict[str, str] = {}
-        header: dict[str, Any] = {METADATA: {"format": "pt"}}  # transformers wants that
+        header: dict[str, Any] = {METADATA: {"format": "pt"}}  # transformers requires this entry
         end, places = 0, dict[str, list[int]]()
         for tensor in sorted(tensors, key=lambda tensor: -tensor.item_bits):
             for name in names[tensor.key]:
@@ -175,7 +181,7 @@ class Layout:
 
 
 def write(file: IO[bytes], layout: Layout, pieces: Iterable[tuple[Stored, int, memoryview]]) -> None:
-    """`file` must be one in which one can go back and forth."""
+    """Write the header of `layout` and then each piece at its offsets. `file` must be seekable."""
     file.write(layout.header)
     file.truncate(layout.size)
     for tensor, at, piece in pieces:
@@ -185,7 +191,10 @@ def write(file: IO[bytes], layout: Layout, pieces: Iterable[tuple[Stored, int, m
 
 
 def weights(manifest: Mapping[str, Any]) -> list[dict[str, str]]:
-    """Of each model: the names in its `state_dict()` -> the keys of stored tensors. A shared one has several names."""
+    """Return, for each model in a checkpoint, a map from `state_dict()` names to the keys of stored tensors.
+
+    A shared tensor has several names.
+    """
     there = {*manifest["tensors"]}
     return [
         {exported(name): key for name, stored in model.items() if (key := f"{manifests.WEIGHTS}{stored}") in there}

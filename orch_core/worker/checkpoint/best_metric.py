@@ -1,8 +1,8 @@
-"""What the script has said of State(s): by that the best checkpoint is chosen.
+"""Tracking of the logged values by which ``--keep-best`` chooses the best checkpoint.
 
-An evaluation or the outer body tells how good the present weights are. That is worth a checkpoint of its own, which has
-the value. What passes log is another matter: the loss of one batch is mostly noise. So its mean over the newest steps
-goes into whatever checkpoint comes next, and counts where nobody has measured anything better.
+A value from an evaluation or from post-backward code measures the current weights, so it triggers a checkpoint that
+records it. A value logged in a pass is different: the loss of one batch is mostly noise. Its mean over recent steps
+goes into the next checkpoint, and is used only if there is no better measurement.
 """
 
 import math
@@ -16,25 +16,28 @@ STEPS = 100
 
 
 class Measures:
-    """One per worker; used by the script's thread. `metric`: by which the best one is chosen; None: none is."""
+    """The recently logged values that go into a checkpoint's manifest. One per worker, used by the script's thread.
+
+    `metric` is the ``--keep-best`` metric, or None.
+    """
 
     def __init__(self, metric: Metric | None = None) -> None:
         self._name = None if metric is None else metric.name
-        self._logged: deque[Mapping[str, float]] = deque(maxlen=STEPS)  # by the passes of the newest steps
-        self._steps = 0  # that the job has done
-        self._lost: dict[str, int] = {}  # what they have logged that is not finite, and since which step
-        self._said: dict[str, float] = {}  # of the present weights
-        self._names: Collection[str] = ()  # what the present outer body has said, and the one before
+        self._logged: deque[Mapping[str, float]] = deque(maxlen=STEPS)  # means logged by the passes of recent steps
+        self._steps = 0  # global steps done
+        self._lost: dict[str, int] = {}  # logged name -> the step since which its value has not been finite
+        self._said: dict[str, float] = {}  # measurements of the current weights
+        self._names: Collection[str] = ()  # names logged by this step's post-backward code; `_before`: the last step's
         self._before: Collection[str] = ()
-        self.waits = False  # a value of the metric is here, and no checkpoint has it
-        self.after_epochs = False  # the newest one came between two epochs: so will the next
+        self.waits = False  # a value of the metric is not in any checkpoint yet
+        self.after_epochs = False  # the metric was last logged between two epochs, and is expected there again
 
     def decides(self, values: Mapping[str, float]) -> bool:
-        """Whether the best one is chosen by one of these."""
+        """Return whether `values` contains the ``--keep-best`` metric."""
         return self._name in values
 
     def step(self, number: int, means: Mapping[str, float]) -> None:
-        """The passes of a step are over: these are their means, and the outer body comes."""
+        """Record the means that the passes of global step `number` logged, before its post-backward code runs."""
         self._logged.append(means)
         self._steps = number + 1
         self._lost = {name: self._lost.get(name, number) for name, value in means.items() if not math.isfinite(value)}
@@ -43,7 +46,10 @@ class Measures:
         self._before, self._names = self._names, ()
 
     def say(self, values: Mapping[str, float], *, after_loop: bool = False) -> None:
-        """By the outer body, or after the loop over batches. What is said in each step is no event."""
+        """Record values logged by post-backward code, or after the loop over batches if `after_loop` is set.
+
+        The metric triggers a checkpoint unless it was also logged in the previous step.
+        """
         self._said |= values
         if self.decides(values):
             self.after_epochs = after_loop
@@ -51,15 +57,15 @@ class Measures:
         self.waits = self.waits or (self.decides(values) and self._name not in self._before)
 
     def evaluate(self, means: Mapping[str, float]) -> None:
-        """An evaluation is over."""
+        """Record the results of an evaluation, which trigger a checkpoint if they contain the metric."""
         self._said |= means
         self.waits = self.waits or self.decides(means)
 
     def take(self) -> dict[str, Any]:
-        """For the manifest of a checkpoint with the present weights."""
+        """Return the manifest entries with the metrics of the current weights, and mark the metric as saved."""
         self.waits = False
         found: dict[str, list[float]] = {}
-        if len(self._logged) >= min(self._steps, STEPS):  # else this worker has come later, and has seen too few
+        if len(self._logged) >= min(self._steps, STEPS):  # otherwise this worker joined late and saw too few steps
             for means in self._logged:
                 for name, value in means.items():
                     found.setdefault(name, []).append(value)

@@ -1,7 +1,7 @@
-"""A job's checkpoints in a store: looked through, and deleted as :mod:`orch_core.protocol.checkpoint.retention` says.
+"""Deletion of a job's old checkpoints according to :mod:`orch_core.protocol.checkpoint.retention`.
 
-Of all members that write to a store the first one does that. Those of other runs with the same name stay: they may have
-trained something else, or be alive elsewhere, and still write.
+The first of the members that write to a store does the deleting. Checkpoints of unrelated runs with the same job name
+are kept: those runs may have trained something else, or may still be writing from elsewhere.
 """
 
 import errno
@@ -22,50 +22,62 @@ logger = logging.getLogger(__name__)
 
 
 class NoRoom(Exception):
-    """The store is too full to begin."""
+    """The error raised when a store has too little free space for a checkpoint."""
 
     errno = errno.ENOSPC
 
 
 def look(store: CheckpointStore, name: str) -> Checkpoint:
-    """Raises what the store raises."""
+    """Return the summary of the checkpoint `name`, marked as not resumable if its manifest is unreadable.
+
+    Other errors of the store propagate.
+    """
     try:
         return manifests.known(name, manifests.read(store, name))
-    except (MalformedMessage, KeyError) as error:  # damaged, or of a later release: it goes when its time has come
+    except (MalformedMessage, KeyError) as error:  # damaged, or from a later release: deleted by age as usual
         logger.warning("event=checkpoint-unreadable name=%s why=%r", name, str(error))
         return Checkpoint(name, manifests.step_of(name) or 0, is_beginning=False)
 
 
 class CheckpointCleanup:
-    """`run`: this run's id (:func:`manifests.run_of`). `origins`: the checkpoints with which it and earlier runs of the
-    same training began."""
+    """The list of a job's checkpoints in one store, from which it deletes those that the retention rule drops.
+
+    `run` is this run's id (:func:`manifests.run_of`). `origins` returns the checkpoints from which this run and its
+    predecessors were resumed.
+    """
 
     def __init__(self, store: CheckpointStore, rule: Rule, run: str, origins: Callable[[], Sequence[str]]) -> None:
         self._store, self._rule, self._run, self._origins = store, rule, run, origins
         self._known: dict[str, Checkpoint] = {}  # in the order in which they were written
         self._kept = Kept((), ())
-        self._halves: Mapping[str, Sequence[str]] | None = None  # of other runs, when this worker began to write
+        self._halves: Mapping[str, Sequence[str]] | None = None  # other runs' incomplete checkpoints at the first write
 
     @property
     def there(self) -> Sequence[Checkpoint]:
-        """Those of this job, the newest one last."""
+        """This job's checkpoints at the last listing, and those added since, oldest first."""
         return [*self._known.values()]
 
     def add(self, name: str, manifest: Mapping[str, Any]) -> Checkpoint:
-        """One that was completed just now."""
+        """Record a checkpoint that was just completed, and return its summary."""
         self._known[name] = manifests.known(name, manifest)
         return self._known[name]
 
     def amend(self, name: str, facts: Mapping[str, Any]) -> None:
-        """Add them to a manifest. Raises MalformedMessage, KeyError if there is none, and what the store raises."""
+        """Add `facts` to the manifest of the checkpoint `name`, and apply the retention rule again.
+
+        Raises MalformedMessage, KeyError if there is no manifest, and the store's errors.
+        """
         manifest = {**manifests.read(self._store, name), **facts}
         self._store.put(f"{name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
         self.add(name, manifest)
         self.tidy(name)
 
     def tidy(self, newest: str, *, begins: bool = False) -> None:
-        """Delete what need not be kept, and what was never completed. `newest`: the one that is being written, or has
-        just been completed. `begins`: none of it is there yet."""
+        """Delete the checkpoints that the retention rule drops, and incomplete ones older than `newest`.
+
+        `newest` is being written or was just completed. `begins` means that its writing has not started yet; then
+        abandoned files of other runs are deleted, too.
+        """
         mine, others = self._listed()
         whole = sorted(manifests.whole(mine), key=manifests.age_of)
         self._known = {name: self._look(name) for name in whole}
@@ -79,12 +91,12 @@ class CheckpointCleanup:
             self._tidy_up_for(others)
 
     def lacks(self, size: int) -> int:
-        """Bytes that are missing for a state of this size. 0: there is room."""
+        """Return how many more free bytes the store needs for `size` bytes plus the reserve, or 0 if there is room."""
         free = self._store.free()
         return 0 if free is None else max(0, size + RESERVE - free)
 
     def why_not(self, size: int) -> str:
-        """The sentence about it."""
+        """Return the error message for a checkpoint of `size` bytes that does not fit into the store."""
         free = self._store.free()
         there = "the store is full" if free is None else f"of the {free / 1e6:,.0f} MB that are free {KEPT_FREE}"
         return (
@@ -93,8 +105,11 @@ class CheckpointCleanup:
         )
 
     def make_room(self, size: int, *, full: bool = False) -> None:
-        """Delete what is not needed until there is room, the least useful first. `full`: the store has said that it is,
-        whatever it says of its free space. Raises NoRoom, and deletes nothing then."""
+        """Delete spare checkpoints, least useful first, until `size` bytes fit.
+
+        `full` means that a write has failed for lack of space, so at least one checkpoint is deleted whatever free
+        space the store reports. Raises NoRoom, without deleting anything, if the spare checkpoints are not enough.
+        """
         lacks, spare = max(self.lacks(size), int(full)), [*self._kept.spare]
         if lacks > sum(one.size for one in spare):
             raise NoRoom(self.why_not(size))
@@ -105,7 +120,7 @@ class CheckpointCleanup:
         self._kept = Kept(self._kept.needed, (*spare,))
 
     def _listed(self) -> tuple[list[str], list[str]]:
-        """The keys of this job, and those of other runs."""
+        """Return the store keys that this run may delete, and the keys that belong to other runs."""
         keys = [key for key in self._store.list("") if "/" in key]
         names = dict.fromkeys(key.partition("/")[0] for key in keys)
         whole = [*manifests.whole(keys)]
@@ -114,8 +129,11 @@ class CheckpointCleanup:
         return mine, [key for key in keys if key.partition("/")[0] not in ours]
 
     def _is_ours(self, name: str, whole: Sequence[str]) -> bool:
-        """This run has written the checkpoint, or continues from there, or has come further. The run that it continues
-        may have gone on for a while: its machine was about to be reclaimed, say."""
+        """Return whether this run wrote the checkpoint `name`, descends from it, or has overtaken it.
+
+        Only checkpoints of a run that this one continues can be overtaken. That run may have trained on for a while,
+        for example on a machine that was about to be reclaimed.
+        """
         run, origins = manifests.run_of(name), self._origins()
         if run == self._run or manifests.is_continued(name, origins):
             return True
@@ -123,7 +141,7 @@ class CheckpointCleanup:
         return run in map(manifests.run_of, origins) and (manifests.step_of(name) or 0) < reached
 
     def _is_worthless(self, name: str, whole: Sequence[str]) -> bool:
-        """Its weights are spoilt, and this run has continued its run from before that."""
+        """Return whether the checkpoint has non-finite weights and this run was resumed from a finite one of its run."""
         if name not in whole:
             return False
         begun = [one for one in self._origins() if one in whole and manifests.run_of(one) == manifests.run_of(name)]
@@ -133,9 +151,11 @@ class CheckpointCleanup:
         return self._known.get(name) or look(self._store, name)
 
     def _tidy_up_for(self, others: Sequence[str]) -> None:
-        """If a run died before it had completed any checkpoint, no other run knows that its files may be removed: it
-        may also be alive elsewhere, and still write. So this removes files that were there when this worker wrote its
-        first checkpoint, and have not changed when it writes a later one."""
+        """Delete the incomplete checkpoints of other runs that have not changed since this worker's first checkpoint.
+
+        If a run died before completing any checkpoint, no other run knows that its files may be removed, because it
+        might still be writing from elsewhere. An unchanged list of files is taken as proof that it is dead.
+        """
         halves = manifests.halves(others)
         if self._halves is None:
             self._halves = halves

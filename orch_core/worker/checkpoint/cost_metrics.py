@@ -1,7 +1,7 @@
-"""Reports to telemetry what checkpoints cost a worker, and why they fail, from the thread in which it happens.
+"""Telemetry for the duration, size and failures of checkpoints, reported from the thread in which they occur.
 
-All members write to one trace, whose id follows from the checkpoint's name. The span of the first member is the root:
-it ends when the manifest is written, those of the others when their part is.
+All members write to one trace, whose id is derived from the checkpoint's name. The first member's span is the root and
+ends after the manifest is written. The other members' spans end when their part is written.
 """
 
 import errno
@@ -12,7 +12,7 @@ from typing import Any
 from orch_core import telemetry
 from orch_core.worker.checkpoint.storage_format import Part
 
-GIVEN_UP = "given-up"  # a member that had to write a part is gone: the next one follows at once
+GIVEN_UP = "given-up"  # for example, a writing member is gone; the next checkpoint follows at once
 UNREADABLE = "unreadable"
 FULL = "disk-full"
 _REASONS = {errno.ENOSPC: FULL, errno.EDQUOT: FULL} | dict.fromkeys(
@@ -21,38 +21,42 @@ _REASONS = {errno.ENOSPC: FULL, errno.EDQUOT: FULL} | dict.fromkeys(
 
 
 def reason_of(error: BaseException) -> str:
-    """The failure's reason, as one of a few fixed words."""
+    """Classify a checkpoint error as "late", "disk-full", "not-writable" or "store", for the failure metric."""
     if isinstance(error, TimeoutError) and error.errno is None:
-        return "late"  # the part of another member
+        return "late"  # another member's part did not arrive in time
     return _REASONS.get(getattr(error, "errno", None) or 0, "store")
 
 
 def failed(reason: str) -> None:
+    """Count one checkpoint failure with the given reason."""
     telemetry.CHECKPOINT_FAILURES.add(1, {"orch.reason": reason})
 
 
 class Costs:
-    """Of one member's part of a checkpoint, from the copy on. `copied_s`: how long that took; it is over now."""
+    """The timings of one member's part of a checkpoint, exported as metrics and spans.
+
+    Create it right after the part was copied. `copied_s` is the duration of the copy.
+    """
 
     def __init__(self, facts: Mapping[str, Any], part: Part, copied_s: float) -> None:
         self._part = part
-        which = f"{part.name}-last" if part.last else part.name  # the one after the last epoch may have its name
+        which = f"{part.name}-last" if part.last else part.name  # the final one may share an epoch checkpoint's name
         self._trace = telemetry.trace_of(telemetry.CHECKPOINT, facts["job"], facts["started_at"], which)
         self._copied_ns = time.time_ns()
         self._began_ns = self._copied_ns - int(1e9 * copied_s)
         self._written_ns = 0
-        self.is_spare = False  # others have written the checkpoint, so its trace is theirs
+        self.is_spare = False  # other members wrote the checkpoint, so no spans are exported here
         self._about: dict[str, telemetry.Attribute] = {}
         if copied_s:
             telemetry.CHECKPOINT_COPY_DURATION.record(copied_s)
 
     def written(self) -> None:
-        """Its part is durable."""
+        """Record the write duration, now that this member's part is durable."""
         self._written_ns = time.time_ns()
         telemetry.CHECKPOINT_WRITE_DURATION.record((self._written_ns - self._copied_ns) / 1e9)
 
     def whole(self, size: int) -> None:
-        """The manifest is written. `size`: of all parts."""
+        """Record the total `size` in bytes of a checkpoint whose manifest has been written."""
         self._about = {"bytes": size}
         telemetry.CHECKPOINT_SIZE.set(size)
 
@@ -61,7 +65,7 @@ class Costs:
         failed(reason)
 
     def end(self) -> None:
-        """This checkpoint is over, whether it was completed or not."""
+        """Export the spans of this member's part, whether or not the checkpoint was completed."""
         if self.is_spare:
             return
         now_ns, trace, is_first = time.time_ns(), self._trace, self._part.writers.index == 0

@@ -1,4 +1,4 @@
-"""What people should hear about a checkpoint that has just been completed, each as one sentence."""
+"""Warnings for the user about a new checkpoint: non-finite weights, or a ``--keep-best`` metric that is not logged."""
 
 import difflib
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,11 +10,14 @@ from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.metric import Metric
 from orch_core.protocol.checkpoint.retention import best, to_go_on_from
 
-ALIKE = 0.85  # val_loss may come later than loss, and is no slip of it
+ALIKE = 0.85  # the similarity cutoff for typos: val_loss may be logged later than loss, and is no typo of it
 
 
 def warnings(there: Sequence[Checkpoint], manifest: Mapping[str, Any], metric: Metric | None) -> Iterator[str]:
-    """`there`: all checkpoints of the job, the new one last; `manifest`: its."""
+    """Yield the warnings about a checkpoint that was just completed, one sentence each.
+
+    `there` lists all checkpoints of the job, with the new one last. `manifest` belongs to the new one.
+    """
     *before, newest = there
     if not newest.is_finite and (not before or before[-1].is_finite):
         yield f"{_what_is_lost(manifest)}: {_way_back(there)}"
@@ -41,7 +44,11 @@ def _way_back(there: Sequence[Checkpoint]) -> str:
 
 
 def _nothing_to_choose_by(name: str, manifest: Mapping[str, Any]) -> Iterator[str]:
-    """An evaluation may come at the end of the first epoch only, but a misspelt name is told at once."""
+    """Yield a warning if the script has not logged the ``--keep-best`` metric `name`.
+
+    A likely typo is reported at once. Otherwise the warning waits for the end of the first epoch, where the first
+    evaluation may run.
+    """
     header = manifest["header"]
     known = sorted({*header["means"], *header["outer"], *manifest["measured"]})
     if name in known:

@@ -1,11 +1,11 @@
-"""``run.save``: atomic, and written once even if workers are killed meanwhile.
+"""The implementation of ``run.save``, which writes a file atomically and once, even if workers are killed meanwhile.
 
-All members call it, and the first one to get the lock writes. It then notes which save of which step that was, so the
-others skip it. If the writer is killed, the kernel releases its lock, and the next member writes over its unfinished
-file: the temporary file has the same name for every writer, so none stays behind.
+All members call it, and the first to get the lock writes. It then records the step and the ordinal of the call, so that
+the others skip it. If the writer is killed, the kernel releases its lock and the next member overwrites the unfinished
+file: all writers on a host use the same temporary name, so no file is left behind.
 
-The lock is one host's. Members on several hosts that share a file system write the same contents once per host, each
-host to a temporary file of its own.
+The lock is per host. Members on several hosts that share a file system write the same contents once per host, each host
+through its own temporary file.
 """
 
 import fcntl
@@ -25,14 +25,18 @@ from orch_core.local.atomic import write_atomically
 
 
 class FileSaver:
-    """One per worker. `folder`: the job's, for locks; None for a job of one."""
+    """A worker's writer for ``run.save``.
+
+    `folder` is the job folder, which holds the locks, or None for a lone worker.
+    """
 
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
-        self._calls: dict[str, tuple[int, int]] = {}  # per target: step, and how often in it
+        self._calls: dict[str, tuple[int, int]] = {}  # per target: the step of the last call, and its ordinal there
 
     def save(self, path: object, obj: Any, step: int) -> None:
-        if not isinstance(path, (str, os.PathLike)):  # torch.save's order, most likely
+        """Write `obj` to `path` with `torch.save`, unless a member on this host has already done this or a later call."""
+        if not isinstance(path, (str, os.PathLike)):  # probably the argument order of torch.save
             name = os.fspath(obj) if isinstance(obj, (str, os.PathLike)) else "model.pt"
             raise ConfigurationError(
                 f"run.save() takes the path first, and was given {type(path).__name__}: write run.save({name!r}, obj)"
@@ -69,8 +73,10 @@ def _locked(folder: Path, target: Path) -> Iterator[int]:
 
 
 def _last(record: int) -> tuple[tuple[int, int], str]:
-    """Step and ordinal of the newest save, and the mark of this host's temporary files. A record that was cut off by a
-    kill counts as none."""
+    """Read the (step, ordinal) of the newest save and this host's mark for temporary files from a lock file.
+
+    A record that was truncated by a kill counts as no save.
+    """
     try:
         step, ordinal, *mark = json.loads(os.pread(record, 100, 0))
         return (int(step), int(ordinal)), "".join(mark)
@@ -86,7 +92,7 @@ def _write(target: Path, obj: Any, mark: str = "") -> None:
     temporary = target.with_name(f".{target.name}.{mark}orch-tmp")
     try:
         write_atomically(target, lambda file: torch.save(obj, file), temporary=temporary)
-    except (OSError, RuntimeError) as error:  # torch wraps what the file has raised, and names no file
+    except (OSError, RuntimeError) as error:  # torch wraps the file's error, and omits the file name
         raise ConfigurationError(f"run.save({str(target)!r}) could not write the file: {_why(error)}") from error
 
 

@@ -1,12 +1,12 @@
-"""One checkpoint in a store: State(s), of which each member has written a part.
+"""The storage format of a checkpoint: the training state, of which each member writes one part.
 
 ::
 
     NAME/part-0-of-3.safetensors    some of the state's tensors
-    NAME/part-0-of-3.json           which, and their checksum: the part is durable
+    NAME/part-0-of-3.json           the part's size and checksum; shows that the part is durable
     NAME/manifest.json              everything else, written last
 
-Without a manifest it is no checkpoint. The manifest is written by the first member, when all parts are there.
+A checkpoint counts only once it has a manifest. The first member writes the manifest when all parts are present.
 """
 
 import json
@@ -33,63 +33,64 @@ from orch_core.worker.state.owned_optimizer_state import put_together
 from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.state.tensorfile import parse, pieces
 
-PIECE = 4 << 20  # bytes that a store is given at a time
-ORIGINS_KEPT = 100  # of a job that is interrupted again and again. What older runs have left is deleted by then
+PIECE = 4 << 20  # bytes passed to the store at a time
+ORIGINS_KEPT = 100  # the limit for a job that is resumed many times; older runs' checkpoints are deleted by then
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What one member has to write."""
+    """One member's share of a checkpoint: the tensors to write, and the metadata for the manifest."""
 
     name: str  # of the checkpoint
     save_order: int
     writers: Writers
     tensors: Mapping[str, Tensor]  # they must not change before they are written
-    shards: Sequence[tuple[Any, Sequence[str]]]  # of each strategy state of a shard: its header, and its tensors' keys
-    manifest: Mapping[str, Any]  # but for the parts
-    apart: Sequence[tuple[Any, Sequence[str]]] = ()  # as `shards`, of parameters whose optimizer state has owners
+    shards: Sequence[tuple[Any, Sequence[str]]]  # per shard with strategy state: its header and tensor keys
+    manifest: Mapping[str, Any]  # without the list of parts
+    apart: Sequence[tuple[Any, Sequence[str]]] = ()  # like `shards`, for sharded optimizer state
     names: Sequence[str] = ()  # of the models' tensors: parameters, then buffers
     requires_grad: Sequence[bool] = ()  # of the parameters
-    last: bool = False  # no other one follows it
-    copy: HostCopy | None = None  # `tensors` are its, and some may not have come from the device yet
+    last: bool = False  # this is the final checkpoint
+    copy: HostCopy | None = None  # the copy that owns `tensors`; transfers from the device may be pending
 
     def copied(self, room: Tensor) -> "Part":
-        """With tensors of its own."""
+        """Return a part whose tensors are copies in the host buffer `room`."""
         copy = HostCopy(list(self.tensors.values()), room)
         return replace(self, tensors=dict(zip(self.tensors, copy.tensors, strict=True)), copy=copy)
 
     @property
     def size(self) -> int:
-        """Bytes."""
+        """The total size of the part's tensors in bytes."""
         return sum(tensor.nbytes for tensor in self.tensors.values())
 
     def key(self, index: int, kind: str) -> str:
-        """Of the part `index`."""
+        """Return the store key of part `index` of this checkpoint, with the file extension `kind`."""
         return f"{self.name}/part-{index}-of-{self.writers.count}.{kind}"
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """What was read."""
+    """A checkpoint that has been loaded into memory."""
 
     name: str
-    facts: Mapping[str, Any]  # of the job that has written it
+    facts: Mapping[str, Any]  # the manifest
     snapshot: Snapshot
     model: Mapping[str, Tensor]  # the models' parameters and buffers, under their names
-    shards: Mapping[Shard, Blob] = field(default_factory=dict)  # what the strategy keeps for each
+    shards: Mapping[Shard, Blob] = field(default_factory=dict)  # the sync strategy's state per shard
 
     @property
     def origins(self) -> tuple[str, ...]:
-        """Of a run that continues from here: see :class:`Snapshot`."""
+        """The `Snapshot.origins` of a run that resumes from this checkpoint."""
         return (*manifests.origins(self.facts), self.name)[-ORIGINS_KEPT:]
 
 
 def part_of(
     snapshot: Snapshot, writers: Writers, order: int, facts: Mapping[str, Any], names: Sequence[str]
 ) -> tuple[Part, int]:
-    """The part of `snapshot` that is this writers's, not copied yet; and the size of the whole state.
+    """Return this member's part of `snapshot`, without copying tensors, and the size of the whole state in bytes.
 
-    `facts`: of the job. `names`: of the first tensors of a state, which are the models'.
+    `order` is the number of the save request, `facts` go into the manifest, and `names` are the names of the models'
+    tensors, which come first in a state.
     """
     blob = snapshot.pack()
     keys = [f"{manifests.WEIGHTS}{name}" for name in names]
@@ -121,7 +122,9 @@ def part_of(
 
 
 def share(sizes: Sequence[int], index: int, count: int) -> range:
-    """Which tensors are in part `index`: consecutive ones, with about equally many bytes in each part."""
+    """Return the indices of the tensors in part `index` of `count`: a consecutive range with about equal bytes per
+    part.
+    """
     whole, before, starts = max(1, sum(sizes)), 0, []
     for size in sizes:
         starts.append(min(count - 1, before * count // whole))
@@ -131,7 +134,10 @@ def share(sizes: Sequence[int], index: int, count: int) -> range:
 
 
 def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None:
-    """`check` is called whenever the store has taken a piece, and raises if the rest need not be written."""
+    """Write a part's tensors to `store`, followed by the JSON file that marks the part as durable.
+
+    `check` is called before each piece and after the last one. It may raise to abort the write.
+    """
     crc, size = 0, 0
     if part.copy is not None:
         part.copy.complete()
@@ -143,7 +149,7 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None
                 check()
                 piece = whole[at : at + PIECE]
                 crc, size = zlib.crc32(piece, crc), size + len(piece)
-                yield piece  # type: ignore[misc]  # as good as bytes
+                yield piece  # type: ignore[misc]  # a memoryview works like bytes
 
     key = part.key(part.writers.index, "safetensors")
     store.put(key, measured())
@@ -153,7 +159,7 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None
 
 
 def _spoilt(part: Part) -> str:
-    """The name of a weight in it that is not finite, if there is one."""
+    """Return the name of a weight in `part` that is not finite, or "" if there is none."""
     for name, may_be_infinite in finite_check.weights(part.names, part.requires_grad).items():
         tensor = part.tensors.get(f"{manifests.WEIGHTS}{name}")
         if tensor is not None and finite_check.is_spoilt(tensor, may_be_infinite=may_be_infinite):
@@ -162,13 +168,16 @@ def _spoilt(part: Part) -> str:
 
 
 def missing(store: CheckpointStore, part: Part) -> list[int]:
-    """The parts that are not durable yet."""
+    """Return the indices of the checkpoint's parts that are not durable yet."""
     there = {*store.list(f"{part.name}/")}
     return [index for index in range(part.writers.count) if part.key(index, "json") not in there]
 
 
 def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
-    """All parts are there: make it a checkpoint. Its manifest."""
+    """Write and return the manifest of a checkpoint whose parts are all in the store.
+
+    Raises MalformedMessage if the parts lack some of the sharded optimizer state.
+    """
     rows = [json.loads(store.get(part.key(index, "json"))) for index in range(part.writers.count)]
     written = {header[1] for row in rows for header, _ in row["apart"]}
     if lost := [name for name in part.manifest["owned"] if name not in written]:
@@ -182,7 +191,10 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
 
 
 def load(store: CheckpointStore, name: str) -> Stored:
-    """Raises MalformedMessage, KeyError, and what the store raises."""
+    """Read and verify the checkpoint `name`.
+
+    Raises MalformedMessage if it is damaged, KeyError if it has no manifest, and the store's errors.
+    """
     manifest = manifests.read(store, name)
     tensors: dict[str, Tensor] = {}
     shards: dict[Shard, Blob] = {}
@@ -202,7 +214,7 @@ def load(store: CheckpointStore, name: str) -> Stored:
 
 
 def _read(store: CheckpointStore, row: Mapping[str, Any]) -> dict[str, Tensor]:
-    """One part, piece by piece, so that it is in memory once."""
+    """Read the tensors of one part piece by piece into one buffer, so that the part is in memory only once."""
     memory, at = empty_once(int(row["bytes"]), torch.uint8).numpy().data, 0
     for piece in pieces_of(store, row):
         memory[at : at + len(piece)] = piece
@@ -211,4 +223,5 @@ def _read(store: CheckpointStore, row: Mapping[str, Any]) -> dict[str, Tensor]:
 
 
 def described(tensor: Tensor | None) -> str:
+    """Return a tensor's dtype and shape for an error message, or "missing" for None."""
     return "missing" if tensor is None else f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)}"

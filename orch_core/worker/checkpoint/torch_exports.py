@@ -1,8 +1,8 @@
-"""A checkpoint in the forms that PyTorch reads: a file of `torch.save`, or a folder of its distributed checkpoints.
+"""Export of a checkpoint to PyTorch's formats: a `torch.save` file, or a distributed checkpoint folder.
 
-Both are made of one state: `{"step": ..., "model": ..., "optimizer": ..., "others": ...}`, with lists `models` and
-`optimizers` where there are several. Its tensors lie in a file without a name beside the export, so a state may be
-larger than the memory.
+Both contain `{"step": ..., "model": ..., "optimizer": ..., "others": ...}`, with the lists `models` and `optimizers`
+instead if there are several. The tensors are mapped from an unnamed temporary file next to the export, so the state may
+be larger than the memory.
 """
 
 import mmap
@@ -35,15 +35,18 @@ ALIGNED = 64  # bytes
 
 
 def write_file(store: CheckpointStore, manifest: Mapping[str, Any], path: Path, tell: Tell) -> None:
-    """What `torch.load(path, weights_only=True)` reads. Raises MalformedMessage, OSError."""
+    """Export a checkpoint to a file for `torch.load(path, weights_only=True)`. Raises MalformedMessage, OSError."""
     with _mapped(store, manifest, path.absolute().parent, tell) as found:
         state = state_of(manifest, found)
         write_atomically(path, lambda file: torch.save(state, file))
 
 
 def write_folder(store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, tell: Tell) -> None:
-    """What `torch.distributed.checkpoint.load` reads. Optimizers name parameters, as in its `get_state_dict`. Raises
-    ConfigurationError, MalformedMessage, OSError."""
+    """Export a checkpoint to a folder for `torch.distributed.checkpoint.load`.
+
+    Optimizer state is keyed by parameter name, as in that package's `get_state_dict`. Raises ConfigurationError,
+    MalformedMessage and OSError.
+    """
     if folder.exists() and any(folder.iterdir()):
         raise ConfigurationError(f"{folder} is not empty: name another folder")
     folder.absolute().parent.mkdir(parents=True, exist_ok=True)
@@ -52,10 +55,10 @@ def write_folder(store: CheckpointStore, manifest: Mapping[str, Any], folder: Pa
         with _mapped(store, manifest, folder.absolute().parent, tell) as found:
             state = state_of(manifest, found, by_name=True)
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # it says that it is alone, and that is as it should be
+                warnings.simplefilter("ignore")  # torch warns that there is no process group, as intended
                 dcp.save(state, storage_writer=dcp.FileSystemWriter(scratch), no_dist=True)
         os.replace(scratch, folder)
-    except dcp.CheckpointException as error:  # a BaseException, around what has gone wrong
+    except dcp.CheckpointException as error:  # a BaseException that wraps the actual error
         [(cause, _), *_] = error.failures.values()
         if isinstance(cause, OSError):
             raise cause from error
@@ -65,7 +68,10 @@ def write_folder(store: CheckpointStore, manifest: Mapping[str, Any], folder: Pa
 
 
 def state_of(manifest: Mapping[str, Any], found: Mapping[str, Tensor], *, by_name: bool = False) -> dict[str, Any]:
-    """`found`: all tensors by their keys. `by_name`: optimizers name parameters instead of counting them."""
+    """Build the exported dictionary from a manifest and `found`, which maps store keys to tensors.
+
+    With `by_name`, optimizers identify parameters by name instead of by index.
+    """
     own = manifest["header"]["own"]
     inside = [found[key] for key in manifest["tensors"][:own]]
     whole = put_together(Blob(manifest["header"]["state"], inside), manifest, found)
@@ -90,7 +96,7 @@ def _one_or_all(name: str, found: Sequence[Any]) -> dict[str, Any]:
 
 
 def _labels(models: Sequence[Mapping[str, str]]) -> dict[str, str]:
-    """What a parameter is called here -> in the exported models."""
+    """Return a map from each parameter's name in the checkpoint to its name in the exported models."""
     labels: dict[str, str] = {}
     for index, model in enumerate(models):
         for name, stored in model.items():
@@ -99,14 +105,16 @@ def _labels(models: Sequence[Mapping[str, str]]) -> dict[str, str]:
 
 
 def _optimizer(raw: Mapping[str, Any], inside: list[Tensor], labels: Mapping[str, str] | None) -> dict[str, Any]:
-    """As `Optimizer.state_dict()` has it: there parameters are numbers, in the order of the groups. `labels`: to name
-    them instead."""
+    """Convert a captured optimizer to the format of `Optimizer.state_dict()`.
+
+    Parameters are numbered in the order of the groups, or named if `labels` is given.
+    """
     names = list(dict.fromkeys(name for members, _ in raw["groups"] for name in members))
     label: Mapping[str, Any] = {name: i if labels is None else labels.get(name, name) for i, name in enumerate(names)}
     groups = [{**unpack(options, inside), "params": [label[n] for n in members]} for members, options in raw["groups"]]
     if "own" not in raw:
         return {"state": {label[name]: unpack(values, inside) for name, values in raw["state"]}, "param_groups": groups}
-    state = dict(unpack(raw["own"], inside))  # of an optimizer with a state_dict of its own
+    state = dict(unpack(raw["own"], inside))  # the optimizer overrides state_dict()
     if labels is not None:
         held = state.get("state", {}).items()
         state["state"] = {label[names[key]] if isinstance(key, int) else key: value for key, value in held}
@@ -114,7 +122,7 @@ def _optimizer(raw: Mapping[str, Any], inside: list[Tensor], labels: Mapping[str
 
 
 def _is_plain(value: Any) -> bool:
-    """`torch.load` takes it without being told to trust anything."""
+    """Return whether `torch.load(weights_only=True)` accepts `value` without any allow-listed class."""
     match value:
         case None | bool() | int() | float() | str() | bytes() | Tensor() | torch.dtype() | torch.device():
             return type(value).__module__ != "numpy"
@@ -129,8 +137,11 @@ def _is_plain(value: Any) -> bool:
 def _mapped(
     store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, tell: Tell
 ) -> Iterator[dict[str, Tensor]]:
-    """All tensors of a checkpoint, in a file without a name: the kernel keeps as much of it in memory as there is room
-    for, and the disk is full here rather than when a page is touched."""
+    """Copy all tensors of a checkpoint into an unnamed file in `folder`, and yield them memory-mapped, by key.
+
+    The kernel keeps as much of the file in memory as fits. A full disk raises an error here, not later when a page is
+    touched.
+    """
     parts = tensors.parts(store, manifest)
     places, end = dict[str, int](), 0
     for _, inside in parts:

@@ -1,14 +1,14 @@
-"""From a checkpoint of another job to State(s) of this script.
+"""Conversion of another run's checkpoint into a training state for the current script.
 
-The script may have changed since, and so may PyTorch. Between the members of one job a state is put back as it is. Here
-objects take it as their `load_state_dict` does, and what does not fit is refused.
+The script may have changed since the checkpoint, and so may PyTorch. Within one run, a state is restored exactly. Here,
+objects load it as their `load_state_dict` would, and whatever does not fit is refused.
 
-Of each option three values are known: what the script sets now, what it had set when the checkpoint's job began
-(:mod:`orch_core.worker.resume.initial_options`), and what the checkpoint has, because schedulers and loops change options, too.
-If the first two are equal the checkpoint's counts, else the script's. Whatever does not go on as the checkpoint has it
-is told.
+Three values are known for each option: what the script sets now, what it set when the checkpoint's run began
+(:mod:`orch_core.worker.resume.initial_options`), and what the checkpoint holds, which schedulers and loops may have
+changed. If the first two are equal, the checkpoint's value is used, otherwise the script's. Every departure from the
+checkpoint is reported to the user.
 
-The script's objects are only tried out. The result is a state that is installed, and sent to others, like any other.
+The script's objects are only loaded temporarily. The result is a state that is installed and sent like any other.
 """
 
 import re
@@ -43,14 +43,17 @@ OLD = (
 
 @dataclass(frozen=True, slots=True)
 class Fitted:
-    """`told`: sentences about what does not go on as the checkpoint has it."""
+    """A checkpoint's state after adaptation to the current script, with messages (`told`) about what was changed."""
 
     state: Blob
     told: Sequence[str]
     optimizers: Sequence[tuple[Standing, Sequence[Refilled]]]
 
     def remarks(self, prepared: Prepared) -> list[str]:
-        """The same, with options of optimizers, when the state is about to be installed."""
+        """Return all messages about departures from the checkpoint, including those about optimizer options.
+
+        Call this just before the state is installed, because it compares against the optimizers' current options.
+        """
         found = [*self.told]
         for optimizer, (standing, groups) in zip(prepared.optimizers, self.optimizers, strict=True):
             for group, present in zip(groups, optimizer.param_groups, strict=False):
@@ -59,7 +62,7 @@ class Fitted:
 
 
 def fitted(prepared: Prepared, stored: Stored) -> Fitted:
-    """Raises ConfigurationError with the first thing that does not fit."""
+    """Adapt the checkpoint `stored` to the prepared objects. Raise ConfigurationError at the first mismatch."""
     before = Before(stored)
     told = [] if before.options is not None else [OLD]
     match = _counterparts(prepared.named_others(), before.others)
@@ -77,7 +80,7 @@ def fitted(prepared: Prepared, stored: Stored) -> Fitted:
             captured = capture(prepared, Start(buffers, grads, requires_grad, resting, options, Frozen.of(others)))
     except ConfigurationError as error:
         raise ConfigurationError(f"your script cannot go on from checkpoint {stored.name}: {error}") from error
-    # Not on the device, which has no room for a second optimizer state.
+    # Keep the tensors on the CPU: the device has no room for a second optimizer state.
     tensors = [*parameters, *(tensor.cpu() for tensor in captured.tensors[len(parameters) :])]
     for packed, (_, groups) in zip(captured.header["optimizers"], optimizers, strict=True):
         packed["mine"] = [group.mine for group in groups] or [()] * len(packed["groups"])
@@ -85,7 +88,7 @@ def fitted(prepared: Prepared, stored: Stored) -> Fitted:
 
 
 def _weights(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[Tensor], list[Tensor]]:
-    """The values of parameters and buffers."""
+    """Return the values that the parameters and the buffers get from the checkpoint, adding messages to `told`."""
     persistent = {name for model in prepared.layout() for name in model.values()}
 
     def value(name: str, here: Tensor) -> Tensor:
@@ -98,7 +101,7 @@ def _weights(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[
         return there.to(here.dtype)
 
     def buffer(name: str, here: Tensor) -> Tensor:
-        """One that no `state_dict()` has is the checkpoint's only if the script makes the same one as before."""
+        """Return a buffer's value. A non-persistent one is restored only if the script still initializes it alike."""
         there = before.model.get(name)
         noted = None if before.options is None else before.options["buffers"].get(name)
         is_same = noted in (None, zlib.crc32(raw(here)))
@@ -123,7 +126,7 @@ def _weights(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[
 
 
 def _trained(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[bool], list[Tensor | None]]:
-    """Which parameters require a gradient, and what was left in their `.grad`."""
+    """Return each parameter's `requires_grad` flag and leftover `.grad` for the resumed run."""
     found, anew = [], []
     for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
         own = parameter.requires_grad
@@ -140,7 +143,7 @@ def _trained(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[
 def _optimizer(
     prepared: Prepared, index: int, before: Before, match: Mapping[str, str | None], told: list[str]
 ) -> tuple[Standing, list[Refilled]]:
-    """Fill one that is on trial."""
+    """Load optimizer `index` temporarily from the checkpoint, and return its schedule state and parameter groups."""
     optimizer = prepared.optimizers[index]
     schedulers, kind = schedulers_of(prepared, optimizer), type(optimizer).__name__
     members = [[prepared.name_of[id(parameter)] for parameter in group["params"]] for group in optimizer.param_groups]
@@ -157,7 +160,10 @@ def _optimizer(
 
 
 def _saved_of(members: set[str], before: Before, index: int) -> Saved | None:
-    """Optimizers have no names: this is the one that had most of these parameters, whatever their order."""
+    """Return the saved optimizer that shares the most parameters with `members`, or None if none shares any.
+
+    Optimizers have no names, and their order may have changed. `index` only breaks ties.
+    """
     shared = [(len(members & saved.members), at == index, saved) for at, saved in enumerate(before.optimizers)]
     count, _, saved = max(shared, key=lambda row: row[:2], default=(0, False, None))
     return saved if count else None
@@ -166,7 +172,10 @@ def _saved_of(members: set[str], before: Before, index: int) -> Saved | None:
 def _others(
     prepared: Prepared, before: Before, match: Mapping[str, str | None], schedulers: Mapping[str, Any], told: list[str]
 ) -> Iterator[tuple[str, Any]]:
-    """What else is prepared. `schedulers`: their states."""
+    """Yield the name and state of each prepared object other than models and optimizers.
+
+    `schedulers` holds the states that were already determined for learning rate schedulers.
+    """
     for name, other in prepared.named_others().items():
         there = match[name]
         if name in schedulers:
@@ -189,8 +198,8 @@ def _others(
 
 
 def _adapted(name: str, own: Options, saved: Options, noted: Options, told: list[str]) -> Options:
-    """Of an object whose state has options, too. `noted`: what it began with."""
-    if not own or not saved:  # a GradScaler that is switched off
+    """Merge an object's saved state with the options that the script has changed from their initial values `noted`."""
+    if not own or not saved:  # a disabled GradScaler
         told += [f"{name} begins anew, because it was switched off"] if own else []
         return own
     anew = changed(own, noted)
@@ -201,6 +210,7 @@ def _adapted(name: str, own: Options, saved: Options, noted: Options, told: list
 
 
 def _kept(prepared: Prepared, before: Before, told: list[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the label and the resumed value of each object that the script passed to ``run.keep``."""
     for name, obj in sorted(prepared.kept.items()):
         own, label = value_of(obj), f"keep({name})"
         if label not in before.others:
@@ -225,8 +235,11 @@ def _missing(prepared: Prepared, name: str) -> list[str]:
 
 
 def _with_new_keys(obj: Any, own: Any, saved: Any, noted: Sequence[str] | None) -> Any:
-    """What the script puts into a kept object only now stays, and what training has removed does not come back.
-    `noted`: what was in it at first, if that is known."""
+    """Return the saved value of a kept object, plus the keys that the script has newly added to it.
+
+    Keys that training removed do not come back. `noted` lists the keys that the object had initially, if they are
+    known.
+    """
     if callable(getattr(obj, "load_state_dict", None)) or not isinstance(own, dict):
         return saved
     if noted is None:
@@ -238,7 +251,11 @@ def _with_new_keys(obj: Any, own: Any, saved: Any, noted: Sequence[str] | None) 
 
 
 def _counterparts(here: Iterable[str], there: Iterable[str]) -> dict[str, str | None]:
-    """Prepared objects are only numbered, all together: the second GradScaler is the second one there."""
+    """Match each prepared object's name to its name in the checkpoint, or to None, by class and order.
+
+    Objects are numbered across all classes, so the numbers may differ: the second GradScaler matches the second
+    GradScaler.
+    """
     left = defaultdict[str, list[str]](list)
     for name in there:
         left[_kind_of(name)].append(name)

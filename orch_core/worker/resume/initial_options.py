@@ -1,7 +1,7 @@
-"""What a script has set before its loops begin: learning rates, weight decay, schedules, frozen layers.
+"""The options that a script sets before its loops begin: learning rates, weight decay, schedules, frozen layers.
 
-Every checkpoint has it, as JSON. So when a job is resumed, a value that the script sets otherwise now can be told from
-one that training has changed: see :mod:`orch_core.worker.resume.adapt_state`.
+Every checkpoint records them as JSON. A resumed job can therefore distinguish a value that was edited in the script
+from one that training has changed: see :mod:`orch_core.worker.resume.adapt_state`.
 """
 
 import zlib
@@ -20,7 +20,7 @@ MOST_KEYS = 1000
 
 
 def options_of(prepared: Prepared) -> dict[str, Any]:
-    """Of objects that have not been trained yet."""
+    """Return the initial options of the prepared objects as JSON. Call this before any training."""
     return {
         "optimizers": [
             {
@@ -41,28 +41,29 @@ def options_of(prepared: Prepared) -> dict[str, Any]:
 
 
 def is_adaptive(other: Any) -> bool:
-    """Whether it is PyTorch's, and its state has options and what it has seen side by side."""
+    """Return whether `other` is a GradScaler or a metric-driven scheduler, whose state mixes options and history."""
     return isinstance(other, LRScheduler | torch.amp.GradScaler) and not counts_steps(other)
 
 
 def kinds_of(optimizer: torch.optim.Optimizer) -> list[str]:
-    """Its class, and those that it is made from: they understand each other's state."""
+    """Return the names of an optimizer's class and its optimizer base classes, whose states are compatible."""
     found = [kind.__name__ for kind in type(optimizer).__mro__ if issubclass(kind, torch.optim.Optimizer)][:-1]
-    return [*found, "Adam"] if "AdamW" in found and "Adam" not in found else found  # so it is before torch 2.7
+    # AdamW subclasses Adam only from torch 2.7
+    return [*found, "Adam"] if "AdamW" in found and "Adam" not in found else found
 
 
 def changed(own: Mapping[str, Any], begun: Mapping[str, Any]) -> dict[str, Any]:
-    """What a script sets otherwise than when the checkpoint's job began. `begun`: as JSON."""
+    """Return the options in `own` that differ from `begun`, their JSON values when the checkpoint's run began."""
     return {key: value for key, value in own.items() if key in begun and plain(value) != begun[key]}
 
 
 def goes_on(who: str, key: str, value: Any, before: Any, why: str = "") -> str:
-    """The sentence about an option that is not the checkpoint's."""
+    """Return the message that `who` resumes with `value` for the option `key`, instead of the checkpoint's `before`."""
     now, then = (f"{one:.6g}" if type(one) is float else one for one in (plain(value), plain(before)))
     return f"{who} goes on with {key} {now}, {why or 'as your script sets it now'}; the checkpoint has {then}"
 
 
 def keys_of(kept: Any) -> list[str] | None:
-    """What is in a kept object. None: so much that it is data."""
+    """Return the keys or attribute names of a kept object, or None if there are so many that they must be data."""
     keys = kept if isinstance(kept, dict) else getattr(kept, "__dict__", ())
     return [str(key) for key in keys] if len(keys) <= MOST_KEYS else None

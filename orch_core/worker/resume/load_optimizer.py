@@ -1,7 +1,7 @@
-"""An optimizer of the script takes what a checkpoint has of it, as its `load_state_dict` does.
+"""Loading a checkpoint's optimizer state into the script's optimizer through its `load_state_dict`.
 
-Class, parameter groups and options are the script's own. A parameter's state is found by the parameter's name, not by
-its number, so the groups may have changed.
+The class, the parameter groups and edited options are taken from the script. A parameter's state is looked up by name,
+not by index, so the groups may have changed.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,13 +20,15 @@ from orch_core.worker.state.capture import without_params
 from orch_core.worker.state.packing import copied
 from orch_core.worker.state.prepared import Prepared
 
-FOLLOWING = {"initial_lr", "max_lr", "min_lr", "max_momentum", "base_momentum", "param_names"}  # from other settings
+FOLLOWING = {"initial_lr", "max_lr", "min_lr", "max_momentum", "base_momentum", "param_names"}  # derived options
 
 
 @contextmanager
 def on_trial(optimizer: torch.optim.Optimizer) -> Iterator[None]:
-    """Whatever is loaded meanwhile, its state and groups are the same afterwards. Only one that does not keep them as
-    PyTorch's do stays loaded."""
+    """Restore the optimizer's state and parameter groups on exit, whatever is loaded inside the block.
+
+    An optimizer that does not store them in the usual attributes stays loaded.
+    """
     before: Options = {key: vars(optimizer)[key] for key in ("state", "param_groups") if key in vars(optimizer)}
     if "param_groups" in before:
         optimizer.param_groups = [{**copied(without_params(g)), "params": g["params"]} for g in optimizer.param_groups]
@@ -38,16 +40,16 @@ def on_trial(optimizer: torch.optim.Optimizer) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Refilled:
-    """How a parameter group goes on."""
+    """The options with which one parameter group resumes, and where they came from."""
 
     members: Sequence[str]
-    own: Options  # what the script had set before its loops
-    saved: Options  # what the checkpoint has
-    options: Options  # what comes of the two
-    mine: Sequence[str]  # options that are the script's, also if it sets them again before its first batch
+    own: Options  # as the script set them before its loops
+    saved: Options  # as in the checkpoint
+    options: Options  # the merged result
+    mine: Sequence[str]  # options that keep the script's value, even if it changes before the first batch
 
     def remarks(self, kind: str, standing: Standing, present: Options) -> Iterator[str]:
-        """A sentence for each option that is not the checkpoint's, or not what the script has set by now: `present`."""
+        """Yield a message for each option that differs from the checkpoint, or overrides the script's `present` value."""
         for key in [key for key in self.options if key in self.saved and key not in FOLLOWING]:
             value = present[key] if key in self.mine else self.options[key]
             if plain(value) != plain(self.saved[key]):
@@ -60,7 +62,10 @@ class Refilled:
 def refill(
     prepared: Prepared, optimizer: torch.optim.Optimizer, saved: Saved, before: Before, standing: Standing
 ) -> list[Refilled]:
-    """An optimizer that is on trial. Returns its parameter groups. Raises ConfigurationError."""
+    """Load `saved` into an optimizer inside :func:`on_trial`, and return its parameter groups.
+
+    Raises ConfigurationError if the saved state does not fit.
+    """
     own = [
         Group([prepared.name_of[id(parameter)] for parameter in group["params"]], without_params(group))
         for group in optimizer.param_groups
@@ -70,7 +75,7 @@ def refill(
     if [group.members for group in own] != [group.members for group in begun or groups[: len(own)]]:
         groups, begun = _regrouped(groups, own), _regrouped(begun, own)
     refilled = []
-    for at, there in enumerate(groups):  # the script's loops may have added some
+    for at, there in enumerate(groups):  # the script's loops may have added groups
         options = own[at].options if at < len(own) else {}
         mine = changed(options, begun[at].options) if at < len(begun) else {}
         scheduled = standing.options[at] if at < len(standing.options) else {}
@@ -87,13 +92,15 @@ def refill(
 
 
 def _check_kind(optimizer: torch.optim.Optimizer, own: Sequence[Group], saved: Saved) -> None:
-    """Refuse another kind of optimizer: PyTorch would take what it cannot use, and fail in the next step or forget
-    it."""
+    """Raise ConfigurationError if the state was saved by an incompatible optimizer class.
+
+    PyTorch would accept such a state, and then either ignore it or fail in the next step.
+    """
     begun, kinds = saved.begun, kinds_of(optimizer)
     if begun is not None and not {*begun.kinds}.isdisjoint(kinds):
         return
     mine, theirs = ({*groups[0].options} - FOLLOWING for groups in (own, saved.groups))
-    # If its name is not known, it may be the same class of another version, with more options or with fewer.
+    # If the class was not recorded, it may be the same one from another version, with more or fewer options.
     if (mine != theirs) if begun is not None else (mine - theirs and theirs - mine):
         raise ConfigurationError(
             f"{kinds[0]} cannot use what {'another optimizer' if begun is None else begun.kinds[0]} has kept, as only "
@@ -103,13 +110,13 @@ def _check_kind(optimizer: torch.optim.Optimizer, own: Sequence[Group], saved: S
 
 
 def _regrouped(groups: Sequence[Group], own: Sequence[Group]) -> list[Group]:
-    """Their options, in the groups that the script makes now."""
+    """Return the script's groups `own`, each with the options that its first known parameter has in `groups`."""
     options = {name: group.options for group in groups for name in group.members}
     return [Group(mine.members, next((options[n] for n in mine.members if n in options), {})) for mine in own]
 
 
 def _load(prepared: Prepared, optimizer: torch.optim.Optimizer, groups: Sequence[Refilled], saved: Saved) -> None:
-    """PyTorch's part: its checks, the hooks, and what `__setstate__` repairs."""
+    """Call the optimizer's `load_state_dict`, so that PyTorch's checks, hooks and `__setstate__` repairs run."""
     kind, parameters = type(optimizer).__name__, dict(zip(prepared.names, prepared.parameters, strict=True))
     names = [name for group in groups for name in group.members]
     number = {name: index for index, name in enumerate(names)}
@@ -122,7 +129,7 @@ def _load(prepared: Prepared, optimizer: torch.optim.Optimizer, groups: Sequence
                 f"{kind} knows parameters by their numbers, and {moved[0]} has another one than before: give it the "
                 f"parameters in the same order"
             )
-    if "param_groups" in vars(optimizer):  # else it is another one's, which has its own
+    if "param_groups" in vars(optimizer):  # otherwise it wraps an optimizer that holds the groups
         optimizer.param_groups = [{**g.options, "params": [parameters[name] for name in g.members]} for g in groups]
     packed = [{**group.options, "params": [number[name] for name in group.members]} for group in groups]
     try:
@@ -132,8 +139,11 @@ def _load(prepared: Prepared, optimizer: torch.optim.Optimizer, groups: Sequence
 
 
 def _keep_precision(prepared: Prepared, optimizer: torch.optim.Optimizer, saved: Saved, before: Before) -> None:
-    """`load_state_dict` gives a state the dtype of its parameter. Some optimizers compute in a higher one, and then the
-    weights would not be those of an undisturbed run."""
+    """Undo the cast of optimizer state to the parameter's dtype that `load_state_dict` performs.
+
+    Some optimizers keep state in a higher precision, and the cast would change the weights compared with an
+    uninterrupted run.
+    """
     for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
         if name in saved.state and (held := optimizer.state.get(parameter)) and parameter.dtype == before.dtype(name):
             for key, value in saved.state[name].items():

@@ -1,7 +1,7 @@
-"""Learning rate schedules: what they were made with, and where they stand after some steps.
+"""Detection of edited learning rate schedules on resume, and fast-forwarding of the new schedule.
 
-A scheduler's `state_dict()` mixes the two, and its rates depend on all steps before. So after a change of the script
-only one thing shows where its schedule stands: going through it again.
+A scheduler's `state_dict()` mixes its constructor arguments with its progress, and its rates depend on all earlier
+steps. So after the script has changed, the only way to find the state of a schedule is to step through it again.
 """
 
 import inspect
@@ -25,13 +25,13 @@ _PROGRESS = ("last_epoch", "_step_count", "_last_lr", "_is_initial", "_get_lr_ca
 
 
 def schedulers_of(prepared: Prepared, optimizer: torch.optim.Optimizer) -> dict[str, LRScheduler]:
-    """By their names in a state."""
+    """Return the step-driven schedulers of `optimizer`, keyed by their names in a captured state."""
     others = prepared.named_others().items()
     return {name: other for name, other in others if counts_steps(other) and other.optimizer is optimizer}
 
 
 def counts_steps(other: Any) -> TypeGuard[LRScheduler]:
-    """Whether it is a scheduler that needs nothing but the number of steps. `ReduceLROnPlateau` wants a loss."""
+    """Return whether `other` is a scheduler whose `step()` needs no argument, unlike that of `ReduceLROnPlateau`."""
     if not isinstance(other, LRScheduler):
         return False
     takes = inspect.signature(other.step).parameters.values()
@@ -40,7 +40,7 @@ def counts_steps(other: Any) -> TypeGuard[LRScheduler]:
 
 
 def plain(value: Any) -> Any:
-    """As JSON gives it back, to be compared. Of what has no such form only the kind counts."""
+    """Convert `value` to what a JSON round trip would give, for comparison. Other objects become their class name."""
     match value:
         case None | bool() | int() | str():
             return value
@@ -58,7 +58,7 @@ def plain(value: Any) -> Any:
 
 
 def made_with(scheduler: LRScheduler) -> Any:
-    """What its constructor was given, as JSON, but for functions."""
+    """Return a scheduler's class name and settings as JSON, leaving out its progress. Functions are not captured."""
     found = {key: plain(value) for key, value in scheduler.state_dict().items() if key not in _PROGRESS}
     found["kind"] = type(scheduler).__name__
     if "_schedulers" in found:
@@ -68,18 +68,21 @@ def made_with(scheduler: LRScheduler) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """Where an optimizer's schedule goes on."""
+    """The state in which an optimizer's learning rate schedulers resume."""
 
-    states: Mapping[str, Options]  # of its schedulers, by their names here
-    options: Sequence[Options] = ()  # what it has set in each parameter group; (): that is the checkpoint's
-    where: str = ""  # it is, in words
+    states: Mapping[str, Options]  # scheduler states, by their names in the current script
+    options: Sequence[Options] = ()  # the scheduled options of each parameter group; (): use the checkpoint's
+    where: str = ""  # the schedule's position, as a phrase for messages
 
 
 def go_on(
     prepared: Prepared, optimizer: torch.optim.Optimizer, saved: Sequence[Options], begun: Begun | None
 ) -> Standing:
-    """`saved`: the states of the schedulers that the optimizer had. If the script has another schedule now, that one
-    goes on after as many steps, as if it had always been there. The optimizer is on trial, its schedulers are new."""
+    """Return the state in which the optimizer's schedulers resume, given their `saved` states.
+
+    If the script has changed the schedule, the new one is advanced by the same number of steps, as if it had always
+    been used. Call this inside `on_trial`, with schedulers that have not been stepped.
+    """
     schedulers = schedulers_of(prepared, optimizer)
     if not _is_new([*schedulers.values()], optimizer, saved, begun):
         return Standing(dict(zip(schedulers, saved, strict=True)))
@@ -92,6 +95,7 @@ def go_on(
 def _is_new(
     schedulers: Sequence[LRScheduler], optimizer: torch.optim.Optimizer, saved: Sequence[Options], begun: Begun | None
 ) -> bool:
+    """Return whether the script's schedule for `optimizer` differs from the one in the checkpoint."""
     if len(schedulers) != len(saved):
         return True
     if begun is None:
@@ -106,8 +110,11 @@ def _is_new(
 
 
 def _returns_another_rate(scheduler: Any, saved: Options) -> bool:
-    """A function is in no state. But a `LambdaLR` has set what its function returns for the step. One that is an object
-    of a class may count its calls, and its attributes are in the state."""
+    """Return whether the function of a `LambdaLR` now gives a different rate for the saved step.
+
+    Functions are not part of a state, but the last rate is. Callable objects are not called: they may count their
+    calls, and their attributes are in the state.
+    """
     if any(map(_returns_another_rate, getattr(scheduler, "_schedulers", ()), saved.get("_schedulers", ()))):
         return True
     step = saved.get("last_epoch", 0)
@@ -122,8 +129,10 @@ def _scheduled(group: Mapping[str, Any]) -> Options:
 
 
 def _differ(one: Any, other: Any) -> bool:
-    """Whether schedulers were made with other values, as :func:`made_with` has them. PyTorch's versions do not all have
-    the same attributes, so one that only one of them has does not count."""
+    """Return whether two results of :func:`made_with` differ.
+
+    Attributes that only one side has are ignored, because they vary between PyTorch versions.
+    """
     match one, other:
         case dict(), dict():
             return any(_differ(one[key], other[key]) for key in one.keys() & other.keys())
@@ -133,16 +142,16 @@ def _differ(one: Any, other: Any) -> bool:
 
 
 def _steps_of(state: Mapping[str, Any]) -> int:
-    """How often a scheduler was stepped. `state`: its `state_dict()`."""
+    """Return how often a scheduler was stepped, given its `state_dict()`."""
     inner: Iterable[Mapping[str, Any]] = state.get("_schedulers", ())
     return int(state["last_epoch"]) if "last_epoch" in state else max(map(_steps_of, inner), default=0)
 
 
 def _play(schedulers: Sequence[LRScheduler], steps: Sequence[int]) -> list[Options]:
-    """Step each scheduler so often, and return their states. They are new, and so they are afterwards."""
+    """Step each fresh scheduler the given number of times, return the states reached, and reset the schedulers."""
     before = [copied(scheduler.state_dict()) for scheduler in schedulers]
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # the optimizer is not stepped, which is as it should be
+        warnings.simplefilter("ignore")  # torch warns that the optimizer is not stepped, as intended
         for step in range(max(steps, default=0)):
             for scheduler, count in zip(schedulers, steps, strict=True):
                 if step < count:

@@ -1,8 +1,8 @@
-"""Where a job goes on in an epoch of which an earlier run has read a part, perhaps in other batches.
+"""Finding where to resume an epoch that an earlier run read in part, possibly with another batch size.
 
-The checkpoint says how many samples were read, and has a checksum of the order in which they came. If the script still
-reads the epoch in that order, it goes on with the next sample, whatever its batch size is now. Otherwise nobody can say
-which samples are left, and the epoch begins anew.
+The checkpoint records how many samples were read, and a checksum of their order. If the script still reads the epoch in
+that order, it resumes at the next sample, whatever its batch size is now. Otherwise the remaining samples are unknown,
+and the epoch starts over.
 """
 
 import zlib
@@ -16,41 +16,41 @@ from orch_core.worker.data.sampling import ReadingOrder, Sampling, checksum
 
 @dataclass(frozen=True, slots=True)
 class PartlyRead:
-    """An epoch that a run has left before its end, as a checkpoint says."""
+    """The position that a checkpoint records in an epoch that its run did not finish."""
 
     cursor: Cursor
-    training: Training  # how it was read until then
-    same_seed: bool = True  # that run had the seed of this one
-    decision: Decision | None = None  # of its last barrier
+    training: Training  # the loop settings of the earlier run
+    same_seed: bool = True  # the earlier run had the same seed as this one
+    decision: Decision | None = None  # of the earlier run's last barrier
 
     @property
     def turn(self) -> int:
-        """In which of the epoch's loops over the same data."""
+        """The index of the interrupted loop, for an epoch that loops over the same data several times."""
         return max(0, self.cursor.offset - (self.cursor.size == 0)) // self.training.samples
 
     @property
     def offset(self) -> int:
-        """How many samples that loop had read."""
+        """The number of samples that the interrupted loop had read."""
         return self.cursor.offset - self.turn * self.training.samples
 
 
 def next_start(order: ReadingOrder, sampling: Sampling, left: PartlyRead) -> int | None:
-    """Where in `order`, that of the loop, the next batch begins. None: the epoch begins anew."""
+    """Return the index in the loop's sample `order` at which the next batch starts, or None to restart the epoch."""
     cursor, training = left.cursor, left.training
     if not training.batches(training.samples - left.offset):
-        return len(order.samples)  # it was read to its end, whatever the data set has become since then
+        return len(order.samples)  # the loop had finished, so later changes to the data set do not matter
     same = cursor.reads == order.checksum if cursor.size else cursor.reads in _older(order, sampling, left)
     return left.offset if same else None
 
 
 def why_other_kind(left: PartlyRead, *, was_stream: bool) -> str:
-    """For people, if the script has changed from a stream to a map-style data set, or back."""
+    """Return the message that the epoch restarts because the script switched between a stream and a map-style data set."""
     before = "a stream" if was_stream else "a map-style data set"
     return f"epoch {left.cursor.epoch} begins anew: a part of it was read before, but from {before}"
 
 
 def why_anew(order: ReadingOrder, left: PartlyRead) -> str:
-    """For people."""
+    """Return the message that the epoch restarts because the number or order of its samples has changed."""
     before, now = left.training.samples, len(order.samples)
     read = f"read {left.turn + 1} times" if left.turn else "read"
     why = f"the epoch now has {now} samples" if before != now else "they now come in another order"
@@ -61,8 +61,11 @@ def why_anew(order: ReadingOrder, left: PartlyRead) -> str:
 
 
 def _older(order: ReadingOrder, sampling: Sampling, left: PartlyRead) -> set[int]:
-    """What :attr:`Cursor.reads` may be for this order in checkpoints whose cursors have no size. There it depended on
-    the batches, too, but neither on the seed nor on which samples a Subset has."""
+    """Return the values that :attr:`Cursor.reads` can have for `order` in older checkpoints, whose cursors have no
+    size.
+
+    There the checksum also depended on the batching, but not on the seed or on the indices of a Subset.
+    """
     size, samples = left.training.batch_size, order.samples
     if sampling.sampler is None:
         known = left.same_seed or not sampling.shuffle

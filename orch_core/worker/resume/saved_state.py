@@ -1,4 +1,4 @@
-"""What a checkpoint of another job has, by the true names of parameters: for :mod:`orch_core.worker.resume.adapt_state`."""
+"""The contents of another run's checkpoint, unpacked for :mod:`orch_core.worker.resume.adapt_state`."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ Options = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Some parameters of an optimizer, by their names."""
+    """An optimizer's parameter group: the names of its parameters, and its options."""
 
     members: Sequence[str]
     options: Options
@@ -25,21 +25,21 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """What the script had set for an optimizer when the checkpoint's job began, in JSON."""
+    """The settings that the script gave an optimizer when the checkpoint's run began, as JSON values."""
 
     kinds: Sequence[str]
     groups: Sequence[Group]
-    schedules: Mapping[str, Any]  # of each of its schedulers, what it was made with
+    schedules: Mapping[str, Any]  # the settings of each of its schedulers
 
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """Of an optimizer."""
+    """One optimizer's parameter groups and state, as stored in a checkpoint."""
 
     groups: Sequence[Group]
-    state: Mapping[str, Any]  # of each parameter that has one
-    own: Options | None  # instead of that: of an optimizer with a state_dict of its own, which numbers parameters
-    begun: Begun | None  # None: an older version of orch has not noted it
+    state: Mapping[str, Any]  # by parameter name
+    own: Options | None  # replaces `state` if the optimizer overrides state_dict(), which numbers parameters
+    begun: Begun | None  # None: written by an older version of orch, which did not record this
 
     @property
     def members(self) -> set[str]:
@@ -48,6 +48,8 @@ class Saved:
 
 
 class Before:
+    """The unpacked weights, optimizers and other objects of a checkpoint, with wrapper prefixes removed from names."""
+
     def __init__(self, stored: Stored) -> None:
         state = stored.snapshot.state
         self._tensors = list(state.tensors)
@@ -63,7 +65,8 @@ class Before:
         }
         arrived = self._tensors[state.header["others_from"] :]
         self.others = {_true_name(name): unpack(packed, arrived) for name, packed in state.header["others"].items()}
-        self.options: Mapping[str, Any] | None = stored.facts.get("options")  # what the script had set; None: see above
+        # initial options; None in older checkpoints
+        self.options: Mapping[str, Any] | None = stored.facts.get("options")
         self.optimizers = [self._optimizer(index, packed) for index, packed in enumerate(state.header["optimizers"])]
 
     def _optimizer(self, index: int, packed: Mapping[str, Any]) -> Saved:
@@ -86,6 +89,6 @@ class Before:
 
 
 def _true_name(other: str) -> str:
-    """Of an object that is no optimizer: a module's extra state has the module's name."""
+    """Remove wrapper prefixes from the module path in the name of a module's extra state. Other names are unchanged."""
     path = other.removeprefix(EXTRA_STATE)
     return other if path == other else f"{EXTRA_STATE}{bare(f'{path}.').rstrip('.') or path}"

@@ -1,8 +1,9 @@
-"""Parameters with owners: who updates which, on this worker (:mod:`orch_core.protocol.worker.optimizer_ownership` decides).
+"""A worker's side of sharded optimizer state, in which only a parameter's owners keep its state and update it.
 
-The script's optimizers are used as they are. For the time of ``optimizer.step()`` their groups have only the parameters
-whose state is here; when it returns, all members have exchanged the new values, and every parameter is up to date
-everywhere. :class:`orch_core.worker.step.driver.Steps` makes that exchange a step of the protocol.
+:mod:`orch_core.protocol.worker.optimizer_ownership` tracks the owners. The script's optimizers are used unchanged.
+During ``optimizer.step()`` their groups omit the parameters whose state is on other workers. When the call returns, all
+members have exchanged the new values, so every parameter is up to date everywhere.
+:class:`orch_core.worker.step.driver.StepDriver` makes that exchange a protocol step.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -25,14 +26,17 @@ from orch_core.worker.state import owned_optimizer_state
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.view.thread_bridge import ControlBridge
 
-KINDS = (  # they update each parameter on its own, and keep their state by parameter
+KINDS = (  # optimizers that update each parameter independently, and keep their state per parameter
     *("SGD", "Adam", "AdamW", "NAdam", "RAdam", "Adamax", "Adagrad", "Adadelta", "RMSprop", "Rprop", "ASGD"),
     *("Adafactor", "Muon"),
 )
 
 
 class Owners:
-    """One per job and worker. `update`: called when an optimizer has been stepped."""
+    """A worker's manager of sharded optimizer state, which hooks the optimizers and moves state between members.
+
+    `name` is the sync strategy's name. `update` is called after each step of a sharded optimizer.
+    """
 
     def __init__(
         self,
@@ -45,12 +49,12 @@ class Owners:
         self._strategy, self._name = strategy, name
         self._prepared, self._bridge, self._update = prepared, bridge, update
         self._optimizer_of = {} if _owns_everything(strategy) else _shared(prepared)
-        self._parameters = list(self._optimizer_of)  # their indices among all; from here on they have their own
+        self._parameters = list(self._optimizer_of)  # indices into `prepared`; other indices refer to this list
         self._index = {id(prepared.parameters[at]): index for index, at in enumerate(self._parameters)}
         self._sizes = [prepared.parameters[at].nbytes for at in self._parameters]
         self._ownership = Ownership(self._sizes)
         self._groups: list[tuple[dict[str, Any], list[Tensor]]] = []  # of the optimizer that is being stepped
-        self.touched: Sequence[int] = ()  # what has been updated and not exchanged yet, by all members together
+        self.touched: Sequence[int] = ()  # parameters that some member has updated, and that are not exchanged yet
         if self.exist:
             with bridge as stepper:
                 stepper.owned = self.all
@@ -62,17 +66,17 @@ class Owners:
 
     @property
     def exist(self) -> bool:
-        """Parameters have owners in this job."""
+        """Whether any parameter's optimizer state is sharded in this job."""
         return bool(self._parameters)
 
     @property
     def all(self) -> str:
-        """As a hello says it."""
+        """The set of all sharded parameters, encoded as in a hello message."""
         return self._ownership.all
 
     @property
     def names(self) -> frozenset[str]:
-        """Of these parameters."""
+        """The names of the parameters whose optimizer state is sharded."""
         return frozenset(self._prepared.names[at] for at in self._parameters)
 
     # ---------------------------------------------------------------- the optimizers
@@ -91,7 +95,7 @@ class Owners:
         self._update()
 
     def put_back(self) -> None:
-        """After an exception in its step() an optimizer still has only the parameters whose state is here."""
+        """Restore the optimizer's full parameter groups, which stay reduced if its `step()` raises."""
         for group, parameters in self._groups:
             group["params"] = parameters
         self._groups = []
@@ -106,13 +110,13 @@ class Owners:
     # ---------------------------------------------------------------- views
 
     def enter(self, plan: Plan) -> None:
-        """A view begins."""
+        """Choose the owners for a new view, and drop the optimizer state that this worker no longer needs."""
         if self.exist:
             self._ownership.enter(plan, lambda held: self._choose(plan, held))
             self._keep()
 
     def _choose(self, plan: Plan, held: Sequence[Collection[int]]) -> Sequence[Collection[int]]:
-        """The strategy's owners of each parameter. Raises StrategyError."""
+        """Ask the sync strategy which members should own each parameter. Raise StrategyError for an invalid answer."""
         keepers = [
             Keeper(split(member.address)[0], is_server(member.worker), member.worker in plan.view.leaving)
             for member in plan.view.members
@@ -126,7 +130,7 @@ class Owners:
         return wanted
 
     def begin_step(self, step: Step, group: Group | None) -> None:
-        """A step of the script begins: optimizer state moves to new owners, some of it each time. Raises ViewBroken."""
+        """Move some optimizer state to its new owners at the start of a training step. Raises ViewBroken."""
         with self._bridge as stepper:
             routes = self._ownership.begin_step(step, stepper)
         if routes is None:
@@ -143,6 +147,7 @@ class Owners:
                 owned_optimizer_state.take(self._prepared, part)
 
     def _keep(self) -> None:
+        """Drop the optimizer state that this worker no longer has to hold, and report the size of what it owns."""
         with self._bridge as stepper:
             dropped = self._ownership.keep(stepper)
         self._bridge.tell(owned_bytes=sum(self._sizes[index] for index in self._ownership.held))
@@ -151,13 +156,16 @@ class Owners:
             self._prepared.optimizers[self._optimizer_of[at]].state.pop(self._prepared.parameters[at], None)
 
     def have(self, step: Step, *, everything: bool) -> None:
-        """State(`step`) has come, with the optimizer state of all parameters or of none."""
+        """Record that the state for `step` was installed, with the optimizer state of all parameters or of none."""
         self._ownership.have(step, everything=everything)
 
     # ---------------------------------------------------------------- new values
 
     def exchange(self, group: Group | None, step: Step, mark: int) -> None:
-        """Send the new values of updated parameters to all members. Raises ViewBroken."""
+        """Exchange the new values of updated parameters between their owners and all other members.
+
+        Raises ViewBroken.
+        """
         if group is None:
             return
         sends, receives = (
@@ -170,23 +178,24 @@ class Owners:
         return self._prepared.parameters[self._parameters[index]]
 
     def values(self) -> tuple[Tensor, ...]:
-        """Copies of the updated values, for a worker outside the view."""
+        """Return copies of the updated parameters, for a joiner that is not in the view yet."""
         return tuple(self._parameter(index).detach().clone() for index in self.touched)
 
     @torch.no_grad()
     def take(self, values: Sequence[Tensor]) -> None:
-        """Take over what :meth:`values` returned on a member."""
+        """Overwrite the updated parameters with the values that :meth:`values` returned on a member."""
         for index, value in zip(self.touched, values, strict=True):
             self._parameter(index).copy_(value)
 
     # ---------------------------------------------------------------- states
 
     def export(self, index: int) -> Blob:
+        """Return the optimizer state of the sharded parameter `index`, without copying its tensors."""
         at = self._parameters[index]
         return owned_optimizer_state.export(self._prepared, self._optimizer_of[at], at)
 
     def digests(self) -> list[int]:
-        """Digests of the state that only some members have, as far as this worker has it."""
+        """Return a checksum of each sharded parameter's optimizer state, or `NOT_HERE` if this worker does not hold it."""
         held = self._ownership.held
         return [
             owned_optimizer_state.digest(self.export(index)) if index in held else NOT_HERE
@@ -194,11 +203,11 @@ class Owners:
         ]
 
     def entries(self) -> list[str]:
-        """What they are digests of."""
+        """Return a label for each checksum in :meth:`digests`, for messages."""
         return [f"{self._prepared.names[at]}'s optimizer state" for at in self._parameters]
 
     def to_write(self) -> list[Blob]:
-        """What this member writes to a checkpoint."""
+        """Return the sharded optimizer state that this member writes to a checkpoint."""
         return [self.export(index) for index in self._ownership.to_write()]
 
 
@@ -207,7 +216,7 @@ def _owns_everything(strategy: GradientSync[Tensor]) -> bool:
 
 
 def _shared(prepared: Prepared) -> dict[int, int]:
-    """Parameters that can have owners, and the optimizer of each."""
+    """Return a map from the index of each parameter whose state can be sharded to the index of its optimizer."""
     found: dict[int, list[int]] = {}
     at = {id(parameter): index for index, parameter in enumerate(prepared.parameters)}
     for number, optimizer in enumerate(prepared.optimizers):

@@ -1,1 +1,1 @@
-"""What a script trains: the objects that recover, and State(s) as it is captured, copied and put back."""
+"""The training state: the script's objects that survive failures, and how they are captured, copied and restored."""

@@ -1,8 +1,8 @@
-"""State(s): what the prepared objects hold when ``batches()`` yields step s. Captured, sent, put back, compared.
+"""Capturing, restoring and comparing State(s): the contents of the prepared objects when ``batches()`` yields step s.
 
-A capture refers to the tensors themselves: parameters and optimizer state do not change until the inner loop ends.
-What passes do change (buffers, ``.grad``) is passed in as it was when the step began. A state is put back into the same
-objects, in place, so tied weights stay tied and schedulers keep their optimizers.
+A capture refers to the tensors without copying them, because parameters and optimizer state do not change until the
+inner loop ends. What passes do change (buffers, ``.grad``) is passed in as it was when the step began. A state is
+restored in place into the same objects, so tied weights stay tied and schedulers keep their optimizers.
 """
 
 import hashlib
@@ -29,7 +29,7 @@ VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class Captured:
-    """A state as JSON and tensors. `names`: where each tensor belongs, for messages."""
+    """A captured training state, as a JSON header and a list of tensors. `names` labels the tensors for messages."""
 
     header: dict[str, Any]
     tensors: list[Tensor]
@@ -40,7 +40,7 @@ class Captured:
 
     @property
     def _others(self) -> dict[str, Any]:
-        """What must be equal on all members, but for models and optimizers."""
+        """The packed objects, other than models and optimizers, that must be equal on all members."""
         mine = self.header.get("mine", ())  # older checkpoints have none
         others = {name: value for name, value in sorted(self.header["others"].items()) if name not in mine}
         return _without_positions(others) if mine else others
@@ -54,18 +54,20 @@ class Captured:
 
     @property
     def _compared(self) -> dict[str, Any]:
-        """What must be equal on all members. One that evaluates alone may leave its model in eval mode for the next
-        epoch to change."""
+        """The part of the header that must be equal on all members.
+
+        Eval mode is excluded: a member that evaluates alone may leave its model in eval mode until the next epoch.
+        """
         return {name: value for name, value in self.header.items() if name != "eval"} | {"others": self._others}
 
     def digests(self) -> list[int]:
-        """A checksum per tensor, per other object, and one for the rest, which are mostly options of optimizers:
-        :meth:`entries` has their names."""
+        """Return a checksum for each compared tensor and object, and one for the rest, mostly optimizer options."""
         values = [*self._others.values(), {**self._compared, "others": None}]
         digests = (zlib.crc32(json.dumps(value, sort_keys=True).encode()) for value in values)
         return [*digests_of([tensor for _, tensor in self._shared]), *digests]
 
     def entries(self) -> list[str]:
+        """Return a label for each checksum in :meth:`digests`, for messages."""
         return [*(name for name, _ in self._shared), *self._others, "an optimizer's options, such as a learning rate"]
 
     def sha256(self) -> str:
@@ -87,14 +89,14 @@ def _without_positions(packed: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """What may change in the inner loop, as it was when ``batches()`` yielded the batch."""
+    """The values that the inner loop may change, as they were when ``batches()`` yielded the batch."""
 
     buffers: Sequence[Tensor]  # copies: passes change them
     grads: Sequence[Tensor | None]
     requires_grad: Sequence[bool]
     resting: Sequence[str]  # modules that were in eval mode
     options: Sequence[Sequence[Mapping[str, Any]]]  # per optimizer and group
-    others: Frozen  # every other prepared object, and what keep() holds, but for what is read late
+    others: Frozen  # all other prepared and kept objects, except those that are read late
 
     @classmethod
     def of(cls, prepared: Prepared) -> "Start":
@@ -109,8 +111,10 @@ class Start:
 
 
 def _frozen(prepared: Prepared, *, late: bool, known: Collection[str] = ()) -> Frozen:
-    """Every prepared object but models and optimizers, and what keep() holds. `late`: those that are read only when a
-    state is captured, unless they are `known`."""
+    """Pack the kept objects and the prepared objects other than models and optimizers, except those in `known`.
+
+    `late` selects either the objects that are read only when a state is captured, or all the others.
+    """
     others = ((name, obj, obj.state_dict) for name, obj in prepared.named_others().items())
     kept = ((f"keep({name})", obj, partial(value_of, obj)) for name, obj in sorted(prepared.kept.items()))
     wanted = [(n, read) for n, obj, read in chain(others, kept) if _is_read_late(obj) == late and n not in known]
@@ -118,13 +122,16 @@ def _frozen(prepared: Prepared, *, late: bool, known: Collection[str] = ()) -> F
 
 
 def _is_read_late(obj: Any) -> bool:
-    """What is large, and does not change in passes, says so: to read it for every step would take long."""
+    """Return whether `obj` declares that passes do not change it, so that it need not be read in every step."""
     return getattr(obj, "changes_in_passes", None) is False
 
 
 def capture(prepared: Prepared, start: Start, apart: Collection[str] = ()) -> Captured:
-    """`start`: of this step. `apart`: parameters whose optimizer state is not on every member: it is left out. Raises
-    ConfigurationError for what cannot be sent."""
+    """Capture the training state as it was at the `start` of the current step.
+
+    The optimizer state of the sharded parameters named in `apart` is left out. Raises ConfigurationError for a value
+    that cannot be serialized.
+    """
     packer = Packer(lambda tensor: prepared.name_of.get(id(tensor)))
     for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
         packer.add(parameter, name)
@@ -152,7 +159,10 @@ def capture(prepared: Prepared, start: Start, apart: Collection[str] = ()) -> Ca
 
 
 def install(prepared: Prepared, blob: Blob) -> None:
-    """Put a captured state into the prepared objects. Raises MalformedMessage, ConfigurationError for other objects."""
+    """Restore a captured state in place into the prepared objects.
+
+    Raises MalformedMessage if the state cannot be parsed, and ConfigurationError if it does not fit the objects.
+    """
     header, tensors = blob.header, list(blob.tensors)
     count, first = len(prepared.parameters), len(prepared.parameters) + len(prepared.buffers)
     try:
@@ -203,7 +213,7 @@ def install(prepared: Prepared, blob: Blob) -> None:
 
 
 def weights_sha256(models: Sequence[nn.Module]) -> str:
-    """Names, dtypes, shapes and raw bytes of the models' state dicts, sorted by name."""
+    """Return the SHA-256 of the names, dtypes, shapes and bytes of the models' state dicts, sorted by name."""
     digest = hashlib.sha256()
     for name, value in state_dicts(models):
         digest.update(f"{name} {str(value.dtype).removeprefix('torch.')} {list(value.shape)}\n".encode())
@@ -225,7 +235,7 @@ def _check_shapes(prepared: Prepared, tensors: Sequence[Tensor]) -> None:
 
 
 def without_params(group: Mapping[str, Any]) -> dict[str, Any]:
-    """A parameter group's options."""
+    """Return the options of an optimizer's parameter group, that is, every entry but "params"."""
     return {key: value for key, value in group.items() if key != "params"}
 
 
@@ -254,7 +264,7 @@ def _capture_optimizer(
             )
         if name not in apart:
             held[name] = values
-    # In the parameters' order, not in the optimizer's: a state that was put back must give the same digest.
+    # Sort in the parameters' order, not the optimizer's: a restored state must give the same digest.
     by_name = [[name, packer.pack(held[name], f"{kind} {name}")] for name in sorted(held, key=order.__getitem__)]
     return {"groups": groups, "state": by_name}
 
@@ -295,11 +305,11 @@ def _install_optimizer(
 
 
 def beside(values: Any, parameter: Tensor, *, counts_there: bool) -> Any:
-    """A parameter's state: each tensor on the device that it came from, and in the parameter's memory format where it
-    has its shape.
+    """Copy a parameter's optimizer state, putting each tensor on the right device.
 
-    If all of them come from a CPU, `load_state_dict` is the model: only `step` stays there. Optimizers that count on
-    the device (`fused`, `capturable`) have everything on it.
+    A tensor with the parameter's shape gets the parameter's device and memory format. Other tensors stay on their
+    device, with two exceptions. If all tensors are on the CPU, all but `step` move to the parameter's device, as in
+    `load_state_dict`. With `counts_there` (for `fused` and `capturable` optimizers), all of them move.
     """
     known = any(not tensor.is_cpu for tensor in tensors_in([values]))
 
@@ -328,6 +338,7 @@ def _owned(value: Any) -> Any:
 
 
 def value_of(obj: Any) -> Any:
+    """Return the value that represents an object passed to ``run.keep`` in the training state."""
     if isinstance(obj, torch.Generator):
         return obj.get_state()
     if isinstance(obj, Tensor | dict | list):
@@ -357,7 +368,7 @@ def _put_back(obj: Any, value: Any) -> None:
 
 
 def _load(obj: Any, value: Any) -> None:
-    if value or not _is_empty(obj):  # a GradScaler that is switched off refuses its own empty state
+    if value or not _is_empty(obj):  # a disabled GradScaler refuses its own empty state
         obj.load_state_dict(copied(value))
 
 

@@ -1,8 +1,8 @@
-"""``run.carry``: what a pass hands to the next pass of the same shard, such as the hidden state of an LSTM.
+"""The implementation of ``run.carry``: values that a pass hands to the next pass of its shard, such as an LSTM's state.
 
-Every member has the values of all shards: they are part of State(s). A pass works on copies. What it has made of them
-travels with the step's sums and counts once the step is applied. So whoever computes a shard next, or computes it
-again, begins with the same values.
+Every member has the values of all shards, as part of the training state. A pass works on copies. Its new values are
+sent with the step's gradient sums and take effect when the step is applied. So any worker that computes a shard next,
+or recomputes it, starts from the same values.
 """
 
 import json
@@ -18,32 +18,35 @@ from orch_core.dataplane.wire.tcp import bytes_of
 from orch_core.worker.state import tensorfile
 from orch_core.worker.state.packing import Packer, unpack
 
-Values = Mapping[str, Any]  # by name. Nothing in them ever changes
+Values = Mapping[str, Any]  # by name; never modified in place
 
-_PLAIN = "plain"  # among the tensors that travel: everything that is none, as JSON
+_PLAIN = "plain"  # the key of the encoded tensor that holds all non-tensor values as JSON
 
 
 class CarriedValues:
-    """One per job and worker. It recovers like a scheduler, by its `state_dict`."""
+    """A worker's copy of the ``run.carry`` values of all shards. Saved and restored through its `state_dict`."""
 
-    name = "carry()"  # in states, and for people
+    name = "carry()"  # used in states and in messages
 
     def __init__(self, device: Callable[[], torch.device]) -> None:
         self._device = device
         self.variables: Sequence[str] = ()  # names that are variables of the loop over `run.loader`
-        self._variables_left: Values = {}  # what the newest trip has left in them
-        self._first: Values = {}  # what a new shard begins with
-        self._shards: list[Values] = []  # what passes have made of that since
-        self._made: dict[Shard, Values] = {}  # by passes of the open step
-        self._began_with: Values | None = None  # the present pass
-        self._present: dict[str, Any] = {}  # what it has read or set
+        self._variables_left: Values = {}  # their values after the last iteration's backward pass
+        self._first: Values = {}  # the initial values of a new shard
+        self._shards: list[Values] = []  # per shard, the values that have been set since
+        self._made: dict[Shard, Values] = {}  # the results of the open step's passes
+        self._began_with: Values | None = None  # the values at the start of the current pass
+        self._present: dict[str, Any] = {}  # the values that the current pass has read or set
 
     @property
     def names(self) -> Sequence[str]:
         return tuple(self._first)
 
     def add(self, values: Values) -> None:
-        """The script names them, with what a new shard begins with. Raises ConfigurationError."""
+        """Register new carried values with their initial values.
+
+        Raises ConfigurationError if there are none, a name is already registered, or a value cannot be serialized.
+        """
         if not values:
             raise ConfigurationError(
                 "run.carry() was given nothing: name what it carries, as in run.carry(hidden=None)"
@@ -54,7 +57,7 @@ class CarriedValues:
             self._first = {**self._first, name: self._copied(name, value)}
 
     def cut(self, shards: int) -> None:
-        """Batches are cut into so many shards from now on. All of them are new."""
+        """Set the shard count, and reset every shard to the initial values."""
         self._shards = [{} for _ in range(shards)]
         self._made.clear()
 
@@ -65,14 +68,17 @@ class CarriedValues:
         return self._began_with is not None
 
     def get(self, name: str) -> Any:
-        """In a pass. The script may change what it gets."""
+        """Return the current pass's own copy of a carried value, which the script may modify. Call only in a pass."""
         assert self._began_with is not None
         if name not in self._present:
             self._present[name] = self._copied(name, self._began_with.get(name, self._first[name]))
         return self._present[name]
 
     def set(self, name: str, value: Any) -> None:
-        """In a pass for its shard, elsewhere for all of them. Raises ConfigurationError for what cannot be sent."""
+        """Set a carried value for the current pass's shard, or for all shards outside a pass.
+
+        Outside a pass, raises ConfigurationError for a value that cannot be serialized.
+        """
         if self.is_in_pass:
             self._present[name] = value
         elif self._shards:
@@ -83,18 +89,21 @@ class CarriedValues:
 
     @property
     def by_shard(self) -> Sequence[Values]:
-        """What the newest passes have made."""
+        """The carried values of each shard, as of the last applied step."""
         return tuple({**self._first, **values} for values in self._shards)
 
     # ---------------------------------------------------------------- variables of a loop
 
     def begin_loop(self, known: Values) -> None:
-        """What the script has set anew since its last trip is for all shards. `known`: all variables that there are."""
+        """Apply to all shards the carried variables that the script has reassigned since its last iteration.
+
+        `known` holds the current values of the loop function's variables.
+        """
         for name in self._changed(known):
             self.set(name, known[name])
 
     def begin_iteration(self, known: Values) -> None:
-        """Raises LoopError for what the script has changed where it belongs to no shard."""
+        """Raise LoopError if post-backward code, which belongs to no shard, has changed a carried variable."""
         for name in self._changed(known):
             raise LoopError(
                 f"{name} was changed after loss.backward(): run.carry() hands on what the code before that makes of it"
@@ -105,15 +114,15 @@ class CarriedValues:
         return [name for name in self.variables if name in known and not _is_same(known[name], left.get(name, self))]
 
     def take_variables(self, known: Values) -> None:
-        """A pass has run."""
+        """Store the values in `known` of the carried loop variables as the result of the pass that has just run."""
         self._present.update({name: known[name] for name in self.variables if name in known})
 
     def leave_variables(self, known: Values) -> None:
-        """The backward pass of the script's own trip is over."""
+        """Remember the carried loop variables after the script's own backward pass, to detect later changes."""
         self._variables_left = {name: known[name] for name in self.variables if name in known}
 
     def give_variables(self) -> Values:
-        """For the present pass."""
+        """Return the values that the carried loop variables must have in the current pass."""
         return {name: self.get(name) for name in self.variables}
 
     # ---------------------------------------------------------------- passes
@@ -122,30 +131,36 @@ class CarriedValues:
         self.begin(self._shards[shard])
 
     def end_pass(self, shard: Shard) -> None:
-        """Raises ConfigurationError for what cannot be sent."""
+        """Record the values that the pass over `shard` produced.
+
+        Raise ConfigurationError if they cannot be serialized.
+        """
         self._made[shard] = self.end()
 
     def begin(self, values: Values) -> None:
-        """A pass over a shard that has these values."""
+        """Start a pass over a shard whose carried values are `values`."""
         self._began_with, self._present = values, {}
 
     def end(self) -> Values:
-        """What the pass has made of them, where it has asked."""
+        """End the current pass, and return copies of the carried values that it read or set."""
         present = {name: self._copied(name, value) for name, value in self._present.items()}
         self.leave()
         return present
 
     def leave(self) -> None:
-        """The pass was left, and does not count."""
+        """Discard the current pass's carried values."""
         self._began_with, self._present = None, {}
 
     def sent(self, shard: Shard) -> Tensor:
-        """What a pass of the open step has made, as it travels. Empty if there was none."""
+        """Return the encoded values from the open step's pass over `shard`, or an empty tensor if there are none here."""
         made = self._made.get(shard)
         return encode(made) if made else torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def apply(self, sent: Sequence[Tensor] | None) -> None:
-        """The step is applied. `sent`: by all shards. None: the only pass was here."""
+        """Commit the carried values of a step that is applied.
+
+        `sent` has the encoded values of every shard, or is None if only this worker ran a pass.
+        """
         if sent is not None:
             self._made = {Shard(shard): self._received(one) for shard, one in enumerate(sent) if len(one)}
         for shard, made in self._made.items():
@@ -158,7 +173,10 @@ class CarriedValues:
         return {"shards": [dict(values) for values in self._shards]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """It may be of a script that carried nothing, with another number of shards. Then the present ones are new."""
+        """Restore the carried values of all shards, unless the state has another shard count.
+
+        That can happen if it comes from a script that carried nothing. The shards then keep their current values.
+        """
         if len(state["shards"]) == len(self._shards):
             self._shards = [self._all_copied(values) for values in state["shards"]]
         self._made.clear()
@@ -172,7 +190,7 @@ class CarriedValues:
         return {name: self._copied(name, value) for name, value in values.items()}
 
     def _copied(self, name: str, value: Any) -> Any:
-        """Without its gradient's history, and the same on every worker: tensors are contiguous and on its device."""
+        """Return a detached copy of `value` that is the same on every worker: tensors are contiguous and on its device."""
         packer = Packer()
         raw = packer.pack(value, f"carry({name})")
         copies = [
@@ -182,9 +200,14 @@ class CarriedValues:
 
 
 class Carried:
-    """What ``run.carry`` returns: its attributes are those of the shard whose pass is running.
+    """The object that ``run.carry`` returns, whose attributes are the carried values of the current pass's shard.
 
-    In the outer body one can loop over it, and gets the values of each shard, by name.
+    In a pass, attributes can be read and assigned. Outside a pass, an assignment applies to all shards, and iterating
+    over the object yields one mapping from names to values per shard.
+
+    Raises:
+        AttributeError: The name was not given to ``run.carry``.
+        LoopError: An attribute is read outside a pass, or the object is iterated over inside one.
     """
 
     __slots__ = ("_values", "_wrong")
@@ -222,7 +245,7 @@ class Carried:
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    """The same object, or one without its gradient's history."""
+    """Return whether two values are the same object or are equal, such as a tensor and its detached copy."""
     if one is other:
         return True
     if isinstance(one, Tensor) and isinstance(other, Tensor):
@@ -233,7 +256,10 @@ def _is_same(one: Any, other: Any) -> bool:
 
 
 def encode(values: Values, call: str = "") -> Tensor:
-    """As bytes. Raises ConfigurationError for what cannot be sent. `call`: that of the script, if not run.carry()."""
+    """Serialize named values into a byte tensor. Raise ConfigurationError for a value that cannot be serialized.
+
+    `call` names the script's call in that error, if it is not ``run.carry()``.
+    """
     packer = Packer()
     named = [[name, packer.pack(value, call or f"carry({name})")] for name, value in values.items()]
     plain = json.dumps(named).encode()
@@ -243,7 +269,7 @@ def encode(values: Values, call: str = "") -> Tensor:
 
 
 def decode(sent: Tensor) -> Values:
-    """The inverse of :func:`encode`, in the same memory. Raises MalformedMessage."""
+    """Deserialize the result of :func:`encode`; tensors may share memory with `sent`. Raises MalformedMessage."""
     tensors = tensorfile.parse(bytes_of(sent))
     try:
         named = json.loads(bytes(bytes_of(tensors.pop(_PLAIN))))

@@ -1,4 +1,7 @@
-"""Checksums by which members compare their tensors. A device computes those of its own, and the host waits once."""
+"""Checksums by which members compare their tensors.
+
+Each device sums its own tensors, and the host waits for it once.
+"""
 
 import zlib
 from collections.abc import Sequence
@@ -13,7 +16,10 @@ SPREAD = -0x61C8864680B583EB  # 2**64 divided by the golden ratio: its multiples
 
 
 def digests_of(tensors: Sequence[Tensor]) -> list[int]:
-    """32 bits for each. If any is on a device, they do not depend on which ones are."""
+    """Return a 32-bit checksum of each tensor.
+
+    If any tensor is on an accelerator, all use the same algorithm, so the result does not depend on which ones are.
+    """
     if all(tensor.is_cpu for tensor in tensors):
         return [zlib.crc32(raw(tensor)) for tensor in tensors]
     found: dict[int, int] = {}
@@ -27,12 +33,15 @@ def digests_of(tensors: Sequence[Tensor]) -> list[int]:
 
 
 def raw(tensor: Tensor) -> memoryview:
-    """Its bytes."""
+    """Return a tensor's bytes, copying them if the tensor is not contiguous or not on the CPU."""
     return bytes_of(_real(tensor).cpu().contiguous())
 
 
 def _weighted_sum(tensor: Tensor, weights: Tensor) -> Tensor:
-    """Modulo 2**64, so the order of additions does not matter. Weights are odd: a change of one word always shows."""
+    """Return a weighted sum of the tensor's words modulo 2**64, for which the order of additions does not matter.
+
+    The weights are odd, so a change of one word always changes the sum.
+    """
     flat, total = _real(tensor).reshape(-1), weights.new_zeros(())
     words = flat.contiguous().view({1: torch.uint8, 2: torch.int16}.get(flat.itemsize, torch.int32))
     for piece in words.split(PIECE):

@@ -1,4 +1,4 @@
-"""What State(s) says besides tensors: where the script is, and what came before."""
+"""The part of the training state that records the script's position and past progress."""
 
 from dataclasses import dataclass, field, replace
 
@@ -9,21 +9,21 @@ from orch_core.protocol.sharding.stream_lanes import Progress
 
 @dataclass(slots=True)
 class History:
-    """Equal on all members."""
+    """The script's position in training, its loop settings and its last logged values. Equal on all members."""
 
     cursor: Cursor  # of the next step, or the open one
-    cuts: Reshardings  # into how many shards batches were cut, from which steps on
-    training: Training | None = None  # the numbers of the script's loops
+    cuts: Reshardings  # each shard count, with the step from which it applied
+    training: Training | None = None  # the settings of the script's loops
     irregular: bool = False  # a joining worker has to start at the beginning of an epoch: see `loops.loops`
-    iterations: int = 0  # through each batch; 0: not known
-    means: dict[str, float] = field(default_factory=dict)  # logged in the step before: by its passes
-    outer: dict[str, float] = field(default_factory=dict)  # and by its outer body
-    stream: Progress | None = None  # of the newest loop over one
+    iterations: int = 0  # iterations over each batch; 0: not known
+    means: dict[str, float] = field(default_factory=dict)  # logged by the previous step's passes
+    outer: dict[str, float] = field(default_factory=dict)  # logged by its post-backward code
+    stream: Progress | None = None  # the progress of the newest loop over a stream
 
     @classmethod
     def first(cls, shards: int) -> "History":
         return cls(Cursor(shards), ((0, shards),))
 
     def at(self, cursor: Cursor) -> "History":
-        """A copy that stands there."""
+        """Return a copy of the history with its position set to `cursor`."""
         return replace(self, cursor=cursor)

@@ -1,7 +1,7 @@
-"""Optimizer state that some members have and others have not, parameter by parameter.
+"""Serialization of sharded optimizer state, one parameter at a time.
 
-It is no part of a :class:`Snapshot`: it travels from one owner to another, and each member writes its own to
-checkpoints, where :func:`put_together` makes it one state again.
+This state is not in `Snapshot.state`. It moves directly from one owner to another, and each member writes its share to
+checkpoints, from which :func:`put_together` rebuilds the whole state.
 """
 
 import json
@@ -21,7 +21,7 @@ from orch_core.worker.state.prepared import Prepared
 
 
 def export(prepared: Prepared, optimizer: int, index: int) -> Blob:
-    """What an optimizer keeps for a parameter. Refers to its tensors."""
+    """Pack the state that optimizer number `optimizer` keeps for parameter `index`, without copying tensors."""
     parameter, packer = prepared.parameters[index], Packer()
     kind, name = type(prepared.optimizers[optimizer]).__name__, prepared.names[index]
     values = prepared.optimizers[optimizer].state.get(parameter)
@@ -29,7 +29,7 @@ def export(prepared: Prepared, optimizer: int, index: int) -> Blob:
 
 
 def take(prepared: Prepared, blob: Blob) -> None:
-    """The inverse of :func:`export`, on another member. Raises MalformedMessage."""
+    """Install a parameter's optimizer state that another member packed with :func:`export`. Raises MalformedMessage."""
     index, name, packed = blob.header
     optimizer = prepared.optimizers[int(index)]
     parameter = prepared.parameters[prepared.names.index(name)]
@@ -41,13 +41,13 @@ def take(prepared: Prepared, blob: Blob) -> None:
 
 
 def digest(blob: Blob) -> int:
-    """A crc32."""
+    """Return a CRC-32 of a parameter's exported optimizer state."""
     crc = zlib.crc32(json.dumps(blob.header, sort_keys=True).encode())
     return zlib.crc32(str(digests_of(blob.tensors)).encode(), crc)
 
 
 def counts_on_device(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:
-    """Whether a parameter's step counter is where the parameter is."""
+    """Return whether the optimizer keeps the parameter's step counter on the parameter's device."""
     for group in optimizer.param_groups:
         if group.get("fused") or group.get("capturable"):
             return any(parameter is other for other in group["params"])
@@ -55,7 +55,7 @@ def counts_on_device(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) 
 
 
 def put_together(state: Blob, manifest: Mapping[str, Any], found: Mapping[str, Tensor]) -> Blob:
-    """A state as it is in a checkpoint, with what owners have written beside it. `found`: all tensors by their keys."""
+    """Merge the sharded optimizer state in a checkpoint's parts into its main `state`. `found` maps keys to tensors."""
     rows = [row for part in manifest["parts"] for row in part.get("apart", ())]
     if not rows:
         return state

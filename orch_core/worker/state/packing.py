@@ -1,8 +1,8 @@
-"""Turns values into JSON and tensors and back, to send State(s) to other workers. No pickle.
+"""Serialization of values to JSON plus a list of tensors, for sending the training state without pickle.
 
-It takes what optimizers, schedulers and scripts keep: numbers, strings, None, lists, tuples, dicts, sets, bytes, numpy
-arrays and tensors, nested in any way. Anything else is refused before training, with a message that says where it is:
-otherwise the user would find out when a worker dies.
+It supports what optimizers, schedulers and scripts keep: numbers, strings, None, lists, tuples, dicts, sets, bytes,
+numpy arrays and tensors, nested in any way. Anything else is refused before training, with a message that names the
+value. Otherwise the user would only find out when a worker dies.
 """
 
 import base64
@@ -21,7 +21,7 @@ from orch_core.dataplane.tensors.dtypes import why_not
 
 
 class Packer:
-    """Collects tensors by reference while it turns values into JSON. `names`: where each tensor was found."""
+    """A converter from values to JSON that collects their tensors by reference. `names` has the path of each tensor."""
 
     def __init__(self, name_of: Callable[[Tensor], str | None] = lambda tensor: None) -> None:
         self.tensors: list[Tensor] = []
@@ -29,7 +29,11 @@ class Packer:
         self._name_of = name_of
 
     def pack(self, value: Any, where: str) -> Any:
-        """Raises ConfigurationError for what cannot be sent."""
+        """Return `value` as JSON in which tensors are indices into `tensors`. `where` is the value's path, for
+        messages.
+
+        Raises ConfigurationError for an unsupported value.
+        """
         match value:
             case None | bool():
                 return value
@@ -93,7 +97,10 @@ SMALL_BYTES = 64 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Frozen:
-    """Values as they were at one moment. Small tensors are copied, large ones must not change: :meth:`check`."""
+    """Packed values as they were at one moment.
+
+    Small tensors are copied. Large ones are referenced and must not change, which :meth:`check` verifies.
+    """
 
     values: dict[str, Any]
     tensors: list[Tensor]
@@ -102,7 +109,7 @@ class Frozen:
 
     @classmethod
     def of(cls, values: Iterable[tuple[str, Any]]) -> "Frozen":
-        """Pairs of a name, unique, and a value. Raises ConfigurationError for what cannot be sent."""
+        """Freeze pairs of a unique name and a value. Raise ConfigurationError for an unsupported value."""
         packer = Packer()
         packed = {name: packer.pack(value, name) for name, value in values}
         small = [tensor.nbytes <= SMALL_BYTES for tensor in packer.tensors]
@@ -110,7 +117,7 @@ class Frozen:
         return cls(packed, tensors, packer.names, [tensor._version for tensor in tensors])
 
     def check(self) -> None:
-        """Raises ConfigurationError if a large tensor has changed since."""
+        """Raise ConfigurationError if a large tensor was modified in place after the values were frozen."""
         for tensor, name, version in zip(self.tensors, self.names, self.versions, strict=True):
             if tensor._version != version:
                 raise ConfigurationError(
@@ -120,8 +127,10 @@ class Frozen:
 
 
 def unpack(raw: Any, tensors: list[Tensor], there: torch.device | None = None) -> Any:
-    """The inverse of :meth:`Packer.pack`; tensors are those of the list, not copies, but for those that were on an
-    accelerator, if it is known what that is here: `there`. Raises MalformedMessage."""
+    """Rebuild a value from the result of :meth:`Packer.pack` and its `tensors`. Raises MalformedMessage.
+
+    Tensors are not copied, except that those packed on an accelerator are moved to the device `there`, if it is given.
+    """
     try:
         return _unpack(raw, tensors, there)
     except (KeyError, IndexError, TypeError, ValueError, AttributeError) as error:
@@ -129,7 +138,10 @@ def unpack(raw: Any, tensors: list[Tensor], there: torch.device | None = None) -
 
 
 def copied(value: Any) -> Any:
-    """With tensors of its own: those that have arrived may be sent to others, so the script's objects get copies."""
+    """Return `value` with all tensors in it cloned, recursing into dicts, lists and tuples.
+
+    Received tensors may be sent on to other workers, so the script's objects must get copies.
+    """
     match value:
         case Tensor():
             return value.clone()
@@ -144,7 +156,7 @@ def copied(value: Any) -> Any:
 
 
 def tensors_in(values: Iterable[Any]) -> list[Tensor]:
-    """In lists, tuples and mappings, nested in any way."""
+    """Return all tensors in `values`, searching nested lists, tuples and mappings."""
     found: list[Tensor] = []
     for value in values:
         if isinstance(value, Tensor):
@@ -157,7 +169,7 @@ def tensors_in(values: Iterable[Any]) -> list[Tensor]:
 
 
 def shifted(raw: Any, by: int) -> Any:
-    """What :meth:`Packer.pack` has made, for a list in which `by` other tensors come first."""
+    """Add `by` to every tensor index in a packed value, for a tensor list in which `by` other tensors come first."""
     match raw:
         case list():
             return [shifted(item, by) for item in raw]

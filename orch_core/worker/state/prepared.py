@@ -1,8 +1,8 @@
-"""What recovers: the objects that a script has given to ``run.prepare`` and ``run.keep``, and their names.
+"""The registry of the objects that a script passes to ``run.prepare`` and ``run.keep``, which survive failures.
 
-The script's own objects are read and written; nothing is wrapped. A parameter's or buffer's name is the one it has in
-its model (:mod:`orch_core.local.parameter_names`); with several models the model's number comes before it (``1:weight``), in the
-order of ``run.prepare``.
+The script's own objects are read and written; nothing is wrapped. A parameter or buffer has the same name as in its
+model (:mod:`orch_core.local.parameter_names`). With several models, the name is prefixed with the model's index in the
+order of ``run.prepare``, as in ``1:weight``.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -21,12 +21,12 @@ from orch_core.worker.state.variables import LoopVariables
 
 PLAIN_KEPT = (dict, list, Tensor, torch.Generator)
 PARALLEL = (nn.DataParallel, nn.parallel.DistributedDataParallel)
-EXTRA_STATE = "extra state of "  # how the names of modules' extra state begin
+EXTRA_STATE = "extra state of "  # the name prefix of a module's extra state
 
 
 @dataclass(frozen=True, slots=True)
 class NamedBuffer:
-    """A buffer is looked up each time: modules may assign a new tensor to the name."""
+    """A reference to a module's buffer that looks the tensor up on each use, because the module may replace it."""
 
     name: str
     owner: nn.Module
@@ -42,7 +42,7 @@ class NamedBuffer:
         return found
 
     def put(self, value: Tensor) -> None:
-        """In place where that is possible."""
+        """Set the buffer to `value`, in place if shape and dtype match."""
         present = self.owner._buffers.get(self.key)
         with torch.no_grad():
             if present is not None and present.shape == value.shape and present.dtype == value.dtype:
@@ -54,7 +54,7 @@ class NamedBuffer:
 
 @dataclass(frozen=True, slots=True)
 class ExtraState:
-    """What a module keeps in addition to parameters and buffers, if it has ``get_extra_state``."""
+    """An adapter that exposes a module's ``get_extra_state`` and ``set_extra_state`` as a `state_dict` object."""
 
     name: str
     module: nn.Module
@@ -67,7 +67,10 @@ class ExtraState:
 
 
 class Prepared:
-    """Grows by :meth:`add` and :meth:`keep` until :meth:`close` fixes the names."""
+    """The models, optimizers and other objects that make up a script's training state.
+
+    :meth:`add` and :meth:`keep` register objects until :meth:`close` fixes the names of their tensors.
+    """
 
     def __init__(self) -> None:
         self.models: list[nn.Module] = []
@@ -75,7 +78,7 @@ class Prepared:
         self.others: list[Any] = []  # schedulers, a GradScaler, whatever has state_dict and load_state_dict
         self.kept: dict[str, Any] = {}
         self.internal: set[str] = set()  # names, as in a state, of an adapter's objects that a checkpoint may lack
-        self.loose: list[nn.Parameter] = []  # of no model
+        self.loose: list[nn.Parameter] = []  # parameters that belong to no model
         self.closed = False
         self.names: list[str] = []
         self.parameters: list[nn.Parameter] = []
@@ -84,10 +87,13 @@ class Prepared:
         self.modules: list[tuple[str, nn.Module]] = []
         self._shape: list[tuple[nn.Module, list[int]]] = []
 
-    # what the script gives
+    # ---- registration by the script
 
     def add(self, obj: Any) -> None:
-        """Raises ConfigurationError for an object whose state cannot be read and restored."""
+        """Register an argument of ``run.prepare``.
+
+        Raise ConfigurationError if its state cannot be read and restored.
+        """
         if any(obj is known for known in (*self, *self.loose)):
             return
         if isinstance(obj, nn.Parameter):
@@ -105,6 +111,7 @@ class Prepared:
             )
 
     def keep(self, name: str, obj: Any) -> None:
+        """Register an argument of ``run.keep``. Raise ConfigurationError if it is immutable or the name is taken."""
         known = self.kept.get(name)
         if known is not None and known is not obj:
             raise ConfigurationError(
@@ -123,10 +130,10 @@ class Prepared:
         yield from self.optimizers
         yield from self.others
 
-    # from the first batches() on
+    # ---- from the first call of batches() on
 
     def close(self) -> None:
-        """Fix parameters and buffers, in an order that is the same on every worker of the job."""
+        """Fix the lists of parameters and buffers and their names, in an order that is the same on every worker."""
         if self.loose:
             self.models.append(nn.ParameterList(self.loose))
         if not self.models:
@@ -158,7 +165,7 @@ class Prepared:
         self.check()
 
     def _numbered(self) -> Iterator[tuple[str, nn.Module]]:
-        """The models, and how the names of what is in them begin."""
+        """Yield each model with the prefix for the names of its tensors."""
         for index, model in enumerate(self.models):
             yield (f"{index}:" if len(self.models) > 1 else ""), model
 
@@ -167,7 +174,7 @@ class Prepared:
         return true_names(f"{prefix}{name}" for prefix, named in tensors for name, _ in named)
 
     def check(self) -> None:
-        """Raise LoopError if a parameter came, went or was replaced since :meth:`close`."""
+        """Raise LoopError if parameters or modules changed since :meth:`close`, or an optimizer has an unknown one."""
         for module, ids in self._shape:
             if ids != _ids(module):
                 raise LoopError(self._what_changed(module))
@@ -202,7 +209,7 @@ class Prepared:
         return f"a {type(module).__name__} got or lost modules or parameters after prepare(): {advice}"
 
     def describe(self) -> tuple[str, ...]:
-        """One line per tensor: equal on all workers, or the scripts build different models."""
+        """Return one line per tensor and object, which workers compare to detect scripts that build different models."""
         lines = [_line(name, parameter) for name, parameter in zip(self.names, self.parameters, strict=True)]
         lines += [_line(buffer.name, buffer.tensor) for buffer in self.buffers]
         lines += [f"optimizer {type(optimizer).__name__}" for optimizer in self.optimizers]
@@ -211,13 +218,16 @@ class Prepared:
 
     @property
     def model(self) -> dict[str, Tensor]:
-        """Parameters and buffers by name: the first tensors of a state."""
+        """The parameters and buffers by name, which are the first tensors of a captured state."""
         tensors = {name: parameter.detach() for name, parameter in zip(self.names, self.parameters, strict=True)}
         return tensors | {buffer.name: buffer.tensor for buffer in self.buffers}
 
     def layout(self) -> list[dict[str, str]]:
-        """Of each model: the names in its `state_dict()` -> those here. A shared tensor has several names there, and a
-        buffer that is not persistent has none. Of a model in `DataParallel` it is the plain one's."""
+        """Return, for each model, a map from its `state_dict()` keys to the names used in a captured state.
+
+        A shared tensor has several keys, and a non-persistent buffer has none. Wrappers such as `DataParallel` are
+        removed first.
+        """
         name_of = self.name_of | {id(buffer.tensor): buffer.name for buffer in self.buffers}
         extra = {id(other.module): other.name for other in self.others if isinstance(other, ExtraState)}
         found = []
@@ -231,7 +241,7 @@ class Prepared:
         return found
 
     def named_others(self) -> dict[str, Any]:
-        """As a state names them: "GradScaler 1"."""
+        """Return the prepared objects other than models and optimizers by their names in a state, as in "GradScaler 1"."""
         return {
             other.name
             if isinstance(other, ExtraState | CarriedValues | LoopVariables)
@@ -244,7 +254,7 @@ class Prepared:
 
 
 def state_dicts(models: Sequence[nn.Module]) -> Iterator[tuple[str, Tensor]]:
-    """Names and tensors of the models' state dicts as ``weights_sha256`` sees them: sorted, without wrappers."""
+    """Yield the tensors in the models' state dicts for ``weights_sha256``, sorted by name without wrapper prefixes."""
     entries: list[tuple[str, int, Tensor]] = []
     for index, model in enumerate(models):
         state: Mapping[str, Any] = model.state_dict()

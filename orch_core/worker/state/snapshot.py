@@ -1,8 +1,7 @@
-"""State(s) in the form in which a worker sends or stores it: everything that is needed to continue with step s, and to
-feed others.
+"""The training state as a worker sends or stores it: everything needed to resume at a step and to serve joiners.
 
-Snapshots are taken in one place, where a batch begins (:mod:`orch_core.worker.step.held_state`), and given to each
-:class:`Sink`. A member that copies the state to another one within a view uses the same format.
+Snapshots are taken only at the start of a batch (:mod:`orch_core.worker.step.held_state`), and offered to each
+:class:`Sink`. A member that copies the state to another member within a view uses the same format.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -26,28 +25,32 @@ VERSION = 6
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Refers to the script's own tensors: those of `state` and `strategy` change as soon as the script goes on."""
+    """The complete training state at the start of a protocol step.
+
+    `state` and `strategy` refer to live tensors, which change as soon as the script continues.
+    """
 
     step: Step
-    history: History  # before it
-    cut_order: int  # the number of the order by which batches are cut
-    saves: int  # the newest order to write a checkpoint that the members follow
-    decision: Decision | None  # of the barrier that has ended the step before, for a member that is one step behind
+    history: History  # up to `step`
+    cut_order: int  # the number of the resharding request that is in effect
+    saves: int  # the number of the newest save request that the members have accepted
+    decision: Decision | None  # of the previous step's barrier, for a member that is one step behind
     over: str  # why there are no more steps, if there are none
-    inexact: str  # why the bits are not those of an undisturbed run; "" if they are
-    totals: Mapping[str, tuple[float, float]]  # of what the epoch's passes have logged so far
-    heads: tuple[Mapping[str, float | str], ...]  # what evaluations before the epoch's first step came to
-    state: Blob  # what the prepared objects hold
-    strategy: Blob  # what strategies keep for all shards together
-    shards: Mapping[Shard, Blob] = field(default_factory=dict)  # for each that is here. It travels in other ways
+    inexact: str  # why the weights differ from those of an undisturbed run; "" if they do not
+    totals: Mapping[str, tuple[float, float]]  # the sum and weight of each value logged in this epoch's passes
+    heads: tuple[Mapping[str, float | str], ...]  # results of evaluations before the epoch's first step
+    state: Blob  # the contents of the prepared objects
+    strategy: Blob  # the sync strategy's state that is common to all shards
+    shards: Mapping[Shard, Blob] = field(default_factory=dict)  # strategy state of local shards; not packed
     owned: Collection[str] = ()  # parameters whose optimizer state is not in `state`, because not every member has it
-    apart: Sequence[Blob] = ()  # some of that, which this worker writes to checkpoints
-    #: The checkpoints with which this run and those before it began, oldest first. They tell which ones it may delete.
+    apart: Sequence[Blob] = ()  # the sharded optimizer state that this worker writes to checkpoints
+    #: The checkpoints from which this run and its predecessors were resumed, oldest first. They determine which
+    #: checkpoints the run may delete.
     origins: tuple[str, ...] = ()
 
     @property
     def made(self) -> GlobalStep:
-        """Steps of the script until then."""
+        """The number of global steps that were done before this state."""
         return self.history.cursor.made(self.step)
 
     @property
@@ -56,16 +59,18 @@ class Snapshot:
 
     @property
     def ended_in(self) -> ViewNumber:
-        """The view of that barrier."""
+        """The view in which the previous step's barrier completed, or 0 if there was none."""
         return ViewNumber(0 if self.decision is None else self.decision.ended_in)
 
     @property
     def stateful(self) -> bool:
-        """The strategy keeps state for each shard, too: it travels with the shards."""
+        """Whether the sync strategy also keeps per-shard state, which moves with the shards."""
         return bool(self.strategy.header["kinds"])
 
     def pack(self) -> Blob:
-        """Refers to the same tensors: copy them before the script goes on."""
+        """Return the snapshot as a JSON header and tensors. The tensors are live: copy them before the script
+        continues.
+        """
         history = self.history
         assert history.training is not None
         header = {
@@ -95,7 +100,10 @@ class Snapshot:
 
     @classmethod
     def unpack(cls, sent: Blob, step: Step) -> "Snapshot":
-        """The inverse of :meth:`pack`. Raises MalformedMessage."""
+        """Rebuild a snapshot from the result of :meth:`pack`.
+
+        Raise MalformedMessage if it is invalid or not of `step`.
+        """
         raw, tensors = sent.header, list(sent.tensors)
         try:
             if raw["version"] != VERSION or raw["step"] != step:
@@ -136,7 +144,7 @@ def _found(value: Any) -> float | str:
 
 
 def _cursor(row: Sequence[Any], training: Training) -> Cursor:
-    """Older checkpoints only say how many batches were read."""
+    """Decode a cursor, deriving the sample offset for older checkpoints, which only count batches."""
     cursor = Cursor.of(row)
     read = min(cursor.batch * training.batch_size, training.samples)
     return cursor if cursor.size or cursor.offset else replace(cursor, offset=read)
@@ -149,16 +157,22 @@ def _training(row: Sequence[Any]) -> Training:
 
 
 class Sink(Protocol):
-    """Receives State(s), and perhaps the results of every step from then on. Its methods are called by the script's
-    thread and must not wait: a sink that cannot keep up has to drop data or its receiver."""
+    """A consumer of snapshots, and optionally of the results of every later step.
+
+    The script's thread calls its methods, which must not block: a sink that cannot keep up has to drop data or its
+    receiver.
+    """
 
     @property
     def wants_results(self) -> bool:
-        """Of the open step. They cost a copy of the gradients."""
+        """Whether the sink needs the results of the open step, which cost a copy of the gradients."""
 
     def begin(self, step: Step, snapshot: Callable[[], Snapshot] | None, results: Results | None) -> None:
-        """`step` begins. Call `snapshot` only if it is needed: that takes time. None: no worker could continue from
-        here, so a sink has to wait for a later step. `results`: of the step before, if they were wanted."""
+        """Notify the sink that `step` begins.
+
+        Call `snapshot` only if it is needed, because it takes time. It is None if no worker could resume from here, so
+        the sink has to wait for a later step. `results` are those of the previous step, if they were wanted.
+        """
 
     def push(self, results: Results) -> None:
-        """A step was applied, and its results were wanted."""
+        """Receive the results of a step that was just applied, if they were wanted."""

@@ -1,11 +1,11 @@
-"""Tensors as a safetensors file: eight bytes with the header's length, the header as JSON, then the tensors' bytes.
+"""Conversion between tensors and safetensors files: an 8-byte header length, a JSON header, then the tensors' bytes.
 
-https://github.com/huggingface/safetensors#format. Written here piece by piece, because the library wants a second copy
-of everything in memory.
+See https://github.com/huggingface/safetensors#format. Files are written here piece by piece, because the library needs
+a second copy of everything in memory.
 
-Values of a dtype that the format lacks are stored as numbers that it has, in one dimension more: a complex128 as two
-float64. So other programs can read the file, and none takes such a tensor for one of the same shape. The metadata of
-the file name the dtype.
+A dtype that the format lacks is stored as a supported dtype with one more dimension, such as a complex128 as two
+float64. So other programs can read the file, and none mistakes such a tensor for one of the original shape. The file's
+metadata names the real dtype.
 """
 
 import json
@@ -29,14 +29,14 @@ _NAMES = {
     torch.float8_e4m3fn: "F8_E4M3", torch.float8_e5m2: "F8_E5M2",
     torch.float8_e4m3fnuz: "F8_E4M3FNUZ", torch.float8_e5m2fnuz: "F8_E5M2FNUZ",
 }  # fmt: skip
-_NUMBERS = {torch.complex128: torch.float64, torch.complex32: torch.float16}  # of others: bytes
+_NUMBERS = {torch.complex128: torch.float64, torch.complex32: torch.float16}  # other dtypes are stored as bytes
 _KNOWN = {name: dtype for dtype, name in _NAMES.items()}
 _ALIGNED = 8
 assert sys.byteorder == "little"
 
 
 def pieces(tensors: Mapping[str, Tensor]) -> Iterator[memoryview]:
-    """The file's bytes. The tensors must not change before they have been read."""
+    """Yield the bytes of a safetensors file with `tensors`, which must not change until all pieces are consumed."""
     header: dict[str, Any] = {}
     missing: dict[str, str] = {}
     end = 0
@@ -56,7 +56,10 @@ def pieces(tensors: Mapping[str, Tensor]) -> Iterator[memoryview]:
 
 
 def parse(data: bytes | memoryview) -> dict[str, Tensor]:
-    """The tensors of a file, in `data`'s own memory if that may be written to. Raises MalformedMessage."""
+    """Return the tensors in a safetensors file, sharing the memory of `data` where it is writable and aligned.
+
+    Raises MalformedMessage for an invalid file.
+    """
     try:
         (length,) = struct.unpack_from("<Q", data)
         header = json.loads(bytes(data[8 : 8 + length]))
@@ -75,13 +78,16 @@ def parse(data: bytes | memoryview) -> dict[str, Tensor]:
 
 
 def meant(stored: str, shape: Sequence[int], missing: str) -> tuple[torch.dtype, Sequence[int]]:
-    """A tensor's dtype and shape. `stored`, `shape`: in the file. `missing`: the name of a dtype that the format lacks,
-    or "". Raises KeyError for one that this version of torch lacks."""
+    """Return a tensor's real dtype and shape, given the dtype name `stored` and the `shape` in the file.
+
+    `missing` is the name of the real dtype if the format lacks it, or "". Raises KeyError if this version of torch
+    lacks the dtype.
+    """
     return (DTYPES[missing], shape[:-1]) if missing else (_KNOWN[stored], shape)
 
 
 def _tensor(memory: memoryview, dtype: torch.dtype) -> Tensor:
-    """Aligned, because the results of some kernels depend on that."""
+    """Return `memory` as a flat tensor, copied if it is read-only or unaligned: some kernels' results depend on that."""
     if not len(memory):
         return torch.empty(0, dtype=dtype, device="cpu")
     if not memory.readonly:

@@ -1,7 +1,7 @@
-"""Variables of the function that loops over ``run.loader``, which the script has named: ``run.keep("count")``.
+"""Recovery of the local variables that a script names, as in ``run.keep("count")``, in its loop over ``run.loader``.
 
-A number cannot be changed from outside, so State(s) has the values that the variables had when the batch began, and a
-worker to which a state comes assigns them when it begins a trip.
+A number cannot be changed in place. So the training state holds the values that the variables had when the batch began,
+and a worker that receives a state assigns them at the start of an iteration.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,7 +11,7 @@ from orch_core.contracts.errors import ConfigurationError
 
 
 def check_names(call: str, names: Sequence[Any]) -> Sequence[str]:
-    """Raises ConfigurationError for what is no name of a variable."""
+    """Return `names`, the positional arguments of ``run.<call>()``, or raise ConfigurationError for a non-identifier."""
     for name in names:
         if not isinstance(name, str) or not name.isidentifier():
             shown = repr(name) if isinstance(name, str) else f"a {type(name).__name__}"
@@ -23,9 +23,9 @@ def check_names(call: str, names: Sequence[Any]) -> Sequence[str]:
 
 
 class LoopVariables:
-    """One per job and worker. It recovers like a scheduler, by its `state_dict`."""
+    """The values of the loop variables named in ``run.keep``. Saved and restored through its `state_dict`."""
 
-    name = "variables"  # in states, and for people
+    name = "variables"  # used in states and in messages
 
     def __init__(self) -> None:
         self.names: Sequence[str] = ()
@@ -33,11 +33,14 @@ class LoopVariables:
         self._arrived: Mapping[str, Any] = {}
 
     def read(self, known: Mapping[str, Any]) -> None:
-        """The next batch begins. `known`: those of the variables that have a value."""
+        """Record the kept variables at the start of a batch.
+
+        `known` holds the variables that currently have a value.
+        """
         self._values = {name: known[name] for name in self.names if name in known}
 
     def take_arrived(self) -> Mapping[str, Any]:
-        """What has to be assigned, because a state has come."""
+        """Return and clear the values from a newly installed state, which must be assigned to the script's variables."""
         arrived, self._arrived = self._arrived, {}
         return arrived
 

@@ -1,1 +1,1 @@
-"""The worker as a member of views: its links to the leader and to other members, following and feeding."""
+"""A worker's membership in views: its connections to the leader and to other members, and the catch-up of joiners."""

@@ -1,8 +1,10 @@
-"""The control thread of a worker: owns :class:`Member`, talks to the leader and exchanges hellos with peers.
+"""The control thread of a worker, which runs :class:`Member`, talks to the leader and exchanges hellos with peers.
 
-One asyncio loop. Everything that happens becomes an event for the machine, and the machine's effects are carried out at
-once. The script never waits here.
-An unreachable coordinator disturbs nobody: statuses wait, documents come later, training goes on in the present view.
+It runs one asyncio loop. Everything that happens becomes an event for the state machine, whose effects are carried out
+at once. The script never waits here.
+
+An unreachable coordinator does not disturb training: status reports and cluster state updates are delayed, and training
+continues in the current view.
 """
 
 import asyncio
@@ -63,10 +65,10 @@ from orch_core.worker.view.recovery_clock import RecoveryClock
 from orch_core.worker.view.state_receiver import Following
 from orch_core.worker.view.thread_bridge import ControlBridge, Lost, Reading
 
-LOOK_S = 0.05  # the script's progress is looked at this often
-PROGRESS_S = 0.2  # ... and reported this often: each status costs this worker and the leader some CPU
-FORSAKEN_S = 60.0  # a follower that no member can feed waits this long, because its state may be the last one
-OWN_HANDLER_S = 1.0  # for a SIGTERM handler of the script's own
+LOOK_S = 0.05  # how often the script's progress is polled
+PROGRESS_S = 0.2  # how often progress is reported: each status costs this worker and the leader some CPU
+FORSAKEN_S = 60.0  # how long a joiner without a source waits, because its state may be the last copy
+OWN_HANDLER_S = 1.0  # the time given to the script's own SIGTERM handler
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +76,10 @@ Leaves = Callable[[int, str], None]
 
 
 class ControlThread:
-    """``start()`` from the main thread. `leave(code, reason)` ends the process at once, wherever the script is."""
+    """The background thread that handles a worker's membership and reports its status to the leader.
+
+    Call ``start()`` from the main thread. `leave(code, reason)` must end the process at once, wherever the script is.
+    """
 
     def __init__(self, setting: WorkerSettings, bridge: ControlBridge, leave: Leaves) -> None:
         self._setting = setting
@@ -102,10 +107,10 @@ class ControlThread:
         self._checkpoints: tuple[str, ...] = ()  # that the leader knows
         self._group: tuple[Plan, Group | None] | None = None
         self._following: Following | None = None
-        self._view: View | None = None  # the newest one that a document has shown
-        self._formed: ViewNumber | None = None  # and the newest formed one
+        self._view: View | None = None  # the newest view in the cluster state
+        self._formed: ViewNumber | None = None  # the newest view that has formed
         self._lost_at: float | None = None
-        self._noted = ViewNumber(0)  # the newest view that is written down
+        self._noted = ViewNumber(0)  # the newest view that is recorded on disk
         self._level = False
         self._clock = RecoveryClock()
         self._recovery: Recovery | None = None
@@ -114,13 +119,15 @@ class ControlThread:
     # ---------------------------------------------------------------- for the main thread
 
     def start(self, signals: socket.socket | None = None) -> None:
-        """`signals`: the reading end of what ``signal.set_wakeup_fd`` writes to."""
+        """Start the thread and wait until it listens. `signals` is the reading end of ``signal.set_wakeup_fd``'s
+        socket.
+        """
         self._signals = signals
         self._thread.start()
         self._started.wait()
 
     def wake(self) -> None:
-        """Any thread: look at the handover now."""
+        """Make the control thread poll the bridge now. Safe to call from any thread."""
         loop = self._loop
         if loop is not None:
             try:
@@ -129,7 +136,7 @@ class ControlThread:
                 pass  # the loop has ended
 
     def fail(self, failure: Failure) -> None:
-        """The script has raised an exception: report it to the leader. The agent finds the same report in a file."""
+        """Report the script's exception to the leader. The agent finds the same report in a file."""
         self._failure = failure
         self._status_due = True
         self.wake()
@@ -154,12 +161,15 @@ class ControlThread:
             self._started.set()
 
     def _failed(self, error: BaseException) -> None:
-        """An error in orch. End the process: without its keeper a worker would only hold up the others."""
+        """Log an internal error and end the process: without its control thread, a worker would only block the others."""
         logger.error("event=keeper-failed worker=%s", self._setting.worker, exc_info=error)
         self._leave_process(1, "this worker's keeper thread has failed, which is a bug in orch: see the worker's log")
 
     def _unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """An exception that the loop caught. One in a callback is orch's; those in libraries' tasks are only logged."""
+        """Handle an exception that the event loop caught: fail if it came from a callback, otherwise only log it.
+
+        Callbacks are orch's own, whereas tasks may belong to libraries.
+        """
         error = context.get("exception")
         if "handle" in context and error is not None:
             self._failed(error)
@@ -200,7 +210,7 @@ class ControlThread:
                 await peers.close()
 
     def _trace(self, recovery: Recovery) -> None:
-        """Export the recovery that has just ended: its parts become spans of a trace that all members write to."""
+        """Export a finished recovery to telemetry, with its phases as spans of a trace that all members write to."""
         telemetry.RECOVERY_DURATION.record(recovery.total_ms / 1000)
         job = self._setting
         trace = telemetry.trace_of(telemetry.RECOVERY, job.spec.name, job.started_at, recovery.view)
@@ -237,7 +247,7 @@ class ControlThread:
         return max(0.0, min(due))
 
     def _look(self) -> None:
-        """Look at everything that may have changed without a call to this thread."""
+        """Poll the script's progress, the timers and the parent process, and send a status if one is due."""
         now = time.monotonic()
         reading = self._bridge.read()
         told = reading.told
@@ -266,7 +276,7 @@ class ControlThread:
         self._tell(now)
 
     def _look_at_the_end(self, now: float, goes_with: str) -> None:
-        """After SIGTERM: if nobody else will have the state, the script saves it first."""
+        """Advance the shutdown after SIGTERM. If no other worker will keep the state, make the script save it first."""
         last_hours = self._last_hours
         last_hours.look(now, led=self._stream is not None and self._stream.leader is not None)
         if goes_with:
@@ -280,7 +290,7 @@ class ControlThread:
                 self._handle(GoAlone())
 
     def _look_at_what_it_follows(self, reading: Reading) -> None:
-        """A joining worker follows from its announcement on, until it is a member and its position is in a hello."""
+        """Start and supervise a joiner's catch-up, which lasts from its announcement until its position is in a hello."""
         view, member, applied = self._view, self._member, reading.position.applied
         if self._following is None:
             me = self._setting.worker
@@ -301,16 +311,19 @@ class ControlThread:
             logger.info("event=ready-to-join worker=%s applied=%s", self._setting.worker, applied)
         if reading.follows and applied is not None:
             self._handle(Fed(applied))
-        waits = member.view is None and reading.told.done is None  # at the end it needs nobody to feed it
+        waits = member.view is None and reading.told.done is None  # after training it needs no more results
         if not joiner.lost or not waits:
             self._lost_at = None
         elif self._lost_at is None:
-            self._lost_at, self._status_due = time.monotonic(), True  # no view should take it in now
+            self._lost_at, self._status_due = time.monotonic(), True  # it must not be admitted to a view now
         elif self._is_forsaken(joiner, self._lost_at):
             self._exit(EVICTED, "the member that this worker followed is gone")
 
     def _is_forsaken(self, joiner: Joiner, lost_at: float) -> bool:
-        """Whether it should end. It cannot follow from a newer state: its script has already run steps."""
+        """Return whether a joiner that lost its source should exit.
+
+        It cannot catch up from a newer state, because its script has already run steps.
+        """
         assert self._peers is not None
         forsaken = joiner.is_forsaken(self._view, self._formed, self._peers.probe.reached)
         return forsaken or time.monotonic() - lost_at > FORSAKEN_S
@@ -319,10 +332,10 @@ class ControlThread:
         view = self._view
         return () if view is None else view.members
 
-    # ---------------------------------------------------------------- what happens
+    # ---------------------------------------------------------------- events
 
     def _handle(self, event: Event) -> None:
-        """Carry out the machine's effects before anything else happens."""
+        """Feed `event` to the state machine, and carry out its effects before anything else happens."""
         todo: list[Event] = [event]
         while todo:
             effects = self._member.handle(todo.pop(0), time.monotonic())
@@ -346,8 +359,10 @@ class ControlThread:
             self._hint.set()
 
     def _note_view(self) -> None:
-        """Before anybody hears that this worker has gone over to it. A single coordinator that has lost its log may ask
-        for it when this worker is dead."""
+        """Record the newest view number on disk, before any other process learns that this worker has moved to it.
+
+        A single coordinator that has lost its log may need the number after this worker has died.
+        """
         number, folder = self._member.saw, self._setting.folder
         if number == self._noted or folder is None or len(self._setting.coordinators) > 1:
             return
@@ -358,7 +373,10 @@ class ControlThread:
             logger.warning("event=view-not-noted view=%d why=%r", number, str(error))
 
     def _close_group(self) -> Position:
-        """Stop watching first: links that break from now on break because this worker closes them."""
+        """Close the current group, and return the script's position.
+
+        The links are unwatched first, because from now on they break only because this worker closes them.
+        """
         assert self._peers is not None
         self._peers.drop(self._member.drops_below)
         self._group = None
@@ -385,7 +403,7 @@ class ControlThread:
         self._hint.set()
 
     def _aim_probe(self, cluster_state: ClusterState) -> None:
-        """A worker that waits to join finds out whether it can reach every worker of the next view."""
+        """Point the probe at every possible member of the next view while this worker waits to join, or else pause it."""
         assert self._peers is not None
         view = cluster_state.view
         if view is None or self._member.view is not None:
@@ -409,7 +427,10 @@ class ControlThread:
         self._end_links(view, peer, silent, self._peers.silent(view))
 
     def _end_links(self, view: ViewNumber, peer: WorkerId, silent: bool, quiet: Set[WorkerId]) -> None:
-        """One link ends, and all others are closed with it: so silent peers must be reported now, or never."""
+        """Report the broken link to `peer`, and before it the links to all `quiet` peers.
+
+        When one link breaks, all others are closed, so silent peers must be reported now or never.
+        """
         for other in sorted(quiet - {peer}, key=worker_order):
             self._end_link(view, other, silent=True)
         self._end_link(view, peer, silent=silent)
@@ -421,7 +442,7 @@ class ControlThread:
         self._handle(LinkBroken(view, peer, silent))
 
     def _lost(self, lost: Lost) -> None:
-        """The script found a broken link first, and has looked for silent peers before closing all links."""
+        """Handle a broken link that the script's thread found first, together with the silent peers that it noted."""
         present = self._member.view
         if present is None or present.number != lost.view:
             return
@@ -446,7 +467,7 @@ class ControlThread:
     async def _listen(self, stream: LeaderStream) -> None:
         async for update in stream.updates():
             if stream.leader is not None:
-                forks.watch_ports([split(stream.leader)[1]])  # another one than it was told, or one that has moved
+                forks.watch_ports([split(stream.leader)[1]])  # the leader may be at a new address
             try:
                 if update.progress and not self._announced:
                     self._bridge.stands_at = codec.decode(Progress, update.progress).step
@@ -459,6 +480,7 @@ class ControlThread:
             self._read(cluster_state)
 
     def _read(self, cluster_state: ClusterState) -> None:
+        """Pass a new cluster state from the leader on to the script's thread and the state machine."""
         me, view = self._setting.worker, cluster_state.view
         self._checkpoints, self._formed = cluster_state.checkpoints, cluster_state.formed or self._formed
         self._last_hours.has_successor = has_successor(cluster_state, me)
@@ -507,10 +529,11 @@ class ControlThread:
     # ---------------------------------------------------------------- the status
 
     def _tell(self, now: float) -> None:
+        """Send a status to the leader if something important changed, or a progress report or heartbeat is due."""
         reading = self._bridge.read()
         position, told = reading.position, reading.told
         last = told.evaluated if told.done is not None else None  # the process may end soon
-        stays = self._member.leaving and reading.has_shard_state  # it may go as soon as it has none
+        stays = self._member.leaving and reading.has_shard_state  # it may exit as soon as it has no shard state
         news = (told.doing, told.done, told.stops, told.saved, told.is_saving, told.unsaved, told.warnings, last, stays)
         where = (position.applied, position.computing, reading.begun, reading.exchanges)
         progress = (where, told.means, told.evaluated)
@@ -573,7 +596,7 @@ class ControlThread:
 
 
 def ignore_signal(*_: object) -> None:
-    """A handler that lets the wake-up descriptor do its work; the keeper reads the signal's number from there."""
+    """Do nothing, as a signal handler: the control thread reads the signal's number from the wake-up descriptor."""
 
 
 def steps_per_s(applied_at: tuple[float, ...]) -> float:

@@ -1,11 +1,11 @@
-"""Links to the other members: listen, dial, say hello, watch. All of it belongs to the keeper's loop.
+"""A worker's links to the other members: listening, dialling, hellos and watching. Runs in the control thread's loop.
 
-**Links are simplex.** For each ordered pair of members there is one connection per view, dialled by the sender; its
-first frame is the hello, everything after it belongs to the data plane. So members need not agree on who dials whom,
-the hello always comes first, and frames of an old view cannot arrive in a new one.
+**Links are simplex.** For each ordered pair of members there is one connection per view, dialled by the sender. Its
+first frame is the hello, and everything after that belongs to the data plane. So members need not agree on who dials
+whom, the hello always comes first, and frames of an old view cannot arrive in a new one.
 
-After the hello the keeper reads no byte of a link: it only watches for its end, through an epoll of its own that
-reports hang-ups and nothing else.
+After the hello, the control thread reads nothing from a link. It only watches for the link's end, through a separate
+epoll that reports only hang-ups and errors.
 """
 
 import asyncio
@@ -44,33 +44,38 @@ Key = tuple[ViewNumber, WorkerId]
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """The first frame of a link."""
+    """The first frame on a connection between workers: a member's hello, a joiner's request to catch up, or a probe."""
 
     token: str
     hello: Hello | None = None
-    follower: WorkerId | None = None  # instead of a hello: this worker wants to follow
-    #                                   neither: a probe, which gets one byte as an answer
-    had: Step | None = None  # a follower's: it has everything up to this step; None: not even a state
+    # instead of a hello: the joiner that asks to catch up. With neither, this is a probe, which gets one byte as an
+    # answer
+    follower: WorkerId | None = None
+    had: Step | None = None  # the last step that the joiner has received; None: it has no state yet
     memory: Window | None = None  # for members on the same host
     version: Literal[1] = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """The keeper's callbacks. Called in the loop."""
+    """The callbacks through which :class:`Peers` notifies the control thread. They are called in its event loop."""
 
     greeted: Callable[[ViewNumber, WorkerId], None]  # our hello is written
     heard: Callable[[Hello], None]  # a peer's hello has arrived
-    broken: Callable[[ViewNumber, WorkerId, bool], None]  # True: nothing came back any more
-    reached: Callable[[], None]  # the probe has found other workers than before
+    broken: Callable[[ViewNumber, WorkerId, bool], None]  # a link ended; True: because the peer went silent
+    reached: Callable[[], None]  # the set of reachable workers has changed
     failed: Callable[[BaseException], None]  # an error in orch itself
 
 
 class Peers:
-    """``start()``, then :meth:`greet` per view; :meth:`links` when all hellos are in; :meth:`drop` when it is over."""
+    """The owner of a worker's listening socket and of its connections to the other members.
+
+    Call ``start()`` once. For each view, call :meth:`greet`, then :meth:`links` when all hellos have arrived, and
+    :meth:`drop` when the view is over.
+    """
 
     def __init__(self, host: str, token: str, listener: Listener, feeds: Feeds, tls_token: str = "") -> None:
-        """`host`: under which the others reach this one; `tls_token`: see `JobFile`."""
+        """Start listening. `host` is the name by which other workers reach this one; for `tls_token`, see `JobFile`."""
         self._token = token
         self._tls_token = tls_token
         self._feeds = feeds
@@ -107,25 +112,27 @@ class Peers:
         self._epoll.close()
 
     def greet(self, hello: Hello, peers: tuple[WorkerId, ...]) -> None:
-        """Dial each until it answers or :meth:`drop` is called, and write the hello first."""
+        """Send `hello` to each of `peers` on a new connection, redialling until it answers or :meth:`drop` is called."""
         addresses = {member.worker: member.address for member in hello.view.members}
         frame = framed(codec.encode(Greeting(self._token, hello, memory=self._memory)))
         for peer in peers:
             self._spawn(self._dial((hello.view.number, peer), addresses[peer], frame), f"dial {peer}", self._dialling)
 
     def links(self, view: ViewNumber, peers: list[WorkerId]) -> list[Link]:
-        """In the order of `peers`. From now on the group closes the sockets; this object still watches them."""
+        """Return the links to `peers` in `view`, in order. The group must close the sockets; this object keeps
+        watching.
+        """
         self._given.update((view, peer) for peer in peers)
         return [
             Link(self._dialled[view, peer], self._arrived[view, peer], self._neighbours.get(peer)) for peer in peers
         ]
 
     def silent(self, view: ViewNumber) -> set[WorkerId]:
-        """Members of it whose links have gone quiet, whether or not the kernel has given up on them yet."""
+        """Return the members of `view` whose links have gone quiet, whether or not the kernel has timed them out yet."""
         return {peer for (number, peer), sock in self._watched.values() if number == view and is_quiet(sock)}
 
     def drop(self, below: ViewNumber) -> None:
-        """Drop all links of views below this one: stop watching and dialling, and close those that no group has."""
+        """Stop all dialling, stop watching the links of views before `below`, and close those that no group owns."""
         for task in self._dialling:
             task.cancel()
         self._forget(below)
@@ -181,7 +188,7 @@ class Peers:
             return
 
     async def _greeted(self, address: str, frame: bytes) -> socket.socket:
-        """A new connection on which `frame` was written. Raises as `links.dial`."""
+        """Connect to `address`, send `frame`, and return the socket. Raises the same errors as `links.dial`."""
         sock = await links.dial(address, CONNECT_S, self._tls_token, spares_host=True)
         try:
             await asyncio.get_running_loop().sock_sendall(sock, frame)
@@ -201,7 +208,7 @@ class Peers:
             watched = self._watched.pop(fd, None)
             if watched is not None:
                 (view, peer), sock = watched
-                # The script may have read the error already: then only the kernel's clocks show that it was silence.
+                # The script may have consumed the error already. Then only the kernel's timers reveal a silent peer.
                 self._tell.broken(view, peer, _error(sock) in SILENT or is_quiet(sock))
 
     def _forget(self, below: ViewNumber | None = None) -> None:
@@ -234,12 +241,12 @@ class Peers:
 
 
 def framed(body: bytes) -> bytes:
-    """How greetings travel."""
+    """Prefix an encoded greeting with its 4-byte length."""
     return _LENGTH.pack(len(body)) + body
 
 
 def _answer(sock: socket.socket) -> None:
-    """To a probe."""
+    """Answer a probe with one byte, and close its socket."""
     with sock:
         try:
             sock.send(ANSWER)
@@ -248,7 +255,7 @@ def _answer(sock: socket.socket) -> None:
 
 
 def _error(sock: socket.socket) -> int:
-    """0 also if the script has just closed it."""
+    """Return the socket's pending error number, or 0 if there is none or the script has just closed the socket."""
     try:
         return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
     except OSError:
@@ -263,7 +270,7 @@ async def _read_frame(sock: socket.socket) -> bytes:
 
 
 async def _exactly(sock: socket.socket, size: int) -> bytes:
-    """Reads no byte more: what follows belongs to the data plane."""
+    """Read exactly `size` bytes and no more, because the following bytes belong to the data plane."""
     loop = asyncio.get_running_loop()
     data = bytearray()
     while len(data) < size:

@@ -1,8 +1,8 @@
-"""Finds out which workers a joining worker can reach.
+"""A reachability test that a joiner runs against the other workers.
 
-If it could not reach a member of the next view, that view would break. So its status says which workers have answered.
-A probe sends a greeting and gets one byte back: that takes both directions, and a living keeper at the other end. It is
-repeated until the worker is a member.
+If the joiner could not reach a member of the next view, that view would break. So its status lists the workers that
+have answered. A probe sends a greeting and gets one byte back, which tests both directions and the peer's control
+thread. It is repeated until the worker is a member.
 """
 
 import asyncio
@@ -14,14 +14,18 @@ from orch_core.contracts.ids import WorkerId
 from orch_core.network import links
 
 PROBE_S = 0.25  # between two rounds
-PATIENCE_S = 0.5  # of one
+PATIENCE_S = 0.5  # the timeout of one probe
 ANSWER = b"\x06"
 
 logger = logging.getLogger(__name__)
 
 
 class Probe:
-    """:meth:`aim` sets the addresses; `reached`: who answered in the newest round. Belongs to the keeper's loop."""
+    """A task in the control thread's loop that repeatedly tests which workers can be reached.
+
+    :meth:`aim` sets the targets. `reached` holds those that answered in the last round, and `changed` is called when
+    that set changes.
+    """
 
     def __init__(self, greeting: bytes, changed: Callable[[], None], tls_token: str = "") -> None:
         self.reached: frozenset[WorkerId] = frozenset()
@@ -32,13 +36,13 @@ class Probe:
         self._aimed = asyncio.Event()
 
     def aim(self, targets: Mapping[WorkerId, str]) -> None:
-        """Probe these workers, host:port each. None at all: pause."""
+        """Set the workers to probe, each with its host:port. An empty mapping pauses the probing."""
         if targets != self._targets:
             self._targets = dict(targets)
             self._aimed.set()
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Probe the targets in rounds until the task is cancelled."""
         while True:
             self._aimed.clear()
             targets = dict(self._targets)

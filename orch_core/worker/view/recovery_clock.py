@@ -1,4 +1,4 @@
-"""Measures what a failure costs a member, in four parts: detect, agree, reform, redo."""
+"""Measurement of the time that a failure costs a member, in four phases: detect, agree, reform, redo."""
 
 from dataclasses import dataclass
 
@@ -8,28 +8,30 @@ from orch_core.contracts.ids import ViewNumber
 
 @dataclass(slots=True)
 class RecoveryClock:
-    """What one failure costs this member, from monotonic stamps; several failures in a row count as one."""
+    """The monotonic timestamps of a member's current recovery. Several failures in a row count as one recovery."""
 
-    view: View | None = None  # the newest of the recovery
+    view: View | None = None  # the newest view of this recovery
     seen_at: float | None = None
     formed_at: float | None = None
     evidence_at: float | None = None
     last_frame_at: float | None = None
     last_step_at: float | None = None
-    done_at: float = 0.0  # of the newest one that was measured
+    done_at: float = 0.0  # when the last measured recovery ended
     _known: ViewNumber = ViewNumber(0)
 
     def broke(self, now: float, last_frame: float | None, applied_at: tuple[float, ...]) -> None:
+        """Record the first evidence of a failure, with the times of the peer's last frame and of the last applied step."""
         if self.evidence_at is None:
             self.evidence_at, self.last_frame_at = now, last_frame
             self.last_step_at = applied_at[-1] if applied_at else None
 
     def seen(self, view: View, now: float, applied_at: tuple[float, ...], known: View | None) -> None:
+        """Record that this member, currently in the view `known`, has learned of `view`."""
         if known is None or view.number <= max(known.number, self._known):
             self._known = max(self._known, view.number)
             return
         self._known = view.number
-        if not view.cause.is_failure and self.view is None:  # links end with every view: that alone is no failure
+        if not view.cause.is_failure and self.view is None:  # every view change ends links, even without a failure
             self.evidence_at = self.last_frame_at = self.last_step_at = None
             return
         self.broke(now, None, applied_at)
@@ -41,7 +43,7 @@ class RecoveryClock:
             self.formed_at = now
 
     def measured(self, applied_at: tuple[float, ...]) -> Recovery | None:
-        """The finished measurement, once the first step after the failure is done."""
+        """Return the recovery and reset the clock once a step has been applied after the failure, or else return None."""
         if self.view is None or self.evidence_at is None or self.seen_at is None:
             return None
         if not applied_at or applied_at[-1] < self.seen_at:

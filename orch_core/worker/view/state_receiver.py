@@ -1,13 +1,13 @@
-"""A joining worker's end of following: receives the state and the results of every step while the members train on.
+"""A joiner's side of catching up: it receives the state and every later step's results while the members train.
 
 ::
 
-    Following(...).start()        a thread dials one member and asks it
-    handover.arrive_state()       the script may install it
-    handover.arrive_results()     of step s, s + 1, ...: the script runs its loops on them, without passes
-    stop()                        it is a member now, or the process ends
+    Following(...).start()      a thread dials one member and requests the state
+    bridge.arrive_state()       the script may install the state
+    bridge.arrive_results()     of step s, s + 1, ...: the script runs its loops on them, without passes
+    stop()                      the worker is a member now, or the process ends
 
-:class:`orch_core.protocol.worker.catch_up.Joiner` decides which member it asks, and what happens when that one has gone.
+:class:`orch_core.protocol.worker.catch_up.Joiner` decides which member to ask, and what to do if that member is gone.
 """
 
 import logging
@@ -39,7 +39,10 @@ Members = Callable[[], Sequence[ViewMember]]
 
 
 class Following:
-    """One per joining worker. `members` returns those of the newest view; `wake` wakes the keeper."""
+    """The thread through which a joiner receives the training state and step results from one member.
+
+    `members` returns the members of the newest view, and `wake` wakes the control thread.
+    """
 
     def __init__(
         self,
@@ -65,14 +68,17 @@ class Following:
         self._thread.start()
 
     def stop(self) -> None:
-        """Receive nothing more. Any thread; idempotent."""
+        """Stop receiving. Idempotent, and safe to call from any thread."""
         with self._changed:
             self._stopped = True
             self._let_go()
             self._changed.notify_all()
 
     def seen(self, workers: Collection[WorkerId]) -> None:
-        """The newest view's members. A worker that is not one of them feeds nobody, even if its connection is open."""
+        """Disconnect from the sending member if it is not among `workers`, the members of the newest view.
+
+        A worker outside the view sends nothing more, even if its connection is still open.
+        """
         with self._changed:
             if self.follower.feeder not in workers:
                 self._let_go()
@@ -100,7 +106,7 @@ class Following:
             self._wake()
 
     def _follow(self, member: ViewMember) -> None:
-        """Receive from this member until nothing more is wanted. Raises OSError, EOFError, MalformedMessage."""
+        """Receive from `member` until nothing more is needed. Raises OSError, EOFError and MalformedMessage."""
         with dial_and_wait(member.address, CONNECT_S, self._tls_token, spares_host=True) as sock:
             with self._changed:
                 if self._stopped:
@@ -122,7 +128,7 @@ class Following:
                 pass  # gone already
 
     def _take(self, sock: socket.socket) -> bool:
-        """The next message. False: nothing more is wanted."""
+        """Receive and handle one message. Return False if no more messages are needed."""
         header = Header.unpack(_exactly(sock, HEADER_BYTES))
         match header.kind:
             case Kind.OUTPACED:
@@ -154,7 +160,7 @@ class Following:
         self._bridge.await_room()
         blob = _blob(sock, header, seldom=False)
         if self.follower.had is not None and header.step <= self.follower.had:
-            return True  # it came from the previous feeder already
+            return True  # already received from the previous member
         if not self._bridge.arrive_results(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors)):
             return False
         self.follower.had = Step(header.step)

@@ -1,8 +1,8 @@
-"""A member's end of following: sends State(s) and the results of every step from then on to joining workers.
+"""A member's side of catching up: it sends the training state and every later step's results to joiners.
 
-The rules are in :mod:`orch_core.protocol.worker.catch_up`. The script's thread copies the state once, and passes on references
-to results, which never change; each follower has a thread that sends. So a follower costs its feeder one copy of the
-state, and memory for what it has not received yet. The other members do nothing.
+The rules are in :mod:`orch_core.protocol.worker.catch_up`. The script's thread copies the state once, and then passes
+on references to results, which never change. Each joiner has its own sending thread. So a joiner costs the sending
+member one copy of the state, plus memory for the results that are not sent yet. The other members do nothing.
 """
 
 import logging
@@ -30,23 +30,23 @@ from orch_core.protocol.worker.catch_up import Backlog, Drops, Item, Need, need
 if TYPE_CHECKING:
     from orch_core.worker.state.snapshot import Snapshot
 
-AT_ONCE = 4 << 20  # for a state of up to so many bytes the script allocates memory itself: it takes less than 1 ms
+AT_ONCE = 4 << 20  # up to this state size the script's thread allocates the buffer itself, in under 1 ms
 
 logger = logging.getLogger(__name__)
 
 
 class Feeds:
-    """All followers of this member: a :class:`orch_core.worker.state.snapshot.Sink`."""
+    """The connections to all joiners that catch up from this member; a :class:`orch_core.worker.state.snapshot.Sink`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._feeds: dict[WorkerId, _Feed] = {}
         self._drops = Drops()
 
-    # ---------------------------------------------------------------- the keeper's thread
+    # ---------------------------------------------------------------- the control thread
 
     def accept(self, joiner: WorkerId, sock: socket.socket, had: Step | None) -> None:
-        """A follower that has everything up to step `had` has dialled. Takes the socket over."""
+        """Start serving a joiner that has received everything up to step `had`. Takes ownership of the socket."""
         with self._lock:
             before = self._feeds.get(joiner)
             self._feeds[joiner] = _Feed(joiner, sock, had, outpaced=self._drops.outpaced(joiner))
@@ -66,13 +66,13 @@ class Feeds:
         return bool(self._living())
 
     def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
-        """`step` begins."""
+        """Give each waiting joiner the snapshot or the results that it needs to catch up from `step`."""
         for feed in self._living():
             if feed.waits:
                 feed.begin(step, snapshot, results)
 
     def push(self, results: Results) -> None:
-        """A step was applied."""
+        """Queue an applied step's results for every joiner, and drop joiners that are too far behind."""
         feeds = self._living()
         item = _item(results) if feeds else None
         for feed in feeds:
@@ -81,7 +81,7 @@ class Feeds:
                     self._drops.add(feed.follower)
 
     def joined(self, members: Collection[WorkerId]) -> None:
-        """These workers are in the view: forget how often they were dropped."""
+        """Reset the count of dropped connections for the workers that have become `members`."""
         with self._lock:
             self._drops.forget(members)
 
@@ -95,7 +95,10 @@ class Feeds:
 
 
 class _Feed:
-    """One follower, and the thread that sends to it. `outpaced`: it only gets the message that it cannot keep up."""
+    """The connection and the sending thread for one joiner.
+
+    If `outpaced` is set, the joiner only gets the message that it cannot keep up.
+    """
 
     def __init__(self, joiner: WorkerId, sock: socket.socket, had: Step | None, *, outpaced: bool) -> None:
         self.follower = joiner
@@ -105,16 +108,19 @@ class _Feed:
         self._changed = threading.Condition()
         self._backlog = Backlog(had)
         self._room: Tensor | None = None  # for a copy of the state
-        self._wanted = 0  # bytes of it, while the thread makes them ready
+        self._wanted = 0  # the buffer size that the sending thread is asked to prepare
         threading.Thread(target=self._run, name=f"orch-feeds-{joiner}", daemon=True).start()
 
     @property
     def waits(self) -> bool:
-        """It needs something when the next batch begins."""
+        """Whether the joiner needs its first item when the next batch begins."""
         return self._backlog.waits and not self._outpaced and not self._wanted
 
     def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
-        """Give it what it needs to go on from this step, or wait for a later step."""
+        """Queue the state or results that the joiner needs to catch up from `step`, or keep waiting for a later step.
+
+        The connection is closed if this member cannot supply what the joiner lacks.
+        """
         first: Item | None = None
         match need(self._backlog.had, step, kept=results is not None):
             case Need.STATE:
@@ -135,8 +141,11 @@ class _Feed:
             self._changed.notify()
 
     def _copy(self, packed: Blob, step: Step) -> Item | None:
-        """None: the memory for it is not ready yet. Copying into pages that were never used takes about ten times as
-        long, and the script would wait for that; so the sending thread writes to them first."""
+        """Copy a packed state for sending, or return None if the buffer for it is not ready yet.
+
+        Copying into untouched pages takes about ten times as long and would delay the script, so the sending thread
+        touches them first.
+        """
         began, size = time.perf_counter(), room_for(packed.tensors)
         if self._room is None or len(self._room) < size:
             if size > AT_ONCE:
@@ -152,7 +161,7 @@ class _Feed:
         return Item(step, blob, size, is_state=True)
 
     def push(self, item: Item) -> bool:
-        """False: the follower is too slow, and was dropped."""
+        """Queue `item` for sending. Return False if the joiner is too slow and was dropped."""
         with self._changed:
             keeps_up = self.closed or self._backlog.add(item)
             self._changed.notify()
@@ -162,7 +171,10 @@ class _Feed:
         return keeps_up
 
     def close(self) -> None:
-        """Any thread; idempotent. The thread that sends closes the socket."""
+        """Shut the connection down; the sending thread closes the socket.
+
+        Idempotent, and safe to call from any thread.
+        """
         with self._changed:
             self.closed = True
             try:
@@ -188,7 +200,10 @@ class _Feed:
             self._sender.sock.close()
 
     def _next(self) -> Item | None:
-        """None at the end."""
+        """Wait for the next item to send, preparing the state buffer on request.
+
+        Return None once the feed is closed.
+        """
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self.closed or self._wanted or len(self._backlog))
@@ -229,7 +244,7 @@ class _Feed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Copied(Blob):
-    """The sending thread fetches what is still on the device."""
+    """A blob that is being copied to host memory. The sending thread completes the transfers from the device."""
 
     copy: HostCopy
 

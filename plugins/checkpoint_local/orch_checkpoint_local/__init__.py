@@ -1,1 +1,1 @@
-"""A folder as a place for checkpoints of orch."""
+"""An orch checkpoint store in a folder on a local or network file system."""

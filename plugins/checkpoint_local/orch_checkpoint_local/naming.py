@@ -1,7 +1,7 @@
-"""Gives a complete file its name, unless there is a file of that name already.
+"""Atomically giving a complete file its final name, without replacing an existing file.
 
-A hard link does that in one step wherever there are hard links. exFAT, some shares of SMB and many file systems in user
-space have none. Some of them can be told to rename without replacing anything.
+A hard link does that in one step. exFAT, some SMB shares and many FUSE file systems have no hard links, but some of
+them support a rename that does not replace its target.
 """
 
 import ctypes
@@ -16,8 +16,13 @@ AT_FDCWD, RENAME_NOREPLACE = -100, 1
 
 
 def name_first(temporary: Path, target: Path) -> None:
-    """Afterwards `temporary` may be there or not. Raises FileExistsError if another one was first, OSError, and
-    ConfigurationError if the file system has no way to find out."""
+    """Atomically give the file `temporary` the name `target`, unless `target` exists. `temporary` may remain.
+
+    Raises:
+        FileExistsError: `target` already exists.
+        ConfigurationError: The file system has neither hard links nor exclusive renames.
+        OSError: The operation failed for another reason.
+    """
     try:
         os.link(temporary, target)
     except OSError as error:
@@ -27,8 +32,8 @@ def name_first(temporary: Path, target: Path) -> None:
 
 
 def _rename_first(temporary: Path, target: Path) -> None:
-    """https://man7.org/linux/man-pages/man2/rename.2.html"""
-    rename = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)  # other C libraries than GNU's lack it
+    """Rename a file with `RENAME_NOREPLACE`: see https://man7.org/linux/man-pages/man2/rename.2.html."""
+    rename = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)  # C libraries other than glibc lack it
     if rename is not None:
         if rename(AT_FDCWD, os.fsencode(temporary), AT_FDCWD, os.fsencode(target), RENAME_NOREPLACE) == 0:
             return

@@ -1,4 +1,4 @@
-"""The entry point ``orch.checkpoint:local``: any path, on this host or on a network file system."""
+"""The entry point ``orch.checkpoint:local``, which stores checkpoints under a local or network file system path."""
 
 from pathlib import Path
 
@@ -9,5 +9,5 @@ from orch_core.hookspecs import hookimpl
 
 @hookimpl
 def orch_make_checkpoint_store(url: str) -> CheckpointStore:
-    """`url`: a path, or ``local://`` and a path."""
+    """Return a checkpoint store for the folder `url`, which is a path with an optional ``local://`` prefix."""
     return LocalStore(Path(url.removeprefix("local://")))

@@ -1,9 +1,9 @@
-"""Objects as files. Each is written beside its place, flushed to the disk, and put there in one move.
+"""A checkpoint store that writes each object to a temporary file, flushes it, and renames it atomically.
 
-A power failure at any moment leaves an object whole or absent: the file is flushed before the move, and the folder
-after it. What a killed writer leaves behind has a hidden name and is never listed. It is deleted when the next folder
-is made: a writer holds a lock on its file, which the kernel releases when it dies. Where there are no locks, files that
-have not changed for a day are a dead writer's.
+A power failure at any moment leaves an object complete or absent: the file is flushed before the rename, and the folder
+after it. A killed writer's temporary file has a hidden name and is never listed. It is deleted when the next folder is
+created: a writer holds a lock on its file, which the kernel releases when the writer dies. On file systems without
+locks, a temporary file counts as abandoned if it has not changed for a day.
 """
 
 import contextlib
@@ -21,13 +21,17 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import flush_folder, free_bytes
 
-TRIES = 100  # to make a file while others remove its folder, because it is empty
+TRIES = 100  # attempts to create a file while other processes remove its empty folder
 UNTOUCHED_S = 24 * 3600.0
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._=@+-]*(/[A-Za-z0-9_][A-Za-z0-9._=@+-]*)*")
 
 
 class LocalStore(CheckpointStore):
-    """Below `root`, which is made when the first object is written."""
+    """A checkpoint store that keeps each object as a file, with its key as the relative path.
+
+    Args:
+        root: The folder for the files. It is created when the first object is written.
+    """
 
     def __init__(self, root: Path) -> None:
         self._root = root.expanduser().absolute()
@@ -77,7 +81,10 @@ class LocalStore(CheckpointStore):
 
     @contextlib.contextmanager
     def _written(self, target: Path, data: bytes | Iterator[bytes]) -> Iterator[Path]:
-        """A durable file beside the target. After the block the folder is durable, too, and the file is gone."""
+        """Write `data` durably to a temporary file next to `target`, and yield its path.
+
+        After the block, the folder is flushed and the temporary name is removed.
+        """
         is_new = not target.parent.exists()
         temporary, file = self._begun(target)
         try:
@@ -94,13 +101,13 @@ class LocalStore(CheckpointStore):
             temporary.unlink(missing_ok=True)
 
     def _begun(self, target: Path) -> tuple[Path, BinaryIO]:
-        """A new file beside the target, which nobody takes for a dead writer's."""
+        """Create and lock a temporary file next to `target`, so that no other writer deletes it as abandoned."""
         for tries_left in reversed(range(TRIES)):
             temporary = target.with_name(f".{target.name}.{secrets.token_hex(8)}.tmp")
             try:
                 self._make(target.parent)
                 file = temporary.open("xb")
-            except (FileNotFoundError, FileExistsError):  # the second one is what mkdir says of a folder that goes
+            except (FileNotFoundError, FileExistsError):  # mkdir raises the latter if the folder vanishes
                 if not tries_left:
                     raise
                 continue
@@ -112,14 +119,14 @@ class LocalStore(CheckpointStore):
         raise OSError(f"what is written to {target.parent} is removed all the time")
 
     def _make(self, folder: Path) -> None:
-        """With its parents, each of which has to know its child after a power failure."""
+        """Create `folder` and its parents, and flush each new entry so that it survives a power failure."""
         missing = [path for path in (folder, *folder.parents) if not path.exists()]
         folder.mkdir(parents=True, exist_ok=True)
         for path in missing:
             flush_folder(path.parent)
 
     def _leave(self, folder: Path) -> None:
-        """Remove it, and its parents, as far as they are empty."""
+        """Remove `folder` and its parents below the root, as long as they are empty."""
         for path in (folder, *folder.parents):
             if path == self._root:
                 return
@@ -129,8 +136,10 @@ class LocalStore(CheckpointStore):
                 return  # not empty, or gone
 
     def _tidy(self, besides: Path) -> None:
-        """Delete what killed writers have left. `besides`: where others may be writing from hosts whose locks are not
-        seen here, as on some network file systems."""
+        """Delete the temporary files of killed writers, and empty folders, except in the folder `besides`.
+
+        Other hosts may be writing there, and some network file systems do not show their locks.
+        """
         for name, _, files in os.walk(self._root, topdown=False):
             folder = Path(name)
             if folder == besides:
@@ -142,7 +151,7 @@ class LocalStore(CheckpointStore):
 
 
 def _unless_gone(error: OSError) -> None:
-    """A folder that cannot be read is not an empty one."""
+    """Raise an `os.walk` error unless the folder has vanished, so that an unreadable folder does not look empty."""
     if not isinstance(error, FileNotFoundError):
         raise error
 
@@ -154,7 +163,7 @@ def _delete_if_left(path: Path) -> None:
 
 
 def _is_left(file: int) -> bool:
-    """Whether its writer is dead. Takes its lock."""
+    """Return whether the writer of an open temporary file is dead. Takes the file's lock if it is free."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -1,1 +1,1 @@
-"""Object stores of the clouds as a place for checkpoints of orch."""
+"""An orch checkpoint store for Amazon S3, Google Cloud Storage and Azure Blob Storage."""

@@ -1,4 +1,4 @@
-"""What differs between the clouds: the class that speaks to one, and what it has to be told."""
+"""The client class and the settings for each cloud provider's object store."""
 
 import os
 from collections.abc import Callable, Mapping
@@ -23,7 +23,10 @@ RETRIES = 6  # after 0.1, 0.2, 0.4 ... seconds
 
 @dataclass(frozen=True, slots=True)
 class Cloud:
-    """`endpoints`: variables that name another server. `advice`: for who has no credentials."""
+    """The client class and options for one cloud provider.
+
+    `endpoints` are the environment variables that select another server. `advice` is shown if credentials are missing.
+    """
 
     make: "Callable[..., ObjectStore]"
     endpoints: tuple[str, ...]
@@ -37,7 +40,7 @@ CLOUDS: Mapping[str, Cloud] = {
         ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"),
         "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or on a machine of AWS that has a role"
         " AWS_METADATA_ENDPOINT=http://169.254.169.254",
-        {"config": {"disable_bulk_delete": True}},  # not every server knows it, and objects are deleted one at a time
+        {"config": {"disable_bulk_delete": True}},  # some servers lack it, and objects are deleted one at a time
     ),
     "gs": Cloud(
         GCSStore,
@@ -57,9 +60,10 @@ CLOUDS: Mapping[str, Cloud] = {
 
 
 def opened(url: str, timeout_s: float) -> "ObjectStore":
-    """What speaks to the server; nothing is sent yet. `timeout_s`: of one request, and of all tries at it but the last.
+    """Create an object store client for `url`, without contacting the store.
 
-    Raises ConfigurationError.
+    `timeout_s` limits each request, and the time within which it is retried. Raises ConfigurationError for an invalid
+    URL or missing credentials.
     """
     folder = Folder.of(url)
     cloud = CLOUDS[folder.scheme]

@@ -1,7 +1,7 @@
-"""Whether the environment has credentials, and those that the library cannot use by itself.
+"""Detection of cloud credentials in the environment, and support for those that obstore cannot use by itself.
 
-Without any the library would ask the machine's metadata service. Outside a cloud nobody answers there, and a mistyped
-variable would look like a broken network. So that service is asked only if a variable says where it is.
+Without credentials, obstore would query the machine's metadata service. Outside a cloud that service does not answer,
+and a mistyped variable would look like a network failure. So it is queried only if a variable gives its address.
 """
 
 import json
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 GOOGLE_FILE = "GOOGLE_APPLICATION_CREDENTIALS"
 GOOGLE_SCOPE = "https://www.googleapis.com/auth/devstorage.read_write"
 LOGIN = ".config/gcloud/application_default_credentials.json"  # `gcloud auth application-default login` writes it
-VARIABLES: Mapping[str, tuple[str, ...]] = {  # of which one must be set; the library reads them
+VARIABLES: Mapping[str, tuple[str, ...]] = {  # one must be set; obstore reads them
     "s3": (
         *("AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"),
         *("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_METADATA_ENDPOINT", "AWS_SKIP_SIGNATURE"),
@@ -38,23 +38,29 @@ VARIABLES: Mapping[str, tuple[str, ...]] = {  # of which one must be set; the li
 
 
 def are_given(scheme: str, environment: Mapping[str, str], home: Path) -> bool:
-    """An empty variable is not set."""
+    """Return whether the environment or gcloud's login file has credentials for `scheme`.
+
+    Empty variables do not count.
+    """
     if scheme == "gs" and (home / LOGIN).exists():
         return True
     return any(environment.get(name) for name in VARIABLES[scheme])
 
 
 def federated(environment: Mapping[str, str]) -> Path | None:
-    """Google's description of an identity that another system vouches for, if that is what there is."""
+    """Return the path of Google's credentials file if it configures workload identity federation, or else None."""
     path = Path(environment.get(GOOGLE_FILE, ""))
     try:
         return path if json.loads(path.read_bytes())["type"] == "external_account" else None
     except (OSError, ValueError, LookupError, TypeError):
-        return None  # the library will say what is wrong with it
+        return None  # obstore reports what is wrong with the file
 
 
 def provider(path: Path) -> "GoogleCredentialProvider":
-    """Asks for tokens with this description. Raises ConfigurationError."""
+    """Return a token provider for the workload identity federation file `path`.
+
+    Raises ConfigurationError if google-auth is not installed or the file is invalid.
+    """
     try:
         from google.auth import aws, identity_pool
         from google.auth.exceptions import GoogleAuthError

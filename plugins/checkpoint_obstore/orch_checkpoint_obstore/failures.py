@@ -1,8 +1,8 @@
-"""What an object store refuses or fails to do, as one sentence that says what to do.
+"""Translation of object store errors into one-sentence messages that advise the user what to do.
 
-The library has a class for some failures only, and not for the same ones in every operation. So they are known by what
-is in its text: the server's HTTP status and error code (``<Code>NoSuchBucket</Code>``), or what the HTTP client says
-about the connection.
+obstore has exception classes for only some failures, and they differ between operations. So failures are recognized by
+their text: the server's HTTP status and error code (``<Code>NoSuchBucket</Code>``), or the HTTP client's description of
+a connection error.
 """
 
 import re
@@ -21,16 +21,17 @@ REGION = ("PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationC
 
 
 def is_no_bucket(error: Exception) -> bool:
-    """Not even the bucket is there."""
+    """Return whether a not-found error means that the bucket itself is missing."""
     return _code(str(error)) in NO_BUCKET
 
 
 def silent(url: str) -> Unreachable:
+    """Return the error for a store at `url` that did not answer in time."""
     return Unreachable(f"{url} did not answer in time: check its server and the network, and try again")
 
 
 def explained(url: str, error: Exception) -> OrchError:
-    """ConfigurationError: somebody has to change something. Unreachable: it may work later."""
+    """Convert an obstore error to ConfigurationError if the user must fix something, or else to Unreachable."""
     text = str(error)
     status, code = _status(text), _code(text)
     if isinstance(error, UnauthenticatedError) and not status:
@@ -62,12 +63,12 @@ def explained(url: str, error: Exception) -> OrchError:
 
 
 def _status(text: str) -> int:
-    """0: there was no answer."""
+    """Return the HTTP status code in an error's text, or 0 if the server did not answer."""
     found = re.search(r"status code: (\d{3})", text)
     return int(found[1]) if found else 0
 
 
 def _code(text: str) -> str:
-    """The server's own word for what is wrong."""
+    """Return the server's error code in an error's text, such as "NoSuchBucket", or "no reason given"."""
     found = re.search(r"<Code>(\w+)</Code>", text)
     return found[1] if found else "no reason given"

@@ -1,4 +1,4 @@
-"""What a URL names: a bucket, and a folder in it."""
+"""Parsing of an object store URL into a bucket and a folder in it."""
 
 import re
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ NOT_A_FOLDER = re.compile(r"^\.\.?$|[\x00-\x1f\x7f\ud800-\udfff]")  # the last o
 
 @dataclass(frozen=True, slots=True)
 class Folder:
-    """In a bucket. Its name is taken as it is written: `#`, `?` and `%` mean nothing special."""
+    """A folder in a bucket. Its name is taken literally: `#`, `?` and `%` have no special meaning."""
 
     scheme: str
     bucket: str
@@ -19,7 +19,10 @@ class Folder:
 
     @classmethod
     def of(cls, url: str) -> "Folder":
-        """Several slashes count as one, as in a path. Raises ConfigurationError."""
+        """Parse ``scheme://bucket/folder``, collapsing repeated slashes.
+
+        Raise ConfigurationError for an invalid name.
+        """
         scheme, _, rest = url.partition("://")
         bucket, _, path = rest.partition("/")
         if not bucket:
@@ -30,6 +33,6 @@ class Folder:
             )
         names = [name for name in path.split("/") if name]
         for name in names:
-            if NOT_A_FOLDER.search(name) or (scheme == "az" and "\\" in name):  # Azure makes a slash of it
+            if NOT_A_FOLDER.search(name) or (scheme == "az" and "\\" in name):  # Azure turns it into a slash
                 raise ConfigurationError(f"{url!r}: a folder in a bucket cannot be called {name!r}; name another one")
         return cls(scheme, bucket, "/".join(names))

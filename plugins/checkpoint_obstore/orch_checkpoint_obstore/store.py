@@ -1,10 +1,10 @@
-"""Objects in a bucket, by the library obstore.
+"""A checkpoint store in a cloud bucket, built on the obstore library.
 
-Large objects travel in parts of CHUNK bytes, PARALLEL at a time: that bounds the memory that a stream takes, and the
-time that one request takes. Each request ends after a known time, however the server behaves.
+Large objects are transferred in parts of CHUNK bytes, PARALLEL at a time, which bounds the memory of a stream and the
+duration of a request. Every request has a timeout, however the server behaves.
 
-When a server has all parts of an object, it puts them together. That may take minutes, in which some say nothing. So an
-upload may stand still for much longer once everything is handed over.
+When a server has all parts of an object, it assembles them. That may take minutes, during which some servers send
+nothing. So an upload gets a much longer timeout once all data is handed over.
 """
 
 import asyncio
@@ -30,15 +30,23 @@ if TYPE_CHECKING:
 CHUNK = 16 * 1024 * 1024  # S3 takes 10,000 parts: objects of up to 160 GB
 PARALLEL = 4
 ANSWER_S = 15.0  # for a request that moves at most one chunk
-PARTS_S = 60.0  # for one of PARALLEL chunks that travel at the same time
+PARTS_S = 60.0  # for one of PARALLEL concurrent chunks
 COMPLETE_S = 600.0  # for the last chunks, and until the server has put all of them together
-TRIES = 5  # to write or read something while others change it
-NONCE = "orchnonce"  # the name of a piece of metadata; Azure wants letters only
+TRIES = 5  # attempts to write or read an object that others are changing
+NONCE = "orchnonce"  # a metadata key; Azure allows only letters
 RACERS, RACES = 8, 3
 
 
 class BucketStore(CheckpointStore):
-    """Raises ConfigurationError for what somebody has to change, and Unreachable for what may work later."""
+    """A checkpoint store that keeps its objects in a folder of an S3, Google Cloud Storage or Azure bucket.
+
+    Args:
+        url: ``s3://bucket/folder``, ``gs://bucket/folder`` or ``az://container/folder``.
+
+    Raises:
+        ConfigurationError: From the constructor or any operation, if the user has to fix something.
+        Unreachable: From any operation that may succeed later.
+    """
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -56,8 +64,11 @@ class BucketStore(CheckpointStore):
                 asyncio.run(self._upload(key, (data,) if isinstance(data, bytes) else data))
 
     def put_if_absent(self, key: str, data: bytes) -> bool:
-        """The first call finds out whether the server honours the condition. That costs some RACES * RACERS requests,
-        which nobody pays who only reads, or writes without a condition."""
+        """Write an object unless `key` exists, and return whether this call created it.
+
+        The first call tests whether the server honours conditional writes, and raises ConfigurationError if not. The
+        test costs about RACES * RACERS requests, so it is not run for callers that only read or write unconditionally.
+        """
         with self._proof:
             if not self._proven:
                 self._prove()
@@ -77,7 +88,7 @@ class BucketStore(CheckpointStore):
         raise Unreachable(f"{key} in {self._url} is written all the time: try again later")
 
     def list(self, prefix: str) -> Iterator[str]:
-        folder = prefix.rpartition("/")[0]  # the library knows no others
+        folder = prefix.rpartition("/")[0]  # obstore lists only by folder, not by any prefix
         with self._explained():
             found = [row["path"] for rows in obstore.list(self._quick, folder or None) for row in rows]
         yield from sorted(key for key in found if key.startswith(prefix))
@@ -88,7 +99,7 @@ class BucketStore(CheckpointStore):
 
     @contextlib.contextmanager
     def _explained(self, key: str | None = None) -> Iterator[None]:
-        """`key`: of an object that may be missing."""
+        """Translate obstore's errors in the block to orch's. If `key` is given, a missing object raises KeyError."""
         try:
             yield
         except FileNotFoundError as error:
@@ -99,8 +110,11 @@ class BucketStore(CheckpointStore):
             raise explained(self._url, error) from error
 
     async def _upload(self, key: str, data: Iterable[bytes]) -> None:
-        """Gives up when the server has taken nothing for PARTS_S, or was not through COMPLETE_S after the end of
-        `data`."""
+        """Upload `data` in parts.
+
+        The upload fails if the server accepts nothing for PARTS_S, or has not finished COMPLETE_S after the end of
+        `data`.
+        """
         now, nonce = asyncio.get_running_loop().time, secrets.token_hex(16)
 
         async def taken() -> AsyncIterator[memoryview]:
@@ -128,13 +142,13 @@ class BucketStore(CheckpointStore):
             raise
 
     def _has(self, key: str, nonce: str) -> bool:
-        """Whether what is there was written with this nonce."""
+        """Return whether the object at `key` was written with `nonce`. Errors count as False."""
         with contextlib.suppress(BaseError, FileNotFoundError):
             return obstore.get(self._quick, key).attributes.get(NONCE) == nonce
         return False
 
     def _in_parts(self, key: str, whole: "GetResult", wanted: range) -> bytes | None:
-        """None: it has been replaced meanwhile."""
+        """Download the byte range `wanted` in parallel chunks. Return None if the object was replaced meanwhile."""
 
         def part(start: int) -> obstore.Bytes | None:
             span = (start, min(start + CHUNK, wanted.stop))
@@ -150,8 +164,11 @@ class BucketStore(CheckpointStore):
         return read.getvalue()
 
     def _create(self, key: str, data: bytes) -> bool:
-        """A server says "it exists" also after a conflict in which nobody has written, and when the library repeats a
-        request whose answer was lost. The nonce tells who has written what is there."""
+        """Create an object with a conditional write, and return whether this call created it.
+
+        A server also answers "already exists" after a conflict that no writer won, and when obstore retries a request
+        whose response was lost. The nonce shows who wrote the existing object.
+        """
         nonce = secrets.token_hex(16)
         for _ in range(TRIES):
             with self._explained():
@@ -167,7 +184,10 @@ class BucketStore(CheckpointStore):
         raise Unreachable(f"{key} in {self._url} can neither be written nor read: try again later")
 
     def _prove(self) -> None:
-        """By races: some servers refuse the second of two writers, and let several win that come at once."""
+        """Race concurrent writers for one key, and raise ConfigurationError if more than one wins.
+
+        Sequential writes would not suffice: some servers refuse a later writer but let several simultaneous ones win.
+        """
         keys = [f"race-{secrets.token_hex(8)}" for _ in range(RACES)]
         with ThreadPoolExecutor(RACERS, "orch-bucket") as pool:
             for key in keys:
