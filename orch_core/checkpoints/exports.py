@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from orch_core.checkpoints import tensors
-from orch_core.checkpoints.tensors import Layout, Stored, Tell
+from orch_core.checkpoints.tensors import Layout, OnProgress, Stored
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local.atomic import write_atomically
@@ -21,7 +21,9 @@ INDEX_FILE: Final = "model.safetensors.index.json"
 Piece = tuple[Stored, int, memoryview]
 
 
-def write_file(store: CheckpointStore, manifest: Mapping[str, Any], path: Path, tell: Tell) -> dict[str, str]:
+def write_file(
+    store: CheckpointStore, manifest: Mapping[str, Any], path: Path, on_progress: OnProgress
+) -> dict[str, str]:
     """Write the weights of all models in a checkpoint to one safetensors file.
 
     A shared tensor is written under each of its names, as `load_state_dict` expects. Returns the name and dtype of each
@@ -36,14 +38,19 @@ def write_file(store: CheckpointStore, manifest: Mapping[str, Any], path: Path, 
     layout = Layout.of((tensor for _, inside in parts for tensor in inside if tensor.key in names), names)
 
     def write(file: IO[bytes]) -> None:
-        tensors.write(file, layout, tensors.read(store, parts, names.__contains__, tell))
+        tensors.write(file, layout, tensors.read(store, parts, names.__contains__, on_progress))
 
     write_atomically(path, write)
     return layout.missing
 
 
 def write_folder(
-    store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, tell: Tell, *, shard_bytes: int = SHARD_BYTES
+    store: CheckpointStore,
+    manifest: Mapping[str, Any],
+    folder: Path,
+    on_progress: OnProgress,
+    *,
+    shard_bytes: int = SHARD_BYTES,
 ) -> dict[str, str]:
     """Write the weights of a checkpoint's only model to a folder that `from_pretrained` can read.
 
@@ -67,7 +74,7 @@ def write_folder(
     try:
         files = [f"model-{number:05}-of-{len(shards):05}.safetensors" for number in range(1, len(shards) + 1)]
         files = files if len(shards) > 1 else [WEIGHTS_FILE]
-        pieces = tensors.read(store, parts, names.__contains__, tell)
+        pieces = tensors.read(store, parts, names.__contains__, on_progress)
         ahead: list[Piece] = []  # the first piece of the next file, which was read ahead
         for file, shard in zip(files, shards, strict=True):
             write_atomically(scratch / file, partial(_fill, shard, Layout.of(shard, names), pieces, ahead))

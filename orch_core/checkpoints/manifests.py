@@ -33,7 +33,7 @@ def whole(keys: Iterable[str]) -> list[str]:
 
 
 def halves(keys: Iterable[str]) -> dict[str, list[str]]:
-    """Return the keys of each checkpoint that has no manifest, because it is still being written or its writers died."""
+    """Return the keys of each checkpoint that has no manifest, because it is being written or its writers died."""
     found: dict[str, list[str]] = {}
     for key in keys:
         found.setdefault(key.partition("/")[0], []).append(key)

@@ -26,7 +26,7 @@ ALIGNED = 8  # a file's header is padded to a multiple of this many bytes
 METADATA = "__metadata__"  # the header entry that holds arbitrary strings
 MISSING = "dtype of "  # prefix of the metadata key that names a tensor's dtype if the format lacks it
 
-Tell = Callable[[int], None]  # a progress callback: gets the number of bytes read since the last call
+OnProgress = Callable[[int], None]  # a progress callback: gets the number of bytes read since the last call
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,10 @@ def _stored(store: CheckpointStore, row: Mapping[str, Any]) -> list[Stored]:
 
 
 def read(
-    store: CheckpointStore, all_parts: Iterable[Part], wanted: Callable[[str], bool], tell: Tell = lambda _: None
+    store: CheckpointStore,
+    all_parts: Iterable[Part],
+    wanted: Callable[[str], bool],
+    on_progress: OnProgress = lambda _: None,
 ) -> Iterator[tuple[Stored, int, memoryview]]:
     """Yield (tensor, byte offset in the tensor, bytes) for each piece of the tensors whose key is `wanted`.
 
@@ -95,14 +98,14 @@ def read(
     for row, inside in all_parts:
         chosen = [tensor for tensor in inside if tensor.size and wanted(tensor.key)]
         if chosen:
-            yield from _read(store, row, chosen, tell)
+            yield from _read(store, row, chosen, on_progress)
 
 
 def _read(
-    store: CheckpointStore, row: Mapping[str, Any], chosen: Sequence[Stored], tell: Tell
+    store: CheckpointStore, row: Mapping[str, Any], chosen: Sequence[Stored], on_progress: OnProgress
 ) -> Iterator[tuple[Stored, int, memoryview]]:
     at, next_one = 0, 0
-    for piece in pieces(store, row, tell):
+    for piece in pieces(store, row, on_progress):
         end = at + len(piece)
         while next_one < len(chosen) and chosen[next_one].begin < end:
             tensor = chosen[next_one]
@@ -114,14 +117,14 @@ def _read(
         at = end
 
 
-def check(store: CheckpointStore, manifest: Mapping[str, Any], tell: Tell = lambda _: None) -> None:
+def check(store: CheckpointStore, manifest: Mapping[str, Any], on_progress: OnProgress = lambda _: None) -> None:
     """Read a whole checkpoint, and raise MalformedMessage if a part is missing or has the wrong size or checksum."""
     for row in manifest["parts"]:
-        for _ in pieces(store, row, tell):
+        for _ in pieces(store, row, on_progress):
             pass
 
 
-def pieces(store: CheckpointStore, row: Mapping[str, Any], tell: Tell = lambda _: None) -> Iterator[bytes]:
+def pieces(store: CheckpointStore, row: Mapping[str, Any], on_progress: OnProgress = lambda _: None) -> Iterator[bytes]:
     """Yield the bytes of one checkpoint part, reading ahead in background threads.
 
     Raises MalformedMessage if the part is missing, or at the end if its size or checksum is wrong.
@@ -137,7 +140,7 @@ def pieces(store: CheckpointStore, row: Mapping[str, Any], tell: Tell = lambda _
                 coming.extend(pool.submit(store.get, key, *span) for span in islice(spans, 1))
                 seen, crc = seen + len(piece), zlib.crc32(piece, crc)
                 if piece and seen <= size:
-                    tell(len(piece))
+                    on_progress(len(piece))
                     yield piece
         except KeyError as error:
             raise MalformedMessage(f"{key} is missing") from error
@@ -165,18 +168,18 @@ class Layout:
         """
         missing: dict[str, str] = {}
         header: dict[str, Any] = {METADATA: {"format": "pt"}}  # transformers requires this entry
-        end, places = 0, dict[str, list[int]]()
+        end, positions = 0, dict[str, list[int]]()
         for tensor in sorted(tensors, key=lambda tensor: -tensor.item_bits):
             for name in names[tensor.key]:
                 begin, end = end, end + tensor.size
                 header[name] = {"dtype": tensor.stored, "shape": tensor.dims, "data_offsets": [begin, end]}
                 if tensor.missing:
                     header[METADATA][f"{MISSING}{name}"] = missing[name] = tensor.missing
-                places.setdefault(tensor.key, []).append(begin)
+                positions.setdefault(tensor.key, []).append(begin)
         text = json.dumps(header, separators=(",", ":")).encode()
         text += b" " * (-len(text) % ALIGNED)
         start = 8 + len(text)
-        offsets = {key: [start + at for at in found] for key, found in places.items()}
+        offsets = {key: [start + at for at in found] for key, found in positions.items()}
         return cls(len(text).to_bytes(8, "little") + text, offsets, start + end, missing)
 
 

@@ -1,4 +1,4 @@
-"""Which run of a job goes on, as its checkpoints show."""
+"""Tests of which run of a job is resumed, given its checkpoints."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ SAME = {"source": "script", "args": "arguments"}  # what a manifest says of a ru
 
 class Place(MemoryStore):
     def write(self, run: int, step: int, **facts: Any) -> str:
-        """A checkpoint of the run that has started in this second."""
+        """Write a checkpoint of the run that started at the given second."""
         return write_empty(self, run, step, **facts)
 
 
@@ -56,7 +56,7 @@ def test_what_is_started_after_the_end_of_training_is_a_new_training(place: Plac
 
 
 def test_a_run_that_was_continued_is_left_for_the_one_that_continues_it(place: Place) -> None:
-    """Somebody has gone back to an older checkpoint, because training had gone wrong."""
+    """The user went back to an older checkpoint, because training had gone wrong."""
     older, wrong = place.write(1, 40, **SAME), place.write(1, 50, **SAME)
     newer = place.write(2, 45, header={"origins": [older]}, **SAME)
     found = runs.read(place)

@@ -1,4 +1,4 @@
-"""Jobs that go on from a checkpoint of another one, in this process."""
+"""Tests of jobs that resume from another run's checkpoint, in this process."""
 
 import importlib.util
 import json
@@ -69,7 +69,7 @@ def test_it_keeps_the_checkpoints_shards_where_its_own_options_say_others(alone,
 
 
 def test_before_the_loops_the_step_is_that_of_the_checkpoint(alone, tmp_path):
-    """A progress bar is often made there."""
+    """Scripts often create a progress bar before their loops."""
     first = alone(checkpoint=str(tmp_path))
     assert first.step == 0
     train(first, 2)
@@ -81,7 +81,7 @@ def test_before_the_loops_the_step_is_that_of_the_checkpoint(alone, tmp_path):
 
 @pytest.mark.parametrize("written_with", ["aa0622f/compiled", "torch-2.4.1", "torch-2.6.0"])
 def test_what_older_versions_have_stored_comes_to_the_weights_of_an_undisturbed_run(alone, tmp_path, written_with):
-    """`make upgrades` has written those of older versions of torch."""
+    """The checkpoints from older versions of torch were written by `make upgrades`."""
     spec = importlib.util.spec_from_file_location("optimizers", TESTS / "scripts" / "optimizers.py")
     script = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(script)

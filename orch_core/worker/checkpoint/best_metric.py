@@ -15,7 +15,7 @@ from orch_core.contracts.metric import Metric
 STEPS = 100
 
 
-class Measures:
+class LoggedMetrics:
     """The recently logged values that go into a checkpoint's manifest. One per worker, used by the script's thread.
 
     `metric` is the ``--keep-best`` metric, or None.
@@ -25,8 +25,8 @@ class Measures:
         self._name = None if metric is None else metric.name
         self._logged: deque[Mapping[str, float]] = deque(maxlen=STEPS)  # means logged by the passes of recent steps
         self._steps = 0  # global steps done
-        self._lost: dict[str, int] = {}  # logged name -> the step since which its value has not been finite
-        self._said: dict[str, float] = {}  # measurements of the current weights
+        self._not_finite_since: dict[str, int] = {}  # logged name -> the step since which its value has not been finite
+        self._measured: dict[str, float] = {}  # measurements of the current weights
         self._names: Collection[str] = ()  # names logged by this step's post-backward code; `_before`: the last step's
         self._before: Collection[str] = ()
         self.waits = False  # a value of the metric is not in any checkpoint yet
@@ -40,9 +40,11 @@ class Measures:
         """Record the means that the passes of global step `number` logged, before its post-backward code runs."""
         self._logged.append(means)
         self._steps = number + 1
-        self._lost = {name: self._lost.get(name, number) for name, value in means.items() if not math.isfinite(value)}
+        self._not_finite_since = {
+            name: self._not_finite_since.get(name, number) for name, value in means.items() if not math.isfinite(value)
+        }
         if not self.waits:
-            self._said = {}
+            self._measured = {}
         self._before, self._names = self._names, ()
 
     def say(self, values: Mapping[str, float], *, after_loop: bool = False) -> None:
@@ -50,7 +52,7 @@ class Measures:
 
         The metric triggers a checkpoint unless it was also logged in the previous step.
         """
-        self._said |= values
+        self._measured |= values
         if self.decides(values):
             self.after_epochs = after_loop
         self._names = {*self._names, *values}
@@ -58,7 +60,7 @@ class Measures:
 
     def evaluate(self, means: Mapping[str, float]) -> None:
         """Record the results of an evaluation, which trigger a checkpoint if they contain the metric."""
-        self._said |= means
+        self._measured |= means
         self.waits = self.waits or self.decides(means)
 
     def take(self) -> dict[str, Any]:
@@ -70,7 +72,7 @@ class Measures:
                 for name, value in means.items():
                     found.setdefault(name, []).append(value)
         logged = {name: sum(values) / len(values) for name, values in found.items()}
-        return {"logged": _finite(logged), "measured": _finite(self._said), "lost": self._lost}
+        return {"logged": _finite(logged), "measured": _finite(self._measured), "lost": self._not_finite_since}
 
 
 def _finite(values: Mapping[str, float]) -> dict[str, float]:

@@ -27,7 +27,7 @@ class NoRoom(Exception):
     errno = errno.ENOSPC
 
 
-def look(store: CheckpointStore, name: str) -> Checkpoint:
+def summary_of(store: CheckpointStore, name: str) -> Checkpoint:
     """Return the summary of the checkpoint `name`, marked as not resumable if its manifest is unreadable.
 
     Other errors of the store propagate.
@@ -50,7 +50,9 @@ class CheckpointCleanup:
         self._store, self._rule, self._run, self._origins = store, rule, run, origins
         self._known: dict[str, Checkpoint] = {}  # in the order in which they were written
         self._kept = Kept((), ())
-        self._halves: Mapping[str, Sequence[str]] | None = None  # other runs' incomplete checkpoints at the first write
+        self._incomplete: Mapping[str, Sequence[str]] | None = (
+            None  # other runs' incomplete checkpoints at the first write
+        )
 
     @property
     def there(self) -> Sequence[Checkpoint]:
@@ -80,7 +82,7 @@ class CheckpointCleanup:
         """
         mine, others = self._listed()
         whole = sorted(manifests.whole(mine), key=manifests.age_of)
-        self._known = {name: self._look(name) for name in whole}
+        self._known = {name: self._summary_of(name) for name in whole}
         self._kept = keep([*self._known.values()], self._rule, self._store.free())
         stay = self._kept.names
         for key in mine:
@@ -88,7 +90,7 @@ class CheckpointCleanup:
             if name not in stay and (name in self._known or manifests.age_of(name) < manifests.age_of(newest)):
                 self._store.delete(key)
         if begins:
-            self._tidy_up_for(others)
+            self._delete_abandoned(others)
 
     def lacks(self, size: int) -> int:
         """Return how many more free bytes the store needs for `size` bytes plus the reserve, or 0 if there is room."""
@@ -141,25 +143,25 @@ class CheckpointCleanup:
         return run in map(manifests.run_of, origins) and (manifests.step_of(name) or 0) < reached
 
     def _is_worthless(self, name: str, whole: Sequence[str]) -> bool:
-        """Return whether the checkpoint has non-finite weights and this run was resumed from a finite one of its run."""
+        """Return whether the checkpoint has non-finite weights and this run resumed from a finite one of its run."""
         if name not in whole:
             return False
         begun = [one for one in self._origins() if one in whole and manifests.run_of(one) == manifests.run_of(name)]
-        return any(self._look(one).is_finite for one in begun) and not self._look(name).is_finite
+        return any(self._summary_of(one).is_finite for one in begun) and not self._summary_of(name).is_finite
 
-    def _look(self, name: str) -> Checkpoint:
-        return self._known.get(name) or look(self._store, name)
+    def _summary_of(self, name: str) -> Checkpoint:
+        return self._known.get(name) or summary_of(self._store, name)
 
-    def _tidy_up_for(self, others: Sequence[str]) -> None:
+    def _delete_abandoned(self, others: Sequence[str]) -> None:
         """Delete the incomplete checkpoints of other runs that have not changed since this worker's first checkpoint.
 
         If a run died before completing any checkpoint, no other run knows that its files may be removed, because it
         might still be writing from elsewhere. An unchanged list of files is taken as proof that it is dead.
         """
         halves = manifests.halves(others)
-        if self._halves is None:
-            self._halves = halves
+        if self._incomplete is None:
+            self._incomplete = halves
         for name, keys in halves.items():
-            if self._halves is not halves and self._halves.get(name) == keys:
+            if self._incomplete is not halves and self._incomplete.get(name) == keys:
                 for key in keys:
                     self._store.delete(key)

@@ -22,7 +22,7 @@ def weights(names: Sequence[str], requires_grad: Sequence[bool]) -> dict[str, bo
     return frozen | {name: False for name in names[len(frozen) :] if name.rpartition(".")[2] in AVERAGED}
 
 
-def is_spoilt(tensor: Tensor, *, may_be_infinite: bool = False) -> bool:
+def is_non_finite(tensor: Tensor, *, may_be_infinite: bool = False) -> bool:
     """Return whether `tensor` contains NaN or, unless `may_be_infinite`, an infinity.
 
     This scans the memory once. `torch.isfinite` takes ten times as long and allocates a mask.

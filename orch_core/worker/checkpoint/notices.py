@@ -20,12 +20,12 @@ def warnings(there: Sequence[Checkpoint], manifest: Mapping[str, Any], metric: M
     """
     *before, newest = there
     if not newest.is_finite and (not before or before[-1].is_finite):
-        yield f"{_what_is_lost(manifest)}: {_way_back(there)}"
+        yield f"{_describe_non_finite(manifest)}: {_rollback_advice(there)}"
     if metric is not None and best(there, metric) is None:
-        yield from _nothing_to_choose_by(metric.name, manifest)
+        yield from _metric_not_logged(metric.name, manifest)
 
 
-def _what_is_lost(manifest: Mapping[str, Any]) -> str:
+def _describe_non_finite(manifest: Mapping[str, Any]) -> str:
     weight = manifests.spoilt(manifest)
     if not manifest["lost"]:
         return f"{weight} is not finite any more"
@@ -33,7 +33,7 @@ def _what_is_lost(manifest: Mapping[str, Any]) -> str:
     return f"{name} has not been finite since step {step}, and {weight} is not any more"
 
 
-def _way_back(there: Sequence[Checkpoint]) -> str:
+def _rollback_advice(there: Sequence[Checkpoint]) -> str:
     good = next(to_go_on_from(reversed(there)), None)
     if good is None or not good.is_finite:
         return "no checkpoint is from before that, so write them more often (--checkpoint-every)"
@@ -43,7 +43,7 @@ def _way_back(there: Sequence[Checkpoint]) -> str:
     )
 
 
-def _nothing_to_choose_by(name: str, manifest: Mapping[str, Any]) -> Iterator[str]:
+def _metric_not_logged(name: str, manifest: Mapping[str, Any]) -> Iterator[str]:
     """Yield a warning if the script has not logged the ``--keep-best`` metric `name`.
 
     A likely typo is reported at once. Otherwise the warning waits for the end of the first epoch, where the first
@@ -53,8 +53,8 @@ def _nothing_to_choose_by(name: str, manifest: Mapping[str, Any]) -> Iterator[st
     known = sorted({*header["means"], *header["outer"], *manifest["measured"]})
     if name in known:
         return
-    said = f"--keep-best {name} has no effect yet, because the script has not logged {name}"
+    message = f"--keep-best {name} has no effect yet, because the script has not logged {name}"
     if near := difflib.get_close_matches(name, known, n=1, cutoff=ALIKE):
-        yield f"{said}: did you mean {near[0]}?"
+        yield f"{message}: did you mean {near[0]}?"
     elif Cursor.of(header["cursor"]).epoch or header["over"]:
-        yield f"{said}, but {', '.join(known) or 'nothing'}"
+        yield f"{message}, but {', '.join(known) or 'nothing'}"

@@ -179,7 +179,7 @@ class PartWriter:
                 return True
             self._check(part, news, () if holds else left)
             if self._queue.alone is not None:
-                raise Abandoned("this worker has to go, and saves the whole state")
+                raise Abandoned("this worker must exit, and saves the whole state instead")
             if time.monotonic() > until:
                 what = f"{left[0]} has not written its part" if left else "nobody has written the manifest"
                 raise TimeoutError(f"{what} within {patience_s:.0f} s")

@@ -17,7 +17,7 @@ from orch_core.worker.checkpoint.policy import Policy
 from orch_core.worker.checkpoint.storage_format import Stored, described, load
 from orch_core.worker.checkpoint.store_connection import StoreConnection
 
-BACK_S = 300.0  # how long to wait for the store: after a power cut it may come back later than the workers
+STORE_WAIT_S = 300.0  # how long to wait for the store: after a power cut it may come back later than the workers
 AGAIN_S = 5.0  # between two attempts to list the store
 
 logger = logging.getLogger(__name__)
@@ -106,10 +106,10 @@ class CheckpointReader:
     def _list(self) -> tuple[CheckpointStore | None, Sequence[str]]:
         """Return the store and the names of its complete checkpoints, or None and no names if that fails.
 
-        An unreachable store may still have checkpoints, so this retries for `BACK_S`. It gives up at once if other
+        An unreachable store may still have checkpoints, so this retries for `STORE_WAIT_S`. It stops at once if other
         members are training or the configuration is wrong.
         """
-        until = time.monotonic() + BACK_S
+        until = time.monotonic() + STORE_WAIT_S
         while True:
             try:
                 store = self._connection.for_reading()

@@ -35,7 +35,7 @@ class FileSaver:
         self._calls: dict[str, tuple[int, int]] = {}  # per target: the step of the last call, and its ordinal there
 
     def save(self, path: object, obj: Any, step: int) -> None:
-        """Write `obj` to `path` with `torch.save`, unless a member on this host has already done this or a later call."""
+        """Write `obj` to `path` with `torch.save`, unless a member on this host has done this or a later call."""
         if not isinstance(path, (str, os.PathLike)):  # probably the argument order of torch.save
             name = os.fspath(obj) if isinstance(obj, (str, os.PathLike)) else "model.pt"
             raise ConfigurationError(

@@ -154,15 +154,22 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None
     key = part.key(part.writers.index, "safetensors")
     store.put(key, measured())
     check()
-    row = {"key": key, "crc32": crc, "bytes": size, "shards": part.shards, "apart": part.apart, "spoilt": _spoilt(part)}
+    row = {
+        "key": key,
+        "crc32": crc,
+        "bytes": size,
+        "shards": part.shards,
+        "apart": part.apart,
+        "spoilt": _non_finite_weight(part),
+    }
     store.put(part.key(part.writers.index, "json"), json.dumps(row).encode())
 
 
-def _spoilt(part: Part) -> str:
+def _non_finite_weight(part: Part) -> str:
     """Return the name of a weight in `part` that is not finite, or "" if there is none."""
     for name, may_be_infinite in finite_check.weights(part.names, part.requires_grad).items():
         tensor = part.tensors.get(f"{manifests.WEIGHTS}{name}")
-        if tensor is not None and finite_check.is_spoilt(tensor, may_be_infinite=may_be_infinite):
+        if tensor is not None and finite_check.is_non_finite(tensor, may_be_infinite=may_be_infinite):
             return name
     return ""
 

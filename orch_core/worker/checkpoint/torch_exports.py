@@ -21,7 +21,7 @@ from torch.distributed import checkpoint as dcp
 
 from orch_core.checkpoints import tensors
 from orch_core.checkpoints.manifests import WEIGHTS
-from orch_core.checkpoints.tensors import Tell
+from orch_core.checkpoints.tensors import OnProgress
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.dataplane.wire.group import Blob
@@ -34,14 +34,14 @@ from orch_core.worker.state.tensorfile import meant
 ALIGNED = 64  # bytes
 
 
-def write_file(store: CheckpointStore, manifest: Mapping[str, Any], path: Path, tell: Tell) -> None:
+def write_file(store: CheckpointStore, manifest: Mapping[str, Any], path: Path, on_progress: OnProgress) -> None:
     """Export a checkpoint to a file for `torch.load(path, weights_only=True)`. Raises MalformedMessage, OSError."""
-    with _mapped(store, manifest, path.absolute().parent, tell) as found:
+    with _mapped(store, manifest, path.absolute().parent, on_progress) as found:
         state = state_of(manifest, found)
         write_atomically(path, lambda file: torch.save(state, file))
 
 
-def write_folder(store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, tell: Tell) -> None:
+def write_folder(store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, on_progress: OnProgress) -> None:
     """Export a checkpoint to a folder for `torch.distributed.checkpoint.load`.
 
     Optimizer state is keyed by parameter name, as in that package's `get_state_dict`. Raises ConfigurationError,
@@ -52,7 +52,7 @@ def write_folder(store: CheckpointStore, manifest: Mapping[str, Any], folder: Pa
     folder.absolute().parent.mkdir(parents=True, exist_ok=True)
     scratch = folder.with_name(f".{folder.name}.{os.getpid()}.tmp")
     try:
-        with _mapped(store, manifest, folder.absolute().parent, tell) as found:
+        with _mapped(store, manifest, folder.absolute().parent, on_progress) as found:
             state = state_of(manifest, found, by_name=True)
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # torch warns that there is no process group, as intended
@@ -135,7 +135,7 @@ def _is_plain(value: Any) -> bool:
 
 @contextmanager
 def _mapped(
-    store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, tell: Tell
+    store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, on_progress: OnProgress
 ) -> Iterator[dict[str, Tensor]]:
     """Copy all tensors of a checkpoint into an unnamed file in `folder`, and yield them memory-mapped, by key.
 
@@ -143,19 +143,19 @@ def _mapped(
     touched.
     """
     parts = tensors.parts(store, manifest)
-    places, end = dict[str, int](), 0
+    offsets, end = dict[str, int](), 0
     for _, inside in parts:
         for tensor in inside:
-            places[tensor.key] = end
+            offsets[tensor.key] = end
             end += -(-tensor.size // ALIGNED) * ALIGNED
     with tempfile.TemporaryFile(dir=folder) as file:
-        for tensor, at, piece in tensors.read(store, parts, places.__contains__, tell):
-            file.seek(places[tensor.key] + at)
+        for tensor, at, piece in tensors.read(store, parts, offsets.__contains__, on_progress):
+            file.seek(offsets[tensor.key] + at)
             file.write(piece)
         file.truncate(max(end, 1))
         file.flush()
         memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
-        yield {tensor.key: _tensor(memory, places[tensor.key], tensor) for _, inside in parts for tensor in inside}
+        yield {tensor.key: _tensor(memory, offsets[tensor.key], tensor) for _, inside in parts for tensor in inside}
 
 
 def _tensor(memory: mmap.mmap, begin: int, about: tensors.Stored) -> Tensor:

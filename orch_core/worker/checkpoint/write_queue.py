@@ -171,7 +171,7 @@ class WriteQueue:
         if self._abandoned:
             return "the process ends"
         if any(part is outdated for outdated in self._outdated):
-            return "the store has hung, and training has gone on"
+            return "the store hung, and training has changed the state since"
         if self.heir_of is not None and self.make_final_part is None:
-            return "the script has gone on"
+            return "the script has continued and may have changed the state"
         return ""

@@ -31,7 +31,7 @@ from orch_core.dataplane.tensors.buffer_pool import empty_once, room_for
 from orch_core.protocol.checkpoint.parts import News, SaveAgreement, Writers
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.worker.member import Plan
-from orch_core.worker.checkpoint.best_metric import Measures
+from orch_core.worker.checkpoint.best_metric import LoggedMetrics
 from orch_core.worker.checkpoint.cost_metrics import Costs
 from orch_core.worker.checkpoint.part_writer import POLL_S, PartWriter
 from orch_core.worker.checkpoint.policy import Policy
@@ -74,7 +74,7 @@ class Checkpoints:
         news: Callable[[], News] = News,
     ) -> None:
         self._policy = policy = policy or Policy({}, Rule())
-        self.measures = Measures(policy.keep.best)
+        self.measures = LoggedMetrics(policy.keep.best)
         self.origins: tuple[str, ...] = ()  # see Snapshot
         changed = threading.Condition()
         self._connection = StoreConnection(open_store, changed, one_host=policy.one_host)

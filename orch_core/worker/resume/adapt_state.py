@@ -24,10 +24,10 @@ from torch import Tensor
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.dataplane.wire.group import Blob
 from orch_core.worker.checkpoint.storage_format import Stored, described
-from orch_core.worker.resume.initial_options import changed, goes_on, is_adaptive
-from orch_core.worker.resume.load_optimizer import Refilled, on_trial, refill
-from orch_core.worker.resume.lr_schedules import Standing, go_on, plain, schedulers_of
-from orch_core.worker.resume.saved_state import Before, Options, Saved
+from orch_core.worker.resume.initial_options import changed, describe_change, has_options_in_state
+from orch_core.worker.resume.load_optimizer import LoadedGroup, load_saved, loaded_temporarily
+from orch_core.worker.resume.lr_schedules import ScheduleState, plain, resume_schedules, schedulers_of
+from orch_core.worker.resume.saved_state import Options, SavedOptimizer, SavedState
 from orch_core.worker.state.capture import Start, capture, value_of, without_params
 from orch_core.worker.state.digests import raw
 from orch_core.worker.state.packing import Frozen
@@ -43,52 +43,52 @@ OLD = (
 
 @dataclass(frozen=True, slots=True)
 class Fitted:
-    """A checkpoint's state after adaptation to the current script, with messages (`told`) about what was changed."""
+    """A checkpoint's state after adaptation to the current script, with `messages` about what was changed."""
 
     state: Blob
-    told: Sequence[str]
-    optimizers: Sequence[tuple[Standing, Sequence[Refilled]]]
+    messages: Sequence[str]
+    optimizers: Sequence[tuple[ScheduleState, Sequence[LoadedGroup]]]
 
     def remarks(self, prepared: Prepared) -> list[str]:
         """Return all messages about departures from the checkpoint, including those about optimizer options.
 
         Call this just before the state is installed, because it compares against the optimizers' current options.
         """
-        found = [*self.told]
-        for optimizer, (standing, groups) in zip(prepared.optimizers, self.optimizers, strict=True):
+        found = [*self.messages]
+        for optimizer, (schedule, groups) in zip(prepared.optimizers, self.optimizers, strict=True):
             for group, present in zip(groups, optimizer.param_groups, strict=False):
-                found += group.remarks(type(optimizer).__name__, standing, present)
+                found += group.remarks(type(optimizer).__name__, schedule, present)
         return [*dict.fromkeys(found)]
 
 
 def fitted(prepared: Prepared, stored: Stored) -> Fitted:
     """Adapt the checkpoint `stored` to the prepared objects. Raise ConfigurationError at the first mismatch."""
-    before = Before(stored)
-    told = [] if before.options is not None else [OLD]
+    before = SavedState(stored)
+    messages = [] if before.options is not None else [OLD]
     match = _counterparts(prepared.named_others(), before.others)
     try:
-        parameters, buffers = _weights(prepared, before, told)
-        requires_grad, grads = _trained(prepared, before, told)
+        parameters, buffers = _weights(prepared, before, messages)
+        requires_grad, grads = _trained(prepared, before, messages)
         with ExitStack() as trials:
             for optimizer in prepared.optimizers:
-                trials.enter_context(on_trial(optimizer))
-            optimizers = [_optimizer(prepared, i, before, match, told) for i in range(len(prepared.optimizers))]
-            schedulers = {name: state for standing, _ in optimizers for name, state in standing.states.items()}
-            others = [*_others(prepared, before, match, schedulers, told), *_kept(prepared, before, told)]
+                trials.enter_context(loaded_temporarily(optimizer))
+            optimizers = [_optimizer(prepared, i, before, match, messages) for i in range(len(prepared.optimizers))]
+            schedulers = {name: state for schedule, _ in optimizers for name, state in schedule.states.items()}
+            others = [*_others(prepared, before, match, schedulers, messages), *_kept(prepared, before, messages)]
             options = [[*map(without_params, optimizer.param_groups)] for optimizer in prepared.optimizers]
             resting = [name for name, module in prepared.modules if not module.training] or before.resting
             captured = capture(prepared, Start(buffers, grads, requires_grad, resting, options, Frozen.of(others)))
     except ConfigurationError as error:
-        raise ConfigurationError(f"your script cannot go on from checkpoint {stored.name}: {error}") from error
+        raise ConfigurationError(f"your script cannot resume from checkpoint {stored.name}: {error}") from error
     # Keep the tensors on the CPU: the device has no room for a second optimizer state.
     tensors = [*parameters, *(tensor.cpu() for tensor in captured.tensors[len(parameters) :])]
     for packed, (_, groups) in zip(captured.header["optimizers"], optimizers, strict=True):
         packed["mine"] = [group.mine for group in groups] or [()] * len(packed["groups"])
-    return Fitted(Blob(captured.header, tensors), told, optimizers)
+    return Fitted(Blob(captured.header, tensors), messages, optimizers)
 
 
-def _weights(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[Tensor], list[Tensor]]:
-    """Return the values that the parameters and the buffers get from the checkpoint, adding messages to `told`."""
+def _weights(prepared: Prepared, before: SavedState, messages: list[str]) -> tuple[list[Tensor], list[Tensor]]:
+    """Return the values that the parameters and the buffers get from the checkpoint, adding messages to `messages`."""
     persistent = {name for model in prepared.layout() for name in model.values()}
 
     def value(name: str, here: Tensor) -> Tensor:
@@ -97,7 +97,7 @@ def _weights(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[
             raise _other_model(name, there, here)
         if there.dtype != here.dtype:
             kinds = [str(tensor.dtype).removeprefix("torch.") for tensor in (there, here)]
-            told.append(f"{kinds[0]} weights become {kinds[1]}, which your model has now")
+            messages.append(f"{kinds[0]} weights become {kinds[1]}, which your model has now")
         return there.to(here.dtype)
 
     def buffer(name: str, here: Tensor) -> Tensor:
@@ -108,7 +108,7 @@ def _weights(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[
         if name in persistent:
             found = value(name, here)
             if not is_same and zlib.crc32(raw(found)) == noted:  # training does not change it
-                told.append(
+                messages.append(
                     f"buffer {name} stays as in the checkpoint, although your script now gives it another value"
                 )
             return found
@@ -125,7 +125,7 @@ def _weights(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[
     return parameters, buffers
 
 
-def _trained(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[bool], list[Tensor | None]]:
+def _trained(prepared: Prepared, before: SavedState, messages: list[str]) -> tuple[list[bool], list[Tensor | None]]:
     """Return each parameter's `requires_grad` flag and leftover `.grad` for the resumed run."""
     found, anew = [], []
     for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
@@ -136,30 +136,32 @@ def _trained(prepared: Prepared, before: Before, told: list[str]) -> tuple[list[
             saved, left = own, None
         found.append((saved, left))
     if anew:
-        told.append(f"{anew[0]}{f' (and {len(anew) - 1} more)' if len(anew) > 1 else ''}")
+        messages.append(f"{anew[0]}{f' (and {len(anew) - 1} more)' if len(anew) > 1 else ''}")
     return [saved for saved, _ in found], [left for _, left in found]
 
 
 def _optimizer(
-    prepared: Prepared, index: int, before: Before, match: Mapping[str, str | None], told: list[str]
-) -> tuple[Standing, list[Refilled]]:
+    prepared: Prepared, index: int, before: SavedState, match: Mapping[str, str | None], messages: list[str]
+) -> tuple[ScheduleState, list[LoadedGroup]]:
     """Load optimizer `index` temporarily from the checkpoint, and return its schedule state and parameter groups."""
     optimizer = prepared.optimizers[index]
     schedulers, kind = schedulers_of(prepared, optimizer), type(optimizer).__name__
     members = [[prepared.name_of[id(parameter)] for parameter in group["params"]] for group in optimizer.param_groups]
     saved = _saved_of({name for names in members for name in names}, before, index)
     if saved is None:
-        told.append(f"{kind} begins anew, because the checkpoint has no state of its parameters")
-        return Standing({name: scheduler.state_dict() for name, scheduler in schedulers.items()}), []
-    had = [match[name] for name in schedulers] if saved.begun is None else saved.begun.schedules
-    standing = go_on(prepared, optimizer, [before.others[name] for name in had if name is not None], saved.begun)
-    groups = refill(prepared, optimizer, saved, before, standing)
+        messages.append(f"{kind} begins anew, because the checkpoint has no state of its parameters")
+        return ScheduleState({name: scheduler.state_dict() for name, scheduler in schedulers.items()}), []
+    had = [match[name] for name in schedulers] if saved.initial is None else saved.initial.schedules
+    schedule = resume_schedules(
+        prepared, optimizer, [before.others[name] for name in had if name is not None], saved.initial
+    )
+    groups = load_saved(prepared, optimizer, saved, before, schedule)
     if [group.members for group in groups] != [group.members for group in saved.groups]:
-        told.append(f"{kind} has the parameter groups that your script makes now")
-    return standing, groups
+        messages.append(f"{kind} has the parameter groups that your script makes now")
+    return schedule, groups
 
 
-def _saved_of(members: set[str], before: Before, index: int) -> Saved | None:
+def _saved_of(members: set[str], before: SavedState, index: int) -> SavedOptimizer | None:
     """Return the saved optimizer that shares the most parameters with `members`, or None if none shares any.
 
     Optimizers have no names, and their order may have changed. `index` only breaks ties.
@@ -170,7 +172,11 @@ def _saved_of(members: set[str], before: Before, index: int) -> Saved | None:
 
 
 def _others(
-    prepared: Prepared, before: Before, match: Mapping[str, str | None], schedulers: Mapping[str, Any], told: list[str]
+    prepared: Prepared,
+    before: SavedState,
+    match: Mapping[str, str | None],
+    schedulers: Mapping[str, Any],
+    messages: list[str],
 ) -> Iterator[tuple[str, Any]]:
     """Yield the name and state of each prepared object other than models and optimizers.
 
@@ -183,38 +189,38 @@ def _others(
         elif there is None:
             if name.startswith(EXTRA_STATE):
                 raise ConfigurationError(f"it has no {name}; {ADVICE}")
-            told += _missing(prepared, name)
+            messages += _missing(prepared, name)
             yield name, other.state_dict()
-        elif is_adaptive(other):
+        elif has_options_in_state(other):
             noted = {} if before.options is None else before.options["others"].get(there, {})
-            yield name, _adapted(name, other.state_dict(), before.others[there], noted, told)
+            yield name, _adapted(name, other.state_dict(), before.others[there], noted, messages)
         else:
             yield name, before.others[there]
     for name in sorted(before.others.keys() - {*match.values()}):
         if name.startswith(EXTRA_STATE):
             raise ConfigurationError(f"your model has no {name}; {ADVICE}")
         if not name.startswith("keep("):
-            told.append(f"{name} is left out, because your script does not prepare it")
+            messages.append(f"{name} is left out, because your script does not prepare it")
 
 
-def _adapted(name: str, own: Options, saved: Options, noted: Options, told: list[str]) -> Options:
+def _adapted(name: str, own: Options, saved: Options, noted: Options, messages: list[str]) -> Options:
     """Merge an object's saved state with the options that the script has changed from their initial values `noted`."""
     if not own or not saved:  # a disabled GradScaler
-        told += [f"{name} begins anew, because it was switched off"] if own else []
+        messages += [f"{name} begins anew, because it was switched off"] if own else []
         return own
     anew = changed(own, noted)
     for key, value in anew.items():
         if not key.startswith("_") and plain(value) != plain(saved.get(key)):
-            told.append(goes_on(name, key, value, saved.get(key)))
+            messages.append(describe_change(name, key, value, saved.get(key)))
     return {**own, **saved, **anew}
 
 
-def _kept(prepared: Prepared, before: Before, told: list[str]) -> Iterator[tuple[str, Any]]:
+def _kept(prepared: Prepared, before: SavedState, messages: list[str]) -> Iterator[tuple[str, Any]]:
     """Yield the label and the resumed value of each object that the script passed to ``run.keep``."""
     for name, obj in sorted(prepared.kept.items()):
         own, label = value_of(obj), f"keep({name})"
         if label not in before.others:
-            told += _missing(prepared, label)
+            messages += _missing(prepared, label)
             yield label, own
             continue
         saved = before.others[label]
@@ -226,7 +232,7 @@ def _kept(prepared: Prepared, before: Before, told: list[str]) -> Iterator[tuple
         yield label, _with_new_keys(obj, own, saved, noted)
     for label in before.others:
         if label.startswith("keep(") and label[5:-1] not in prepared.kept:
-            told.append(f"{label} is left out, because your script does not keep it")
+            messages.append(f"{label} is left out, because your script does not keep it")
 
 
 def _missing(prepared: Prepared, name: str) -> list[str]:

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from orch_core.worker.resume.lr_schedules import counts_steps, made_with, plain, schedulers_of
+from orch_core.worker.resume.lr_schedules import counts_steps, plain, schedulers_of, settings_of
 from orch_core.worker.state.capture import without_params
 from orch_core.worker.state.digests import raw
 from orch_core.worker.state.prepared import Prepared
@@ -29,18 +29,20 @@ def options_of(prepared: Prepared) -> dict[str, Any]:
                     [[prepared.name_of[id(parameter)] for parameter in group["params"]], plain(without_params(group))]
                     for group in optimizer.param_groups
                 ],
-                "schedules": {name: made_with(s) for name, s in schedulers_of(prepared, optimizer).items()},
+                "schedules": {name: settings_of(s) for name, s in schedulers_of(prepared, optimizer).items()},
             }
             for optimizer in prepared.optimizers
         ],
-        "others": {n: plain(other.state_dict()) for n, other in prepared.named_others().items() if is_adaptive(other)},
+        "others": {
+            n: plain(other.state_dict()) for n, other in prepared.named_others().items() if has_options_in_state(other)
+        },
         "frozen": [name for name, p in zip(prepared.names, prepared.parameters, strict=True) if not p.requires_grad],
         "buffers": {buffer.name: zlib.crc32(raw(buffer.tensor)) for buffer in prepared.buffers},
         "kept": {name: keys_of(obj) for name, obj in prepared.kept.items()},
     }
 
 
-def is_adaptive(other: Any) -> bool:
+def has_options_in_state(other: Any) -> bool:
     """Return whether `other` is a GradScaler or a metric-driven scheduler, whose state mixes options and history."""
     return isinstance(other, LRScheduler | torch.amp.GradScaler) and not counts_steps(other)
 
@@ -52,12 +54,12 @@ def kinds_of(optimizer: torch.optim.Optimizer) -> list[str]:
     return [*found, "Adam"] if "AdamW" in found and "Adam" not in found else found
 
 
-def changed(own: Mapping[str, Any], begun: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options in `own` that differ from `begun`, their JSON values when the checkpoint's run began."""
-    return {key: value for key, value in own.items() if key in begun and plain(value) != begun[key]}
+def changed(own: Mapping[str, Any], initial: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options in `own` that differ from `initial`, their JSON values when the checkpoint's run began."""
+    return {key: value for key, value in own.items() if key in initial and plain(value) != initial[key]}
 
 
-def goes_on(who: str, key: str, value: Any, before: Any, why: str = "") -> str:
+def describe_change(who: str, key: str, value: Any, before: Any, why: str = "") -> str:
     """Return the message that `who` resumes with `value` for the option `key`, instead of the checkpoint's `before`."""
     now, then = (f"{one:.6g}" if type(one) is float else one for one in (plain(value), plain(before)))
     return f"{who} goes on with {key} {now}, {why or 'as your script sets it now'}; the checkpoint has {then}"

@@ -13,18 +13,18 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.worker.resume.initial_options import changed, goes_on, kinds_of
-from orch_core.worker.resume.lr_schedules import SCHEDULED, Standing, plain
-from orch_core.worker.resume.saved_state import Before, Group, Options, Saved
+from orch_core.worker.resume.initial_options import changed, describe_change, kinds_of
+from orch_core.worker.resume.lr_schedules import SCHEDULED, ScheduleState, plain
+from orch_core.worker.resume.saved_state import Group, Options, SavedOptimizer, SavedState
 from orch_core.worker.state.capture import without_params
 from orch_core.worker.state.packing import copied
 from orch_core.worker.state.prepared import Prepared
 
-FOLLOWING = {"initial_lr", "max_lr", "min_lr", "max_momentum", "base_momentum", "param_names"}  # derived options
+DERIVED = {"initial_lr", "max_lr", "min_lr", "max_momentum", "base_momentum", "param_names"}  # derived options
 
 
 @contextmanager
-def on_trial(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+def loaded_temporarily(optimizer: torch.optim.Optimizer) -> Iterator[None]:
     """Restore the optimizer's state and parameter groups on exit, whatever is loaded inside the block.
 
     An optimizer that does not store them in the usual attributes stays loaded.
@@ -39,7 +39,7 @@ def on_trial(optimizer: torch.optim.Optimizer) -> Iterator[None]:
 
 
 @dataclass(frozen=True, slots=True)
-class Refilled:
+class LoadedGroup:
     """The options with which one parameter group resumes, and where they came from."""
 
     members: Sequence[str]
@@ -48,21 +48,25 @@ class Refilled:
     options: Options  # the merged result
     mine: Sequence[str]  # options that keep the script's value, even if it changes before the first batch
 
-    def remarks(self, kind: str, standing: Standing, present: Options) -> Iterator[str]:
-        """Yield a message for each option that differs from the checkpoint, or overrides the script's `present` value."""
-        for key in [key for key in self.options if key in self.saved and key not in FOLLOWING]:
+    def remarks(self, kind: str, schedule: ScheduleState, present: Options) -> Iterator[str]:
+        """Yield a message for each option that differs from the checkpoint, or overrides the `present` value."""
+        for key in [key for key in self.options if key in self.saved and key not in DERIVED]:
             value = present[key] if key in self.mine else self.options[key]
             if plain(value) != plain(self.saved[key]):
-                yield goes_on(kind, key, value, self.saved[key], standing.where if key in SCHEDULED else "")
-            elif not standing.states and plain(present.get(key)) not in (plain(value), plain(self.own.get(key))):
+                yield describe_change(kind, key, value, self.saved[key], schedule.where if key in SCHEDULED else "")
+            elif not schedule.states and plain(present.get(key)) not in (plain(value), plain(self.own.get(key))):
                 why = f"as in the checkpoint, until your script sets it again (it has just set {plain(present[key])})"
                 yield f"{kind} goes on with {key} {plain(value)}, {why}"
 
 
-def refill(
-    prepared: Prepared, optimizer: torch.optim.Optimizer, saved: Saved, before: Before, standing: Standing
-) -> list[Refilled]:
-    """Load `saved` into an optimizer inside :func:`on_trial`, and return its parameter groups.
+def load_saved(
+    prepared: Prepared,
+    optimizer: torch.optim.Optimizer,
+    saved: SavedOptimizer,
+    before: SavedState,
+    schedule: ScheduleState,
+) -> list[LoadedGroup]:
+    """Load `saved` into an optimizer inside :func:`loaded_temporarily`, and return its parameter groups.
 
     Raises ConfigurationError if the saved state does not fit.
     """
@@ -71,41 +75,41 @@ def refill(
         for group in optimizer.param_groups
     ]
     _check_kind(optimizer, own, saved)
-    groups, begun = saved.groups, () if saved.begun is None else saved.begun.groups
-    if [group.members for group in own] != [group.members for group in begun or groups[: len(own)]]:
-        groups, begun = _regrouped(groups, own), _regrouped(begun, own)
-    refilled = []
+    groups, initial = saved.groups, () if saved.initial is None else saved.initial.groups
+    if [group.members for group in own] != [group.members for group in initial or groups[: len(own)]]:
+        groups, initial = _regrouped(groups, own), _regrouped(initial, own)
+    loaded = []
     for at, there in enumerate(groups):  # the script's loops may have added groups
         options = own[at].options if at < len(own) else {}
-        mine = changed(options, begun[at].options) if at < len(begun) else {}
-        scheduled = standing.options[at] if at < len(standing.options) else {}
-        if standing.states:
+        mine = changed(options, initial[at].options) if at < len(initial) else {}
+        scheduled = schedule.options[at] if at < len(schedule.options) else {}
+        if schedule.states:
             mine = {key: value for key, value in mine.items() if key not in SCHEDULED}
         else:
             mine |= scheduled
         merged = {**options, **there.options, **mine, **scheduled}
-        refilled.append(Refilled(there.members, options, there.options, merged, [*mine]))
-    _load(prepared, optimizer, refilled, saved)
+        loaded.append(LoadedGroup(there.members, options, there.options, merged, [*mine]))
+    _load(prepared, optimizer, loaded, saved)
     if saved.own is None:
         _keep_precision(prepared, optimizer, saved, before)
-    return refilled
+    return loaded
 
 
-def _check_kind(optimizer: torch.optim.Optimizer, own: Sequence[Group], saved: Saved) -> None:
+def _check_kind(optimizer: torch.optim.Optimizer, own: Sequence[Group], saved: SavedOptimizer) -> None:
     """Raise ConfigurationError if the state was saved by an incompatible optimizer class.
 
     PyTorch would accept such a state, and then either ignore it or fail in the next step.
     """
-    begun, kinds = saved.begun, kinds_of(optimizer)
-    if begun is not None and not {*begun.kinds}.isdisjoint(kinds):
+    initial, kinds = saved.initial, kinds_of(optimizer)
+    if initial is not None and not {*initial.kinds}.isdisjoint(kinds):
         return
-    mine, theirs = ({*groups[0].options} - FOLLOWING for groups in (own, saved.groups))
+    mine, theirs = ({*groups[0].options} - DERIVED for groups in (own, saved.groups))
     # If the class was not recorded, it may be the same one from another version, with more or fewer options.
-    if (mine != theirs) if begun is not None else (mine - theirs and theirs - mine):
+    if (mine != theirs) if initial is not None else (mine - theirs and theirs - mine):
         raise ConfigurationError(
-            f"{kinds[0]} cannot use what {'another optimizer' if begun is None else begun.kinds[0]} has kept, as only "
-            f"one of them has the option {min(theirs - mine or mine - theirs)}; go on with the same kind of optimizer, "
-            f"or export the weights and begin anew with them"
+            f"{kinds[0]} cannot use what {'another optimizer' if initial is None else initial.kinds[0]} has kept, as "
+            f"only one of them has the option {min(theirs - mine or mine - theirs)}; go on with the same kind of "
+            f"optimizer, or export the weights and begin anew with them"
         )
 
 
@@ -115,7 +119,9 @@ def _regrouped(groups: Sequence[Group], own: Sequence[Group]) -> list[Group]:
     return [Group(mine.members, next((options[n] for n in mine.members if n in options), {})) for mine in own]
 
 
-def _load(prepared: Prepared, optimizer: torch.optim.Optimizer, groups: Sequence[Refilled], saved: Saved) -> None:
+def _load(
+    prepared: Prepared, optimizer: torch.optim.Optimizer, groups: Sequence[LoadedGroup], saved: SavedOptimizer
+) -> None:
     """Call the optimizer's `load_state_dict`, so that PyTorch's checks, hooks and `__setstate__` repairs run."""
     kind, parameters = type(optimizer).__name__, dict(zip(prepared.names, prepared.parameters, strict=True))
     names = [name for group in groups for name in group.members]
@@ -138,7 +144,9 @@ def _load(prepared: Prepared, optimizer: torch.optim.Optimizer, groups: Sequence
         raise ConfigurationError(f"{kind} does not take the state that was saved of it: {error!r}") from error
 
 
-def _keep_precision(prepared: Prepared, optimizer: torch.optim.Optimizer, saved: Saved, before: Before) -> None:
+def _keep_precision(
+    prepared: Prepared, optimizer: torch.optim.Optimizer, saved: SavedOptimizer, before: SavedState
+) -> None:
     """Undo the cast of optimizer state to the parameter's dtype that `load_state_dict` performs.
 
     Some optimizers keep state in a higher precision, and the cast would change the weights compared with an

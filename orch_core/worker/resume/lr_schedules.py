@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
-from orch_core.worker.resume.saved_state import Begun, Options
+from orch_core.worker.resume.saved_state import InitialOptions, Options
 from orch_core.worker.state.packing import copied
 from orch_core.worker.state.prepared import Prepared
 
@@ -57,17 +57,17 @@ def plain(value: Any) -> Any:
     return type(value).__name__
 
 
-def made_with(scheduler: LRScheduler) -> Any:
+def settings_of(scheduler: LRScheduler) -> Any:
     """Return a scheduler's class name and settings as JSON, leaving out its progress. Functions are not captured."""
     found = {key: plain(value) for key, value in scheduler.state_dict().items() if key not in _PROGRESS}
     found["kind"] = type(scheduler).__name__
     if "_schedulers" in found:
-        found["_schedulers"] = [made_with(inner) for inner in getattr(scheduler, "_schedulers", ())]
+        found["_schedulers"] = [settings_of(inner) for inner in getattr(scheduler, "_schedulers", ())]
     return found
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class ScheduleState:
     """The state in which an optimizer's learning rate schedulers resume."""
 
     states: Mapping[str, Options]  # scheduler states, by their names in the current script
@@ -75,36 +75,39 @@ class Standing:
     where: str = ""  # the schedule's position, as a phrase for messages
 
 
-def go_on(
-    prepared: Prepared, optimizer: torch.optim.Optimizer, saved: Sequence[Options], begun: Begun | None
-) -> Standing:
+def resume_schedules(
+    prepared: Prepared, optimizer: torch.optim.Optimizer, saved: Sequence[Options], initial: InitialOptions | None
+) -> ScheduleState:
     """Return the state in which the optimizer's schedulers resume, given their `saved` states.
 
     If the script has changed the schedule, the new one is advanced by the same number of steps, as if it had always
-    been used. Call this inside `on_trial`, with schedulers that have not been stepped.
+    been used. Call this inside `loaded_temporarily`, with schedulers that have not been stepped.
     """
     schedulers = schedulers_of(prepared, optimizer)
-    if not _is_new([*schedulers.values()], optimizer, saved, begun):
-        return Standing(dict(zip(schedulers, saved, strict=True)))
+    if not _is_new([*schedulers.values()], optimizer, saved, initial):
+        return ScheduleState(dict(zip(schedulers, saved, strict=True)))
     steps = [*map(_steps_of, saved), *(0 for _ in schedulers)][: len(schedulers)]
-    states = dict(zip(schedulers, _play([*schedulers.values()], steps), strict=True))
+    states = dict(zip(schedulers, _fast_forward([*schedulers.values()], steps), strict=True))
     where = f"which the schedule that your script sets now has after {max(steps)} steps" if steps else ""
-    return Standing(states, [*map(_scheduled, optimizer.param_groups)], where)
+    return ScheduleState(states, [*map(_scheduled, optimizer.param_groups)], where)
 
 
 def _is_new(
-    schedulers: Sequence[LRScheduler], optimizer: torch.optim.Optimizer, saved: Sequence[Options], begun: Begun | None
+    schedulers: Sequence[LRScheduler],
+    optimizer: torch.optim.Optimizer,
+    saved: Sequence[Options],
+    initial: InitialOptions | None,
 ) -> bool:
     """Return whether the script's schedule for `optimizer` differs from the one in the checkpoint."""
     if len(schedulers) != len(saved):
         return True
-    if begun is None:
+    if initial is None:
         return any(len(state["_last_lr"]) != len(optimizer.param_groups) for state in saved)
     if not schedulers:
         return False
     now = [plain(_scheduled(group)) for group in optimizer.param_groups]
-    then = [_scheduled(group.options) for group in begun.groups]
-    if now != then or _differ([*map(made_with, schedulers)], [*begun.schedules.values()]):
+    then = [_scheduled(group.options) for group in initial.groups]
+    if now != then or _differ([*map(settings_of, schedulers)], [*initial.schedules.values()]):
         return True
     return any(map(_returns_another_rate, schedulers, saved))
 
@@ -129,7 +132,7 @@ def _scheduled(group: Mapping[str, Any]) -> Options:
 
 
 def _differ(one: Any, other: Any) -> bool:
-    """Return whether two results of :func:`made_with` differ.
+    """Return whether two results of :func:`settings_of` differ.
 
     Attributes that only one side has are ignored, because they vary between PyTorch versions.
     """
@@ -147,7 +150,7 @@ def _steps_of(state: Mapping[str, Any]) -> int:
     return int(state["last_epoch"]) if "last_epoch" in state else max(map(_steps_of, inner), default=0)
 
 
-def _play(schedulers: Sequence[LRScheduler], steps: Sequence[int]) -> list[Options]:
+def _fast_forward(schedulers: Sequence[LRScheduler], steps: Sequence[int]) -> list[Options]:
     """Step each fresh scheduler the given number of times, return the states reached, and reset the schedulers."""
     before = [copied(scheduler.state_dict()) for scheduler in schedulers]
     with warnings.catch_warnings():

@@ -44,7 +44,7 @@ def next_start(order: ReadingOrder, sampling: Sampling, left: PartlyRead) -> int
 
 
 def why_other_kind(left: PartlyRead, *, was_stream: bool) -> str:
-    """Return the message that the epoch restarts because the script switched between a stream and a map-style data set."""
+    """Return the message that the epoch restarts because the data changed from a stream to map-style, or back."""
     before = "a stream" if was_stream else "a map-style data set"
     return f"epoch {left.cursor.epoch} begins anew: a part of it was read before, but from {before}"
 

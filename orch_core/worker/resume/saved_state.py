@@ -24,7 +24,7 @@ class Group:
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class InitialOptions:
     """The settings that the script gave an optimizer when the checkpoint's run began, as JSON values."""
 
     kinds: Sequence[str]
@@ -33,13 +33,13 @@ class Begun:
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class SavedOptimizer:
     """One optimizer's parameter groups and state, as stored in a checkpoint."""
 
     groups: Sequence[Group]
     state: Mapping[str, Any]  # by parameter name
     own: Options | None  # replaces `state` if the optimizer overrides state_dict(), which numbers parameters
-    begun: Begun | None  # None: written by an older version of orch, which did not record this
+    initial: InitialOptions | None  # None: written by an older version of orch, which did not record this
 
     @property
     def members(self) -> set[str]:
@@ -47,16 +47,16 @@ class Saved:
         return {name for group in self.groups for name in group.members}
 
 
-class Before:
+class SavedState:
     """The unpacked weights, optimizers and other objects of a checkpoint, with wrapper prefixes removed from names."""
 
     def __init__(self, stored: Stored) -> None:
         state = stored.snapshot.state
         self._tensors = list(state.tensors)
-        self._called = true_names(stored.model)
-        self.model: Mapping[str, Tensor] = {self._called[name]: tensor for name, tensor in stored.model.items()}
+        self._true_names = true_names(stored.model)
+        self.model: Mapping[str, Tensor] = {self._true_names[name]: tensor for name, tensor in stored.model.items()}
         in_state_dicts = {name for model in stored.facts["models"] for name in model.values()}
-        self.persistent = {self._called[name] for name in self._called if name in in_state_dicts}
+        self.persistent = {self._true_names[name] for name in self._true_names if name in in_state_dicts}
         self.resting: list[str] = state.header.get("eval", [])  # older checkpoints lack it
         flags = zip(state.header["requires_grad"], state.header["grads"], strict=True)
         self.trained: Mapping[str, tuple[bool, Tensor | None]] = {
@@ -69,23 +69,23 @@ class Before:
         self.options: Mapping[str, Any] | None = stored.facts.get("options")
         self.optimizers = [self._optimizer(index, packed) for index, packed in enumerate(state.header["optimizers"])]
 
-    def _optimizer(self, index: int, packed: Mapping[str, Any]) -> Saved:
-        begun = None
+    def _optimizer(self, index: int, packed: Mapping[str, Any]) -> SavedOptimizer:
+        initial = None
         if self.options is not None:
             noted = self.options["optimizers"][index]
-            begun = Begun(noted["kinds"], self._groups(noted["groups"]), noted["schedules"])
-        return Saved(
+            initial = InitialOptions(noted["kinds"], self._groups(noted["groups"]), noted["schedules"])
+        return SavedOptimizer(
             groups=self._groups([members, unpack(options, self._tensors)] for members, options in packed["groups"]),
-            state={self._called[name]: unpack(held, self._tensors) for name, held in packed.get("state", ())},
+            state={self._true_names[name]: unpack(held, self._tensors) for name, held in packed.get("state", ())},
             own=unpack(packed["own"], self._tensors) if "own" in packed else None,
-            begun=begun,
+            initial=initial,
         )
 
     def dtype(self, name: str) -> torch.dtype:
         return self.model[name].dtype
 
     def _groups(self, rows: Iterable[Any]) -> list[Group]:
-        return [Group([self._called.get(name, name) for name in members], options) for members, options in rows]
+        return [Group([self._true_names.get(name, name) for name in members], options) for members, options in rows]
 
 
 def _true_name(other: str) -> str:

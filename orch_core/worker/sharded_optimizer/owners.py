@@ -195,7 +195,7 @@ class Owners:
         return owned_optimizer_state.export(self._prepared, self._optimizer_of[at], at)
 
     def digests(self) -> list[int]:
-        """Return a checksum of each sharded parameter's optimizer state, or `NOT_HERE` if this worker does not hold it."""
+        """Return a checksum of each sharded parameter's optimizer state, or `NOT_HERE` if this worker lacks it."""
         held = self._ownership.held
         return [
             owned_optimizer_state.digest(self.export(index)) if index in held else NOT_HERE

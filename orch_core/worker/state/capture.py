@@ -299,12 +299,12 @@ def _install_optimizer(
     optimizer.state.clear()
     for name, values in raw["state"]:
         parameter = by_name[name]
-        optimizer.state[parameter] = beside(
+        optimizer.state[parameter] = place_like_parameter(
             unpack(values, tensors, there=parameter.device), parameter, counts_there=name in on_device
         )
 
 
-def beside(values: Any, parameter: Tensor, *, counts_there: bool) -> Any:
+def place_like_parameter(values: Any, parameter: Tensor, *, counts_there: bool) -> Any:
     """Copy a parameter's optimizer state, putting each tensor on the right device.
 
     A tensor with the parameter's shape gets the parameter's device and memory format. Other tensors stay on their

@@ -152,7 +152,7 @@ class CarriedValues:
         self._began_with, self._present = None, {}
 
     def sent(self, shard: Shard) -> Tensor:
-        """Return the encoded values from the open step's pass over `shard`, or an empty tensor if there are none here."""
+        """Return the encoded values from the open step's pass over `shard`, or an empty tensor if none are here."""
         made = self._made.get(shard)
         return encode(made) if made else torch.empty(0, dtype=torch.uint8, device="cpu")
 
@@ -190,7 +190,7 @@ class CarriedValues:
         return {name: self._copied(name, value) for name, value in values.items()}
 
     def _copied(self, name: str, value: Any) -> Any:
-        """Return a detached copy of `value` that is the same on every worker: tensors are contiguous and on its device."""
+        """Return a detached copy of `value` whose tensors are contiguous and on the worker's device."""
         packer = Packer()
         raw = packer.pack(value, f"carry({name})")
         copies = [

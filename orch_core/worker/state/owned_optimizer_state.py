@@ -14,7 +14,7 @@ from torch import Tensor
 
 from orch_core.checkpoints.manifests import WEIGHTS
 from orch_core.dataplane.wire.group import Blob
-from orch_core.worker.state.capture import beside
+from orch_core.worker.state.capture import place_like_parameter
 from orch_core.worker.state.digests import digests_of
 from orch_core.worker.state.packing import Packer, shifted, unpack
 from orch_core.worker.state.prepared import Prepared
@@ -37,7 +37,9 @@ def take(prepared: Prepared, blob: Blob) -> None:
     if values is None:
         optimizer.state.pop(parameter, None)
     else:
-        optimizer.state[parameter] = beside(values, parameter, counts_there=counts_on_device(optimizer, parameter))
+        optimizer.state[parameter] = place_like_parameter(
+            values, parameter, counts_there=counts_on_device(optimizer, parameter)
+        )
 
 
 def digest(blob: Blob) -> int:

@@ -209,7 +209,7 @@ class Prepared:
         return f"a {type(module).__name__} got or lost modules or parameters after prepare(): {advice}"
 
     def describe(self) -> tuple[str, ...]:
-        """Return one line per tensor and object, which workers compare to detect scripts that build different models."""
+        """Return one line per tensor and object, which workers compare to detect that their models differ."""
         lines = [_line(name, parameter) for name, parameter in zip(self.names, self.parameters, strict=True)]
         lines += [_line(buffer.name, buffer.tensor) for buffer in self.buffers]
         lines += [f"optimizer {type(optimizer).__name__}" for optimizer in self.optimizers]
@@ -241,7 +241,7 @@ class Prepared:
         return found
 
     def named_others(self) -> dict[str, Any]:
-        """Return the prepared objects other than models and optimizers by their names in a state, as in "GradScaler 1"."""
+        """Return the objects other than models and optimizers by their names in a state, as in "GradScaler 1"."""
         return {
             other.name
             if isinstance(other, ExtraState | CarriedValues | LoopVariables)

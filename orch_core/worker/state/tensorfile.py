@@ -87,7 +87,7 @@ def meant(stored: str, shape: Sequence[int], missing: str) -> tuple[torch.dtype,
 
 
 def _tensor(memory: memoryview, dtype: torch.dtype) -> Tensor:
-    """Return `memory` as a flat tensor, copied if it is read-only or unaligned: some kernels' results depend on that."""
+    """Return `memory` as a flat tensor, copied if read-only or unaligned: alignment affects some kernels' results."""
     if not len(memory):
         return torch.empty(0, dtype=dtype, device="cpu")
     if not memory.readonly:

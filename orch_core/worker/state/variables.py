@@ -11,7 +11,7 @@ from orch_core.contracts.errors import ConfigurationError
 
 
 def check_names(call: str, names: Sequence[Any]) -> Sequence[str]:
-    """Return `names`, the positional arguments of ``run.<call>()``, or raise ConfigurationError for a non-identifier."""
+    """Return `names`, the arguments of ``run.<call>()``, if all are identifiers. Raises ConfigurationError."""
     for name in names:
         if not isinstance(name, str) or not name.isidentifier():
             shown = repr(name) if isinstance(name, str) else f"a {type(name).__name__}"
@@ -40,7 +40,7 @@ class LoopVariables:
         self._values = {name: known[name] for name in self.names if name in known}
 
     def take_arrived(self) -> Mapping[str, Any]:
-        """Return and clear the values from a newly installed state, which must be assigned to the script's variables."""
+        """Return and clear the values from a newly installed state, which the script's variables must be set to."""
         arrived, self._arrived = self._arrived, {}
         return arrived
 

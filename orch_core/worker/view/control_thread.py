@@ -65,14 +65,14 @@ from orch_core.worker.view.recovery_clock import RecoveryClock
 from orch_core.worker.view.state_receiver import Following
 from orch_core.worker.view.thread_bridge import ControlBridge, Lost, Reading
 
-LOOK_S = 0.05  # how often the script's progress is polled
+POLL_S = 0.05  # how often the script's progress is polled
 PROGRESS_S = 0.2  # how often progress is reported: each status costs this worker and the leader some CPU
 FORSAKEN_S = 60.0  # how long a joiner without a source waits, because its state may be the last copy
 OWN_HANDLER_S = 1.0  # the time given to the script's own SIGTERM handler
 
 logger = logging.getLogger(__name__)
 
-Leaves = Callable[[int, str], None]
+ExitProcess = Callable[[int, str], None]
 
 
 class ControlThread:
@@ -81,7 +81,7 @@ class ControlThread:
     Call ``start()`` from the main thread. `leave(code, reason)` must end the process at once, wherever the script is.
     """
 
-    def __init__(self, setting: WorkerSettings, bridge: ControlBridge, leave: Leaves) -> None:
+    def __init__(self, setting: WorkerSettings, bridge: ControlBridge, leave: ExitProcess) -> None:
         self._setting = setting
         self._bridge = bridge
         self._leave_process = leave
@@ -106,7 +106,7 @@ class ControlThread:
         self._last_hours = LastHours(setting.spec.grace_s)
         self._checkpoints: tuple[str, ...] = ()  # that the leader knows
         self._group: tuple[Plan, Group | None] | None = None
-        self._following: Following | None = None
+        self._receiver: Following | None = None
         self._view: View | None = None  # the newest view in the cluster state
         self._formed: ViewNumber | None = None  # the newest view that has formed
         self._lost_at: float | None = None
@@ -161,9 +161,9 @@ class ControlThread:
             self._started.set()
 
     def _failed(self, error: BaseException) -> None:
-        """Log an internal error and end the process: without its control thread, a worker would only block the others."""
+        """Log an internal error and end the process: a worker without a control thread would block the others."""
         logger.error("event=keeper-failed worker=%s", self._setting.worker, exc_info=error)
-        self._leave_process(1, "this worker's keeper thread has failed, which is a bug in orch: see the worker's log")
+        self._leave_process(1, "this worker's control thread has failed, which is a bug in orch: see the worker's log")
 
     def _unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Handle an exception that the event loop caught: fail if it came from a callback, otherwise only log it.
@@ -180,7 +180,7 @@ class ControlThread:
         setting, loop = self._setting, asyncio.get_running_loop()
         loop.set_exception_handler(self._unhandled)
         self._loop, self._hint = loop, asyncio.Event()
-        listener = Listener(self._greeted, self._heard, self._broken, self._reached, self._failed)
+        listener = Listener(self._greeted, self._hello_received, self._broken, self._reached, self._failed)
         peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token)
         self._peers = peers
         peers.start()
@@ -194,7 +194,7 @@ class ControlThread:
             reader = loop.create_task(self._listen(stream), name="listen-to-leader")
             try:
                 while not self._closing:
-                    self._look()
+                    self._poll()
                     try:
                         async with asyncio.timeout(self._wait_s()):
                             await self._hint.wait()
@@ -241,12 +241,12 @@ class ControlThread:
             end = begin
 
     def _wait_s(self) -> float:
-        due = [LOOK_S]
+        due = [POLL_S]
         if self._member.deadline is not None:
             due.append(self._member.deadline - time.monotonic())
         return max(0.0, min(due))
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Poll the script's progress, the timers and the parent process, and send a status if one is due."""
         now = time.monotonic()
         reading = self._bridge.read()
@@ -256,7 +256,7 @@ class ControlThread:
             self._member.fingerprint = told.announcement.fingerprint
             self._member.model = told.announcement.model
             self._member.store = told.announcement.store
-        self._look_at_what_it_follows(reading)
+        self._poll_catch_up(reading)
         if (lost := self._bridge.take_lost()) is not None:
             self._lost(lost)
         if reading.holds is not None and (self._member.opened is None or reading.holds > self._member.opened):
@@ -267,15 +267,15 @@ class ControlThread:
         if self._leave_due is not None and now >= self._leave_due:
             self._leave_due = None
             self._leave()
-        self._look_at_the_end(now, told.goes_with)
+        self._poll_shutdown(now, told.goes_with)
         if os.getppid() != self._parent:
             self._exit(1, "the agent of this worker is gone")
         if (measured := self._clock.measured(told.applied_at)) is not None:
             self._recovery, self._status_due = measured, True
             self._trace(measured)
-        self._tell(now)
+        self._send_status_if_due(now)
 
-    def _look_at_the_end(self, now: float, goes_with: str) -> None:
+    def _poll_shutdown(self, now: float, goes_with: str) -> None:
         """Advance the shutdown after SIGTERM. If no other worker will keep the state, make the script save it first."""
         last_hours = self._last_hours
         last_hours.look(now, led=self._stream is not None and self._stream.leader is not None)
@@ -289,23 +289,23 @@ class ControlThread:
             if is_held_up:
                 self._handle(GoAlone())
 
-    def _look_at_what_it_follows(self, reading: Reading) -> None:
-        """Start and supervise a joiner's catch-up, which lasts from its announcement until its position is in a hello."""
+    def _poll_catch_up(self, reading: Reading) -> None:
+        """Start and supervise a joiner's catch-up, from its announcement until its position is in a hello."""
         view, member, applied = self._view, self._member, reading.position.applied
-        if self._following is None:
+        if self._receiver is None:
             me = self._setting.worker
             if self._announced and member.view is None and view is not None and me not in view.workers:
-                self._following = Following(
+                self._receiver = Following(
                     me,
                     self._setting.token,
-                    self._members_to_follow,
+                    self._view_members,
                     self._bridge,
                     self.wake,
                     self._setting.tls_token,
                 )
-                self._following.start()
+                self._receiver.start()
             return
-        joiner = self._following.follower
+        joiner = self._receiver.follower
         if not self._level and not joiner.needs_feeding(level=reading.level):
             self._level = self._status_due = True
             logger.info("event=ready-to-join worker=%s applied=%s", self._setting.worker, applied)
@@ -328,7 +328,7 @@ class ControlThread:
         forsaken = joiner.is_forsaken(self._view, self._formed, self._peers.probe.reached)
         return forsaken or time.monotonic() - lost_at > FORSAKEN_S
 
-    def _members_to_follow(self) -> Sequence[ViewMember]:
+    def _view_members(self) -> Sequence[ViewMember]:
         view = self._view
         return () if view is None else view.members
 
@@ -381,8 +381,8 @@ class ControlThread:
         self._peers.drop(self._member.drops_below)
         self._group = None
         telemetry.STEPS_TOLD.enter_view(0, 0)
-        if self._following is not None:
-            self._following.stop()
+        if self._receiver is not None:
+            self._receiver.stop()
         return self._bridge.close()
 
     def _open_group(self, plan: Plan) -> None:
@@ -403,7 +403,7 @@ class ControlThread:
         self._hint.set()
 
     def _aim_probe(self, cluster_state: ClusterState) -> None:
-        """Point the probe at every possible member of the next view while this worker waits to join, or else pause it."""
+        """Point the probe at every possible member of the next view while this worker waits to join, or pause it."""
         assert self._peers is not None
         view = cluster_state.view
         if view is None or self._member.view is not None:
@@ -419,7 +419,7 @@ class ControlThread:
     def _greeted(self, view: ViewNumber, peer: WorkerId) -> None:
         self._handle(HelloDelivered(view, peer))
 
-    def _heard(self, hello: Hello) -> None:
+    def _hello_received(self, hello: Hello) -> None:
         self._see(hello.view, HelloReceived(hello))
 
     def _broken(self, view: ViewNumber, peer: WorkerId, silent: bool) -> None:
@@ -477,9 +477,9 @@ class ControlThread:
             except MalformedMessage as error:
                 logger.warning("event=leader-unreadable cause=%r", str(error))
                 continue
-            self._read(cluster_state)
+            self._handle_cluster_state(cluster_state)
 
-    def _read(self, cluster_state: ClusterState) -> None:
+    def _handle_cluster_state(self, cluster_state: ClusterState) -> None:
         """Pass a new cluster state from the leader on to the script's thread and the state machine."""
         me, view = self._setting.worker, cluster_state.view
         self._checkpoints, self._formed = cluster_state.checkpoints, cluster_state.formed or self._formed
@@ -497,8 +497,8 @@ class ControlThread:
             self._handle(event)
         else:
             self._view = view
-            if self._following is not None:
-                self._following.seen(view.workers)
+            if self._receiver is not None:
+                self._receiver.seen(view.workers)
             self._see(view, event)
         self._aim_probe(cluster_state)
         self._hint.set()
@@ -528,7 +528,7 @@ class ControlThread:
 
     # ---------------------------------------------------------------- the status
 
-    def _tell(self, now: float) -> None:
+    def _send_status_if_due(self, now: float) -> None:
         """Send a status to the leader if something important changed, or a progress report or heartbeat is due."""
         reading = self._bridge.read()
         position, told = reading.position, reading.told
@@ -549,7 +549,7 @@ class ControlThread:
     def _status(self, reading: Reading) -> WorkerStatus:
         member, told = self._member, reading.told
         assert self._peers is not None
-        joiner = None if self._following is None else self._following.follower
+        joiner = None if self._receiver is None else self._receiver.follower
         ready, done = told.announcement is not None, told.done is not None
         speed = steps_per_s(told.applied_at)
         status = status_of(

@@ -79,7 +79,7 @@ class Peers:
         self._token = token
         self._tls_token = tls_token
         self._feeds = feeds
-        self._tell = listener
+        self._listener = listener
         accepting = links.listen(to_listen_on(host))
         self.address = joined(host, accepting.getsockname()[1])
         sealed_by = tls_token if leaves_host(self.address) else ""
@@ -112,7 +112,7 @@ class Peers:
         self._epoll.close()
 
     def greet(self, hello: Hello, peers: tuple[WorkerId, ...]) -> None:
-        """Send `hello` to each of `peers` on a new connection, redialling until it answers or :meth:`drop` is called."""
+        """Send `hello` to each of `peers` on a new connection, redialling until it answers or until :meth:`drop`."""
         addresses = {member.worker: member.address for member in hello.view.members}
         frame = framed(codec.encode(Greeting(self._token, hello, memory=self._memory)))
         for peer in peers:
@@ -128,7 +128,7 @@ class Peers:
         ]
 
     def silent(self, view: ViewNumber) -> set[WorkerId]:
-        """Return the members of `view` whose links have gone quiet, whether or not the kernel has timed them out yet."""
+        """Return the members of `view` whose links have gone quiet, even if the kernel has not timed them out yet."""
         return {peer for (number, peer), sock in self._watched.values() if number == view and is_quiet(sock)}
 
     def drop(self, below: ViewNumber) -> None:
@@ -168,7 +168,7 @@ class Peers:
         self._arrived[key] = sock
         self._neighbours[hello.sender] = reach(greeting.memory)
         self._watch(sock, key)
-        self._tell.heard(hello)
+        self._listener.heard(hello)
 
     async def _dial(self, key: Key, address: str, frame: bytes) -> None:
         while True:
@@ -184,7 +184,7 @@ class Peers:
             self._dialled[key] = sock
             self._watch(sock, key)
             failpoints.reach("hello-sent", int(key[0]))
-            self._tell.greeted(*key)
+            self._listener.greeted(*key)
             return
 
     async def _greeted(self, address: str, frame: bytes) -> socket.socket:
@@ -209,7 +209,7 @@ class Peers:
             if watched is not None:
                 (view, peer), sock = watched
                 # The script may have consumed the error already. Then only the kernel's timers reveal a silent peer.
-                self._tell.broken(view, peer, _error(sock) in SILENT or is_quiet(sock))
+                self._listener.broken(view, peer, _error(sock) in SILENT or is_quiet(sock))
 
     def _forget(self, below: ViewNumber | None = None) -> None:
         for fd, (key, _) in list(self._watched.items()):
@@ -232,12 +232,12 @@ class Peers:
         task = asyncio.get_running_loop().create_task(coroutine, name=name)
         tasks.add(task)
         task.add_done_callback(tasks.discard)
-        task.add_done_callback(self._ask_after)
+        task.add_done_callback(self._report_failure)
         return task
 
-    def _ask_after(self, task: asyncio.Task[None]) -> None:
+    def _report_failure(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._tell.failed(error)
+            self._listener.failed(error)
 
 
 def framed(body: bytes) -> bytes:

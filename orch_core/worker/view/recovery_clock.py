@@ -20,7 +20,7 @@ class RecoveryClock:
     _known: ViewNumber = ViewNumber(0)
 
     def broke(self, now: float, last_frame: float | None, applied_at: tuple[float, ...]) -> None:
-        """Record the first evidence of a failure, with the times of the peer's last frame and of the last applied step."""
+        """Record the first evidence of a failure, with the times of the peer's last frame and the last step."""
         if self.evidence_at is None:
             self.evidence_at, self.last_frame_at = now, last_frame
             self.last_step_at = applied_at[-1] if applied_at else None
@@ -43,7 +43,7 @@ class RecoveryClock:
             self.formed_at = now
 
     def measured(self, applied_at: tuple[float, ...]) -> Recovery | None:
-        """Return the recovery and reset the clock once a step has been applied after the failure, or else return None."""
+        """Return the recovery and reset the clock if a step was applied after the failure, or else return None."""
         if self.view is None or self.evidence_at is None or self.seen_at is None:
             return None
         if not applied_at or applied_at[-1] < self.seen_at:

@@ -71,7 +71,7 @@ class Following:
         """Stop receiving. Idempotent, and safe to call from any thread."""
         with self._changed:
             self._stopped = True
-            self._let_go()
+            self._disconnect()
             self._changed.notify_all()
 
     def seen(self, workers: Collection[WorkerId]) -> None:
@@ -81,7 +81,7 @@ class Following:
         """
         with self._changed:
             if self.follower.feeder not in workers:
-                self._let_go()
+                self._disconnect()
 
     # ---------------------------------------------------------------- the thread
 
@@ -94,7 +94,7 @@ class Following:
             feeder = self.follower.ask(list(members), stateful=stateful)
             if feeder is not None:
                 try:
-                    self._follow(members[feeder])
+                    self._receive_from(members[feeder])
                 except (OSError, EOFError, ConfigurationError, MalformedMessage) as error:
                     level = logging.WARNING if isinstance(error, MalformedMessage) else logging.INFO
                     logger.log(level, "event=feed-lost worker=%s from=%s why=%r", self._me, feeder, str(error))
@@ -105,7 +105,7 @@ class Following:
         if not self._stopped:
             self._wake()
 
-    def _follow(self, member: ViewMember) -> None:
+    def _receive_from(self, member: ViewMember) -> None:
         """Receive from `member` until nothing more is needed. Raises OSError, EOFError and MalformedMessage."""
         with dial_and_wait(member.address, CONNECT_S, self._tls_token, spares_host=True) as sock:
             with self._changed:
@@ -120,7 +120,7 @@ class Following:
                 with self._changed:
                     self._sock = None
 
-    def _let_go(self) -> None:
+    def _disconnect(self) -> None:
         if self._sock is not None:
             try:
                 self._sock.shutdown(socket.SHUT_RDWR)

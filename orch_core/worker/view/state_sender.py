@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 
 class Feeds:
-    """The connections to all joiners that catch up from this member; a :class:`orch_core.worker.state.snapshot.Sink`."""
+    """The connections to the joiners that this member serves; a :class:`orch_core.worker.state.snapshot.Sink`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -78,7 +78,7 @@ class Feeds:
         for feed in feeds:
             if item is not None and not feed.push(item):
                 with self._lock:
-                    self._drops.add(feed.follower)
+                    self._drops.add(feed.joiner_id)
 
     def joined(self, members: Collection[WorkerId]) -> None:
         """Reset the count of dropped connections for the workers that have become `members`."""
@@ -101,7 +101,7 @@ class _Feed:
     """
 
     def __init__(self, joiner: WorkerId, sock: socket.socket, had: Step | None, *, outpaced: bool) -> None:
-        self.follower = joiner
+        self.joiner_id = joiner
         self.closed = False
         self._outpaced = outpaced
         self._sender = Sender(0, sock)
@@ -133,7 +133,9 @@ class _Feed:
                 assert results is not None
                 first = _item(results)
             case Need.TOO_MUCH:
-                logger.info("event=follower-refused follower=%s had=%s step=%d", self.follower, self._backlog.had, step)
+                logger.info(
+                    "event=follower-refused follower=%s had=%s step=%d", self.joiner_id, self._backlog.had, step
+                )
                 self.close()
                 return
         with self._changed:
@@ -157,7 +159,7 @@ class _Feed:
         room, self._room = self._room, None
         blob = _Copied.of(packed, room)
         took = 1000 * (time.perf_counter() - began)
-        logger.info("event=captured follower=%s step=%d bytes=%d ms=%.1f", self.follower, step, size, took)
+        logger.info("event=captured follower=%s step=%d bytes=%d ms=%.1f", self.joiner_id, step, size, took)
         return Item(step, blob, size, is_state=True)
 
     def push(self, item: Item) -> bool:
@@ -166,7 +168,7 @@ class _Feed:
             keeps_up = self.closed or self._backlog.add(item)
             self._changed.notify()
         if not keeps_up:
-            logger.warning("event=follower-too-slow follower=%s behind=%d", self.follower, len(self._backlog))
+            logger.warning("event=follower-too-slow follower=%s behind=%d", self.joiner_id, len(self._backlog))
             self.close()
         return keeps_up
 
@@ -194,7 +196,7 @@ class _Feed:
             while (item := self._next()) is not None:
                 self._send(item)
         except (OSError, EOFError) as error:
-            logger.info("event=feed-ended follower=%s why=%r", self.follower, str(error))
+            logger.info("event=feed-ended follower=%s why=%r", self.joiner_id, str(error))
         finally:
             self.close()
             self._sender.sock.close()

@@ -112,7 +112,7 @@ class Ended(Exception):
 
 
 def _stay(code: int, why: str) -> None:
-    raise AssertionError(f"there is nobody to give way to: {why}")
+    raise AssertionError(f"no exit handler is set: {why}")
 
 
 class ControlBridge:
@@ -181,7 +181,7 @@ class ControlBridge:
                 match task := stepper.next(time.monotonic()):
                     case Wait(paused):
                         if paused:
-                            self._say_that_it_is_paused()
+                            self._report_paused()
                         self._wake_if_there_is_news()
                         if not self._wait(patience_s):
                             return None
@@ -192,7 +192,7 @@ class ControlBridge:
                         self._sizes.pop(step, None)
                 return task
 
-    def _say_that_it_is_paused(self) -> None:
+    def _report_paused(self) -> None:
         plan = self._stepper.plan
         assert plan is not None
         doing = f"paused: {len(plan.view.members)} of {plan.min_workers} workers"
@@ -255,9 +255,9 @@ class ControlBridge:
         self.wake()
 
     def give_way(self, why: str) -> NoReturn:
-        """Exit this process because it cannot continue with the other members, so that a new incarnation replaces it."""
+        """Exit this process, which cannot continue with the other members, so that a new incarnation replaces it."""
         self.leave(EVICTED, why)
-        raise AssertionError("the process goes on")
+        raise AssertionError("the process did not exit")
 
     def end_with(self, checkpoint: str) -> NoReturn:
         """Block forever.

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from orch_checkpoint_local.naming import name_first
+from orch_checkpoint_local.exclusive_rename import rename_no_replace
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import flush_folder, free_bytes
@@ -45,7 +45,7 @@ class LocalStore(CheckpointStore):
         target = self._path(key)
         with self._written(target, data) as temporary:
             try:
-                name_first(temporary, target)
+                rename_no_replace(temporary, target)
             except FileExistsError:
                 return False
         return True
@@ -69,14 +69,14 @@ class LocalStore(CheckpointStore):
     def delete(self, key: str) -> None:
         target = self._path(key)
         target.unlink(missing_ok=True)
-        self._leave(target.parent)
+        self._remove_empty(target.parent)
 
     def free(self) -> int | None:
         return free_bytes(next(path for path in (self._root, *self._root.parents) if path.exists()))
 
     def _path(self, key: str) -> Path:
         if not _KEY.fullmatch(key):
-            raise ConfigurationError(f"{key!r} is no key: it consists of letters, digits and ._=@+- between slashes")
+            raise ConfigurationError(f"{key!r} is not a valid key: use letters, digits and ._=@+- between slashes")
         return self._root / key
 
     @contextlib.contextmanager
@@ -86,7 +86,7 @@ class LocalStore(CheckpointStore):
         After the block, the folder is flushed and the temporary name is removed.
         """
         is_new = not target.parent.exists()
-        temporary, file = self._begun(target)
+        temporary, file = self._create_temporary(target)
         try:
             with file:
                 if is_new:
@@ -100,7 +100,7 @@ class LocalStore(CheckpointStore):
         finally:
             temporary.unlink(missing_ok=True)
 
-    def _begun(self, target: Path) -> tuple[Path, BinaryIO]:
+    def _create_temporary(self, target: Path) -> tuple[Path, BinaryIO]:
         """Create and lock a temporary file next to `target`, so that no other writer deletes it as abandoned."""
         for tries_left in reversed(range(TRIES)):
             temporary = target.with_name(f".{target.name}.{secrets.token_hex(8)}.tmp")
@@ -125,7 +125,7 @@ class LocalStore(CheckpointStore):
         for path in missing:
             flush_folder(path.parent)
 
-    def _leave(self, folder: Path) -> None:
+    def _remove_empty(self, folder: Path) -> None:
         """Remove `folder` and its parents below the root, as long as they are empty."""
         for path in (folder, *folder.parents):
             if path == self._root:
@@ -146,8 +146,8 @@ class LocalStore(CheckpointStore):
                 continue
             for file in files:
                 if file.startswith(".") and file.endswith(".tmp"):
-                    _delete_if_left(folder / file)
-            self._leave(folder)
+                    _delete_if_abandoned(folder / file)
+            self._remove_empty(folder)
 
 
 def _unless_gone(error: OSError) -> None:
@@ -156,13 +156,13 @@ def _unless_gone(error: OSError) -> None:
         raise error
 
 
-def _delete_if_left(path: Path) -> None:
+def _delete_if_abandoned(path: Path) -> None:
     with contextlib.suppress(OSError), path.open("r+b") as file:
-        if _is_left(file.fileno()):
+        if _is_abandoned(file.fileno()):
             path.unlink()
 
 
-def _is_left(file: int) -> bool:
+def _is_abandoned(file: int) -> bool:
     """Return whether the writer of an open temporary file is dead. Takes the file's lock if it is free."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

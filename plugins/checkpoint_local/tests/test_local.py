@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from orch_checkpoint_local import naming
+from orch_checkpoint_local import exclusive_rename
 from orch_checkpoint_local.store import UNTOUCHED_S, LocalStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.plugins import Plugins
@@ -52,7 +52,7 @@ class TestPoorFileSystem(TestLocalStore):
 
 @pytest.mark.usefixtures("poor")
 def test_without_exclusive_renames_a_sentence_names_the_folder(tmp_path, monkeypatch):
-    monkeypatch.setattr(naming, "LACKING", naming.LACKING | {errno.EEXIST})
+    monkeypatch.setattr(exclusive_rename, "LACKING", exclusive_rename.LACKING | {errno.EEXIST})
     store = LocalStore(tmp_path)
     store.put("once", b"first")
     with pytest.raises(ConfigurationError, match=f"{tmp_path} has neither hard links nor exclusive renames"):
@@ -99,7 +99,7 @@ def test_a_path_is_a_url(tmp_path):
 
 @pytest.mark.parametrize("key", ["", "/etc/passwd", "../up", "a/../b", "a//b", ".hidden", "a/"])
 def test_a_key_cannot_leave_the_folder(tmp_path, key):
-    with pytest.raises(ConfigurationError, match="no key"):
+    with pytest.raises(ConfigurationError, match="not a valid key"):
         LocalStore(tmp_path).put(key, b"")
 
 

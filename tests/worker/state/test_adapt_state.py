@@ -1,4 +1,4 @@
-"""A checkpoint that a changed script reads: what is set now counts, the rest goes on, what does not fit is named."""
+"""Tests of resuming with a changed script: edited options apply, the rest is restored, and mismatches are named."""
 
 import json
 from collections import defaultdict
@@ -28,7 +28,7 @@ def net():
 
 
 class Job:
-    """A script's objects, from where its loops begin."""
+    """A script's prepared objects, starting as they are when its loops begin."""
 
     def __init__(self, *objects, **kept):
         self.prepared = Prepared()
@@ -51,7 +51,7 @@ class Job:
         return self
 
     def save(self, **facts):
-        """Its checkpoint, as it is read again."""
+        """Write a checkpoint of the objects, and return it as it is read back."""
         blob = capture(self.prepared, Start.of(self.prepared)).blob()
         names = [*self.prepared.names, *(buffer.name for buffer in self.prepared.buffers)]
         tensors = [tensor.clone() for tensor in blob.tensors]
@@ -66,7 +66,7 @@ class Job:
         return Stored("1-step-3", about, snapshot, dict(zip(names, tensors, strict=False)))
 
     def resume(self, stored):
-        """What is told about it."""
+        """Resume from a checkpoint, and return the messages for the user."""
         resumed = fitted(self.prepared, stored)
         told = resumed.remarks(self.prepared)
         install(self.prepared, resumed.state)
@@ -141,7 +141,7 @@ class TestOptions:
         assert after.optimizer.param_groups[0]["lr"] == 0.1
 
     def test_an_option_that_is_new_in_pytorch_has_the_value_of_the_class(self):
-        """So are checkpoints that were written with torch 2.6."""
+        """Checkpoints that were written with torch 2.6 lack such options."""
 
         def job():
             model = net()

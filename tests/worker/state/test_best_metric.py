@@ -1,16 +1,16 @@
-"""By which values checkpoints are compared, and when a value is worth a checkpoint of its own."""
+"""Tests of the values by which checkpoints are compared, and of when a value triggers a checkpoint."""
 
 import math
 
 from orch_core.contracts.metric import Metric
-from orch_core.worker.checkpoint.best_metric import STEPS, Measures
+from orch_core.worker.checkpoint.best_metric import STEPS, LoggedMetrics
 
 ACCURACY = Metric.of("accuracy")
 
 
 def after(steps, metric=ACCURACY, first=0):
-    """What a worker knows that has seen these steps."""
-    measures = Measures(metric)
+    """Return the logged metrics of a worker that has seen the given steps."""
+    measures = LoggedMetrics(metric)
     for number in range(first, first + steps):
         measures.step(number, {"loss": float(number)})
     return measures
@@ -37,7 +37,7 @@ def test_a_value_waits_for_the_next_checkpoint_and_others_are_forgotten_with_the
 
 
 def test_what_the_outer_body_says_in_each_step_goes_along_and_orders_nothing():
-    measures = Measures(ACCURACY)
+    measures = LoggedMetrics(ACCURACY)
     for step in range(5):
         measures.step(step, {})
         measures.say({"accuracy": step / 10})
@@ -67,7 +67,7 @@ def test_passes_count_with_their_mean_over_the_newest_steps_as_far_as_they_are_k
 
 
 def test_since_when_a_value_is_not_finite():
-    measures = Measures()
+    measures = LoggedMetrics()
     for step, loss in enumerate([1.0, math.inf, 1.0, math.nan, math.nan]):
         measures.step(step, {"loss": loss, "accuracy": 0.5})
     taken = measures.take()

@@ -41,7 +41,7 @@ def captured(made):
 
 
 def sent(made):
-    """As it arrives on another worker: JSON, and tensors that share nothing."""
+    """Return a state as it arrives on another worker: as JSON, with tensors that share no memory with the originals."""
     blob = captured(made).blob()
     return Blob(json.loads(json.dumps(blob.header)), [tensor.clone() for tensor in blob.tensors])
 
@@ -269,7 +269,7 @@ class TestPreparedIsWatched:
 
 
 class Diary:
-    """Large, and written to between two steps only."""
+    """A kept object that counts as large and changes only between two steps."""
 
     changes_in_passes = False
 
@@ -302,7 +302,7 @@ def test_what_does_not_change_in_passes_is_read_only_when_a_state_is_captured():
 
 
 class Clock:
-    """Each worker has its own, and a new one begins with that of another."""
+    """A kept object that may differ between workers. A new worker starts with another worker's value."""
 
     may_differ = True
 

@@ -1,4 +1,4 @@
-"""``run.carry`` on one worker: what a shard's pass gets, and from where. tests/integration has deaths and joins."""
+"""Tests of ``run.carry`` on one worker. Deaths and joins are covered in tests/integration."""
 
 import pytest
 import torch
@@ -13,12 +13,12 @@ SAMPLES, BATCH = 12, 4
 
 
 def data(samples=SAMPLES):
-    """Sample n is n."""
+    """Return a data set in which sample n has the value n."""
     return TensorDataset(torch.arange(samples, dtype=torch.float32)[:, None])
 
 
 def train(run, body, *, epochs=1, samples=SAMPLES, outer=lambda: None, head=lambda: None):
-    """`body` gets each pass's numbers, in their order."""
+    """Run a training loop that calls `body` with the sample numbers of each pass, in order."""
     weight = nn.Parameter(torch.ones(1))
     run.prepare(weight, torch.optim.SGD([weight], lr=0.1))
     for _ in run.epochs(epochs):

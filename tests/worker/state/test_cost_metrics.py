@@ -1,4 +1,4 @@
-"""What telemetry is told of a checkpoint that has failed."""
+"""Tests of the telemetry for failed checkpoints."""
 
 import errno
 

@@ -1,4 +1,4 @@
-"""Every dtype that torch has, in a state: sent, compared, stored and exported, or refused before training."""
+"""Tests that every torch dtype can be sent, compared, stored and exported, or is refused before training."""
 
 import json
 
@@ -27,7 +27,7 @@ ALL = {str(found).removeprefix("torch.") for found in vars(torch).values() if is
 
 
 def values(name: str, first: int = 0) -> torch.Tensor:
-    """Of shape (2, 4)."""
+    """Return a test tensor of shape (2, 4)."""
     dtype = DTYPES[name]
     numbers = torch.arange(first, first + 8 * dtype.itemsize, dtype=torch.uint8).view(2, -1)
     return numbers % 2 == 1 if dtype is torch.bool else numbers.view(dtype)
@@ -67,7 +67,7 @@ def test_a_buffer_of_any_dtype_may_change(name: str) -> None:
 
 
 def test_other_programs_can_read_a_file_with_dtypes_that_the_format_lacks() -> None:
-    """And none can take such a tensor for one with the same shape."""
+    """No program can mistake such a tensor for one with the original shape."""
     tensors = {name: values(name) for name in DTYPES}
     found = safetensors.torch.load(b"".join(pieces(tensors)))
     assert found.keys() == tensors.keys()

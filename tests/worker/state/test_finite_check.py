@@ -1,11 +1,11 @@
-"""A NaN is found wherever it is, and what may be infinite is left alone."""
+"""Tests that a NaN in a weight is always found, and that permitted infinities are ignored."""
 
 import math
 
 import pytest
 import torch
 
-from orch_core.worker.checkpoint.finite_check import is_spoilt, weights
+from orch_core.worker.checkpoint.finite_check import is_non_finite, weights
 
 DTYPES = [torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.complex64, torch.float8_e5m2]
 
@@ -14,15 +14,15 @@ DTYPES = [torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.com
 @pytest.mark.parametrize("shape", [(), (7,), (50, 1001)])
 def test_one_bad_value_spoils_a_tensor(dtype, shape):
     tensor = torch.full(shape, 1.5)
-    assert not is_spoilt(tensor.to(dtype))
+    assert not is_non_finite(tensor.to(dtype))
     for bad in (math.nan, math.inf, -math.inf):
         tensor.view(-1)[tensor.numel() // 2] = bad
-        assert is_spoilt(tensor.to(dtype))
-        assert is_spoilt(tensor.to(dtype), may_be_infinite=True) == math.isnan(bad)
+        assert is_non_finite(tensor.to(dtype))
+        assert is_non_finite(tensor.to(dtype), may_be_infinite=True) == math.isnan(bad)
 
 
 def test_what_has_no_values_or_no_fractions_is_fine():
-    assert not any(is_spoilt(tensor) for tensor in (torch.empty(0), torch.tensor([7]), torch.tensor([True])))
+    assert not any(is_non_finite(tensor) for tensor in (torch.empty(0), torch.tensor([7]), torch.tensor([True])))
 
 
 def test_frozen_parameters_may_be_masks_and_so_may_most_buffers():

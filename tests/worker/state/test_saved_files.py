@@ -56,7 +56,7 @@ def test_a_writer_killed_on_the_way_leaves_the_save_to_the_next_and_no_litter(tm
 
 
 def test_agents_that_share_a_file_system_do_not_write_into_each_others_file(tmp_path, monkeypatch):
-    """Each has a job folder, and so a lock, of its own: one saves while the other is about to put its file in place."""
+    """Each agent has its own job folder and lock. One saves while the other is about to rename its file."""
     savers = []
     for host in "ab":
         (tmp_path / host).mkdir()

@@ -1,4 +1,4 @@
-"""What was exported is loaded back as other programs do it: the same outputs, and the same next step."""
+"""Tests that exports, loaded as other programs load them, give the same outputs and the same next step."""
 
 import json
 from pathlib import Path
@@ -33,7 +33,7 @@ X = torch.arange(12).view(4, 3)
 
 
 class Net(nn.Module):
-    """With a shared tensor, one without dimensions, half the precision, and buffers of which one is not stored."""
+    """A model with a shared tensor, a scalar, half precision, and buffers of which one is not persistent."""
 
     def __init__(self):
         super().__init__()
@@ -71,7 +71,7 @@ def fresh(seed=1, make=torch.optim.AdamW):
 
 @pytest.fixture(params=[torch.optim.AdamW, torch.optim.SGD], ids=["adamw", "sgd"])
 def job(request):
-    """A model that has trained, its optimizer, and a checkpoint of both that two members have written."""
+    """Provide a trained model, its optimizer, and a checkpoint of both that two members wrote."""
     model, optimizer = fresh(make=request.param)
     train(model, optimizer, 3)
     return model, optimizer, stored(model, optimizer)
@@ -100,7 +100,7 @@ def stored(*objects):
 
 
 def assert_goes_on(model, optimizer, other, its_optimizer):
-    """The same outputs, and the same weights after the next step."""
+    """Assert that the outputs are the same, and that the weights are the same after the next step."""
     assert model.eval()(X).equal(other.eval()(X))
     train(model.train(), optimizer)
     train(other.train(), its_optimizer)
@@ -182,7 +182,7 @@ def test_an_export_of_a_wrapped_model_is_for_the_plain_one(tmp_path, wrap):
 
 
 def test_so_is_one_of_a_checkpoint_that_commit_aa0622f_has_written():
-    """There the names of a compiled model's tensors begin with `_orig_mod`."""
+    """In that checkpoint, the names of a compiled model's tensors begin with `_orig_mod`."""
     store = LocalStore(Path(__file__).parents[2] / "stored" / "aa0622f" / "compiled")
     [name] = manifests.found(store)
     manifest = manifests.read(store, name)
@@ -229,7 +229,7 @@ def test_pieces_of_any_size_make_the_same_file(job, tmp_path, monkeypatch):
 
 
 def with_buffers(names):
-    """A model, and a checkpoint of it, with buffers of these dtypes: 32 bytes each."""
+    """Build a model with one 32-byte buffer per given dtype, and a checkpoint of it."""
     model = nn.Linear(2, 2)
     for name in names:
         model.register_buffer(f"of_{name}", torch.arange(32, dtype=torch.uint8).view(DTYPES[name]))

@@ -1,4 +1,4 @@
-"""Members that write one state to a store, without a job around them."""
+"""Tests of members that write checkpoints to a store, without a running job."""
 
 import errno
 import json
@@ -49,7 +49,7 @@ def snapshot(step):
 
 
 class Member:
-    """A worker's checkpoints, and what they tell the leader."""
+    """A worker's `Checkpoints`, with a record of what it reports to the leader."""
 
     def __init__(self, place, workers, store, **options):
         self.saved, self.unsaved, self.warnings, self.news = [], [], (), News(0, workers)
@@ -74,14 +74,14 @@ class Member:
         self.news = News(order or self.news.order, self.news.living if living is None else living)
 
     def save(self, step, order, number=1):
-        """The order of a barrier in view `number`, and the next batch."""
+        """Accept save request `order` in a barrier of view `number`, and begin the next batch."""
         self.checkpoints.decide(order, ViewNumber(number), step)
         self.checkpoints.begin(Step(step), lambda: snapshot(step), None)
 
 
 @pytest.fixture
 def job():
-    """Members of view 1 that write to one store."""
+    """Yield a factory for members of view 1 that write to one store."""
     members = []
 
     def make(count=2, store=None, **options):
@@ -110,7 +110,7 @@ def save(members, step, order):
 
 
 def test_members_find_a_shared_store_that_cannot_tell_who_is_first(monkeypatch):
-    """They come at the same time, or later; another store has another number."""
+    """Members of one store get the same id, whether they open it together or later. Another store has another id."""
 
     class Plain(MemoryStore):
         def put_if_absent(self, key, data):
@@ -303,7 +303,7 @@ def test_the_newest_ones_are_kept_and_those_of_other_jobs_too(job):
 
 
 def test_a_job_that_has_gone_back_keeps_what_it_writes_from_then_on(job):
-    """The newest ones could not be read, say."""
+    """A job goes back when, for example, its newest checkpoints are unreadable."""
     [member], store = job(1, keep=1)
     member.enter(3, WORKERS[:1])
     for step in (40, 50):
@@ -341,7 +341,7 @@ def test_a_job_that_resumes_another_one_tidies_up_for_both(job):
 
 
 def test_what_a_run_writes_after_another_one_has_taken_over_stays_until_that_has_come_further(job):
-    """It was cut off from the network, say, and the platform has started the job anew elsewhere."""
+    """For example, the first run is partitioned from the network, and the platform restarts the job elsewhere."""
     [member], store = job(1, keep=1)
     taken, later = (manifests.name_of(0.5, step, 1) for step in (3, 5))
     for name in (taken, later):
@@ -418,7 +418,7 @@ def test_the_next_older_one_is_read_if_the_newest_is_damaged_and_another_model_i
 
 
 def test_one_of_which_the_leader_has_not_heard_is_read_if_the_others_are_gone(job):
-    """All die before the news has arrived, or after they have trained without a leader for long."""
+    """All members die before their report reaches the leader, or after training without a leader for a long time."""
     [member], store = job(1, keep=1)
     member.save(11, 1)
     wait_until(lambda: member.saved)
@@ -449,7 +449,7 @@ def test_a_slow_store_gets_fewer_checkpoints_and_a_broken_one_none(job):
 
 def test_a_store_that_hangs_at_the_end_holds_nobody_up_and_a_slow_one_gets_its_time(job, monkeypatch):
     class Pausing(MemoryStore):
-        """Answers after `pause_s`, or when `go_on` is set."""
+        """A store that accepts each piece after `pause_s`, or as soon as `go_on` is set."""
 
         pause_s, go_on = 0.0, threading.Event()
 
@@ -506,7 +506,7 @@ def test_a_checkpoint_for_which_there_is_no_room_is_not_begun(job):
 
 
 class Disk(MemoryStore):
-    """Has room for so many bytes beside the reserve. `tells`: how much is free."""
+    """A store with limited room beyond the reserve. `tells` determines whether it reports its free space."""
 
     def __init__(self, size, *, tells=True):
         super().__init__()
@@ -575,7 +575,7 @@ def test_a_disk_that_hangs_does_not_hold_up_the_script(job):
 
 
 class Gated(MemoryStore):
-    """Takes nothing before it may, and has no room for what is in `full`."""
+    """A store that blocks writes until `may` is set, and has no room for keys that contain `full`."""
 
     def __init__(self, full="nothing"):
         super().__init__()
@@ -616,7 +616,7 @@ def test_an_older_checkpoint_that_becomes_whole_meanwhile_is_not_the_last_state(
 
 
 def test_a_store_that_puts_a_large_object_together_in_silence_gets_its_time(job, monkeypatch):
-    """It has taken everything, and says nothing for longer than a store that hangs may."""
+    """The store has accepted all data, and then stays silent for longer than the timeout for a hung store."""
 
     class Joins(MemoryStore):
         def put(self, key, data):

@@ -1,4 +1,4 @@
-"""Keepers beside a real leader: views open, links break, members leave. The scripts are as small as can be."""
+"""Tests of control threads with a real leader and minimal scripts: views open, links break, members leave."""
 
 import asyncio
 import contextlib
@@ -124,7 +124,7 @@ def test_a_member_that_falls_away_is_out_of_a_later_view_and_the_others_go_on():
 
 
 def test_who_is_silent_is_named_when_another_link_ends_the_view():
-    """It closes all links, and with them what they would have told a second later."""
+    """Ending the view closes all links, including those that would have timed out a second later."""
 
     async def scenario():
         async with job("w0.1", "w1.1", "w2.1") as (_, members):

@@ -1,4 +1,4 @@
-"""Links between two keepers of one loop, on loopback."""
+"""Tests of links between two workers that share one event loop, on loopback."""
 
 import asyncio
 
@@ -46,7 +46,7 @@ def test_an_error_of_our_own_behind_a_hello_is_told():
 
 @pytest.mark.parametrize("nonsense", ["nowhere", "no-such-host.invalid:1", f"{'x' * 64}.invalid:1"])
 def test_an_address_that_is_none_is_a_peer_that_does_not_answer(nonsense):
-    """What another worker says of itself must not end this one."""
+    """An invalid address from another worker must not crash this worker."""
 
     async def scenario():
         failed = asyncio.get_running_loop().create_future()

@@ -1,4 +1,4 @@
-"""Probes between two keepers of one loop, on loopback."""
+"""Tests of probes between two workers that share one event loop, on loopback."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A joiner and the members that it asks, each one a socket that says what this test lets it say."""
+"""Tests of a joiner against fake members, each a socket that the test controls."""
 
 import socket
 import time
@@ -19,13 +19,13 @@ from orch_core.worker.view import thread_bridge as module
 from orch_core.worker.view.peers import _LENGTH, Greeting
 from orch_core.worker.view.state_receiver import Following
 from orch_core.worker.view.thread_bridge import ControlBridge
-from tests.worker.view.test_feeds import snapshot
+from tests.worker.view.test_state_sender import snapshot
 
 HANG_S = 20.0
 
 
 class Member:
-    """Hears who asks it, and sends."""
+    """A fake member that accepts joiners' requests and sends what the test specifies."""
 
     def __init__(self, name):
         self.worker = WorkerId(name)
@@ -38,7 +38,7 @@ class Member:
         return ViewMember(self.worker, f"127.0.0.1:{self._listener.getsockname()[1]}")
 
     def asked(self):
-        """What the next one that dials has already."""
+        """Accept the next joiner, and return the last step that it already has."""
         self._sock, _ = self._listener.accept()
         self._sock.settimeout(HANG_S)
         self._files += [self._sock, file := self._sock.makefile("rb")]
@@ -51,7 +51,7 @@ class Member:
         self._send(Kind.FOLLOWED_STATE, step, sent.pack())
 
     def send_results(self, step, *, behind=0, but=0):
-        """All but their last bytes, which are returned."""
+        """Send a step's results except for their last bytes, and return those."""
         results = Results(Step(step), 4, (BarrierPart(0, (0, 1, 2, 3)),), 1, (), {(0, 0): torch.ones(3)})
         return self._send(Kind.FOLLOWED_RESULTS, step, results.encode(), behind=behind, but=but)
 
@@ -104,14 +104,14 @@ def until(truth):
 
 
 def install(bridge, step):
-    """The script takes the state that has arrived."""
+    """Install the state that has arrived, as the script would."""
     assert isinstance(bridge.next(), TakeBeside)
     with bridge as stepper:
         stepper.go_on_from(Step(step), stateful=False, over="")
 
 
 def apply(bridge, step):
-    """... and the results of a step."""
+    """Apply the results of a step that have arrived, as the script would."""
     task = bridge.next()
     assert isinstance(task, Open)
     assert task.step == step
@@ -178,7 +178,7 @@ def test_with_a_state_and_nobody_left_to_ask_it_is_lost(members, follow):
 
 
 def test_who_stops_while_it_dials_leaves_no_connection(members):
-    """Whoever is taken in meanwhile follows nobody."""
+    """A joiner that is admitted while it dials no longer needs to catch up."""
     started = []
 
     def stops_in_between():
@@ -193,7 +193,7 @@ def test_who_stops_while_it_dials_leaves_no_connection(members):
 
 
 def test_it_is_not_level_while_more_arrives(members, follow):
-    """All members would wait for the rest of it."""
+    """If the joiner were admitted now, all members would wait for the rest of the transfer."""
     bridge = follow(members[:1])._bridge
     members[0].asked()
     members[0].send_state(5)

@@ -1,4 +1,4 @@
-"""A member's end of following: real sockets, and a script that is this test."""
+"""Tests of a member's side of catching up, with real sockets and the test in the role of the script."""
 
 import socket
 import threading
@@ -58,7 +58,7 @@ def feeds():
 
 @pytest.fixture
 def dial(feeds):
-    """One that follows."""
+    """Yield a function that connects to the member as a joiner."""
     dialled = []
 
     def make(worker=FOLLOWER, had=None):
@@ -74,7 +74,7 @@ def dial(feeds):
 
 
 def hears(sock):
-    """The next message, without its tensors."""
+    """Receive the next message, without its tensors."""
     header = Header.unpack(sock.recv(HEADER_BYTES, socket.MSG_WAITALL))
     sock.recv(header.length, socket.MSG_WAITALL)
     return header
@@ -141,7 +141,7 @@ def test_a_follower_that_dials_again_ends_its_earlier_connection(feeds, dial):
 
 
 class TestWhoCannotKeepUp:
-    """Whatever waits behind the state is too much."""
+    """Tests in which any result that is queued behind the state exceeds the backlog limit."""
 
     @pytest.fixture(autouse=True)
     def kept(self, monkeypatch):
@@ -149,7 +149,7 @@ class TestWhoCannotKeepUp:
         monkeypatch.setattr(catch_up, "KEPT_LEAST", 0)
 
     def drop(self, feeds, dial, worker):
-        """It reads nothing until it is too late."""
+        """Let a joiner read nothing until it is dropped."""
         sock = dial(worker)
         begin(feeds, 5)
         feeds.push(results(5))

@@ -15,7 +15,7 @@ LACKING = {errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EIN
 AT_FDCWD, RENAME_NOREPLACE = -100, 1
 
 
-def name_first(temporary: Path, target: Path) -> None:
+def rename_no_replace(temporary: Path, target: Path) -> None:
     """Atomically give the file `temporary` the name `target`, unless `target` exists. `temporary` may remain.
 
     Raises:
@@ -28,10 +28,10 @@ def name_first(temporary: Path, target: Path) -> None:
     except OSError as error:
         if error.errno not in LACKING:
             raise
-        _rename_first(temporary, target)
+        _renameat2(temporary, target)
 
 
-def _rename_first(temporary: Path, target: Path) -> None:
+def _renameat2(temporary: Path, target: Path) -> None:
     """Rename a file with `RENAME_NOREPLACE`: see https://man7.org/linux/man-pages/man2/rename.2.html."""
     rename = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)  # C libraries other than glibc lack it
     if rename is not None:
