@@ -1,8 +1,8 @@
-"""Adds up gradients over all members of a view. Public here: the gradient sync contract for :class:`torch.Tensor`.
+"""The data plane, which sums gradients over all members of a view.
 
-What a strategy's author imports::
+This module exports the gradient sync contract, specialized for :class:`torch.Tensor`, for authors of sync plugins::
 
-    from orch_core.dataplane import Bucket, Comm, GradientSync
+    from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 
     class AllReduce(GradientSync):
         async def reduce(self, bucket: Bucket, comm: Comm) -> Tensor:

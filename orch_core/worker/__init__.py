@@ -1,1 +1,1 @@
-"""What a script imports, and the process that runs it."""
+"""The worker process, and the training API that its script calls."""

@@ -1,9 +1,10 @@
-"""The accelerator that this worker uses, whatever its kind: CUDA, ROCm, XPU, or a backend that is a package of its own.
+"""Access to this worker's accelerator, whether it is CUDA, ROCm, XPU or an out-of-tree backend.
 
-PyTorch has a module for each kind (``torch.cuda``, ``torch.xpu``), with the same functions in them.
+PyTorch has a module for each kind (``torch.cuda``, ``torch.xpu``), with the same functions in each.
 
-Each worker of a host sees one GPU only, so that ``.cuda()`` and libraries that take the first one are right, too. The
-agent numbers the workers of its host for that (`SLOT`): a new one gets the number of one that has gone.
+Each worker sees only one of its host's GPUs, so that ``.cuda()`` and libraries that take the first GPU use the right
+one. For this the agent gives each worker a local index (the variable `SLOT`). A new worker reuses the index of one that
+has exited.
 """
 
 import inspect
@@ -16,19 +17,19 @@ from torch import Tensor
 
 SLOT = "ORCH_SLOT"
 
-#: From 2.7 on `torch.accelerator` says which one it is. In 2.6 the question raises an exception where there is none.
+#: Whether `torch.accelerator` can report the kind. Before PyTorch 2.7 it raises if there is no accelerator.
 _TELLS = hasattr(torch, "accelerator") and bool(inspect.signature(torch.accelerator.current_accelerator).parameters)
 
-#: What a GPU says when the script is wrong, not the device: another worker would meet the same.
+#: GPU errors that the script causes, not the device: any other worker would get them too.
 _OF_THE_SCRIPT = re.compile(r"device-side assert|invalid (argument|configuration|device ordinal)|no kernel image")
 _FAILED = re.compile(r"(CUDA|HIP|XPU) error: ")
 
 
 def show_one(environment: MutableMapping[str, str]) -> None:
-    """Before anything asks the driver for its GPUs: hide all but this worker's."""
+    """Hide all GPUs except this worker's. Call this before anything initializes the driver."""
     if SLOT not in environment or not (torch.version.cuda or torch.version.hip):
         return
-    of_hip = torch.version.hip is not None and "HIP_VISIBLE_DEVICES" in environment  # ROCm knows both
+    of_hip = torch.version.hip is not None and "HIP_VISIBLE_DEVICES" in environment  # ROCm accepts both
     name = "HIP_VISIBLE_DEVICES" if of_hip else "CUDA_VISIBLE_DEVICES"
     if (count := torch.cuda.device_count()) > 1:  # this does not start the driver
         visible = environment[name].split(",") if environment.get(name) else [str(index) for index in range(count)]
@@ -36,7 +37,7 @@ def show_one(environment: MutableMapping[str, str]) -> None:
 
 
 def own(slot: int) -> torch.device:
-    """The device of the worker with this number on its host; the CPU where there is no accelerator."""
+    """Select and return the device of the worker with local index `slot`, or the CPU if there is no accelerator."""
     kind = _kind()
     if kind is None or not (module := getattr(torch, kind)).is_available():
         return torch.device("cpu")
@@ -47,7 +48,7 @@ def own(slot: int) -> torch.device:
 
 
 def present() -> torch.device:
-    """The device on which a tensor lands that the script moves to its accelerator, without saying which one."""
+    """Return the default accelerator device, without an index, or the CPU if there is no accelerator."""
     kind = _kind()
     return torch.device("cpu" if kind is None or not getattr(torch, kind).is_available() else kind)
 
@@ -56,7 +57,10 @@ def present() -> torch.device:
 
 
 def seed(value: int, *, early: bool = False) -> None:
-    """Its generators. `early`: also if it is not in use yet; then they are seeded when it is."""
+    """Seed the accelerator's generators if the accelerator is in use.
+
+    With `early`, an accelerator that is not in use yet gets the seed when it is initialized.
+    """
     if (module := _module(early=early)) is not None:
         module.manual_seed_all(value)
 
@@ -76,28 +80,31 @@ def set_generator_state(state: Tensor | None) -> None:
 
 
 class Streams:
-    """A script may run its backward in a stream of its own. Whoever reads the gradients in another one has to let that
-    wait, or it reads what is not there yet."""
+    """A record of the device streams in which the script has run its backward passes.
+
+    A script may run backward in a stream of its own. A stream that reads the gradients must wait for that stream, or it
+    may read them before they are written.
+    """
 
     def __init__(self, devices: Iterable[torch.device]) -> None:
-        """`devices`: of the parameters."""
+        """Track streams on `devices`, the devices of the model's parameters."""
         self._devices = [device for device in devices if device.type != "cpu"]
         self._follows = False
         self._used: list[tuple[torch.device, Any]] = []
 
     def follow(self) -> None:
-        """In a backward: remember its streams when it ends."""
+        """Record the caller's streams when the running backward pass ends. Call this from an autograd hook."""
         if self._devices and not self._follows:
             self._follows = True
             torch.autograd.Variable._execution_engine.queue_callback(self._remember)
 
     def _remember(self) -> None:
-        """Autograd calls this in the streams in which the script has called backward()."""
+        """Record the current streams. Autograd calls this in the streams in which the script called backward()."""
         self._follows = False
         self._used += [(device, getattr(torch, device.type).current_stream(device)) for device in self._devices]
 
     def join(self) -> None:
-        """What is queued from now on comes after the backwards."""
+        """Make the current streams wait for the recorded backward passes."""
         used, self._used, self._follows = self._used, [], False
         for device, stream in used:
             if (present := getattr(torch, device.type).current_stream(device)) != stream:
@@ -108,8 +115,10 @@ class Streams:
 
 
 def has_failed(error: BaseException) -> bool:
-    """Whether an exception says that the device is broken, or that this process can no longer use it. It is no fault of
-    the script then: the process has to end, and another one may go on."""
+    """Return whether an exception means that the device is broken or no longer usable by this process.
+
+    Such an error is not the script's fault: this process must exit, and a replacement can continue.
+    """
     kind, text = getattr(torch, "AcceleratorError", None), str(error)
     if _OF_THE_SCRIPT.search(text) or isinstance(error, torch.cuda.OutOfMemoryError):
         return False
@@ -119,8 +128,11 @@ def has_failed(error: BaseException) -> bool:
 
 
 def is_exact(parameters: Iterable[Tensor]) -> bool:
-    """Whether passes over these give the same bits on every worker. With warnings only, fused attention does not; and
-    with a benchmark each process may choose other convolutions."""
+    """Return whether passes over these parameters give bit-identical results on every worker.
+
+    On an accelerator this needs deterministic algorithms. With `warn_only`, fused attention stays nondeterministic, and
+    with cuDNN's benchmark mode each process may choose different convolutions.
+    """
     if all(parameter.is_cpu for parameter in parameters):
         return True
     warns_only = torch.is_deterministic_algorithms_warn_only_enabled()
@@ -128,7 +140,7 @@ def is_exact(parameters: Iterable[Tensor]) -> bool:
 
 
 def kernels(device: torch.device) -> list[str]:
-    """What the bits of its kernels depend on."""
+    """Return the device, library and precision settings that determine the exact results of the device's kernels."""
     if device.type != "cuda":
         return [] if device.type == "cpu" else [device.type]
     platform = f"cuda {torch.version.cuda}" if torch.version.hip is None else f"hip {torch.version.hip}"
@@ -136,15 +148,15 @@ def kernels(device: torch.device) -> list[str]:
 
 
 def _precision() -> str:
-    """Of float32 in matrix products and convolutions."""
+    """Describe the precision that float32 matrix products and convolutions use."""
     try:
         return f"float32 {torch.get_float32_matmul_precision()} {'tf32' if torch.backends.cudnn.allow_tf32 else 'ieee'}"
-    except RuntimeError:  # the script has used PyTorch's newer settings, and these cannot be read any more
+    except RuntimeError:  # the old settings cannot be read once the script has used PyTorch's newer ones
         return "float32 as set"
 
 
 def _kind() -> str | None:
-    """For what PyTorch was built, also if there is none in this machine."""
+    """Return the accelerator type that PyTorch was built for, even if this machine has no such device."""
     if not _TELLS:
         return "cuda" if torch.version.cuda or torch.version.hip else None
     found = torch.accelerator.current_accelerator()
@@ -152,7 +164,7 @@ def _kind() -> str | None:
 
 
 def _module(*, early: bool = False) -> Any:
-    """The accelerator's, if it is in use. `early`: or may be."""
+    """Return the accelerator's module, such as ``torch.cuda``, if it is initialized or `early` is set, else None."""
     kind = _kind()
     module = None if kind is None else getattr(torch, kind)
     return module if module is not None and (early or module.is_initialized()) else None

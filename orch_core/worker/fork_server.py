@@ -1,31 +1,32 @@
-"""A process that has imported what every worker imports, and from which workers are forked.
+"""The fork server: a process that has done the imports that every worker needs, and from which workers are forked.
 
-Importing torch takes seconds, so a forked worker starts much sooner than a program. `orch_core.agent.spawn.fork_client` keeps one
-nursery for each host; `benchmarks/join.py` measures what it saves. With ORCH_COLD_START=1 there is none.
+Importing torch takes seconds, so a forked worker starts much sooner than a new interpreter.
+`orch_core.agent.spawn.fork_client` keeps one fork server per host, and `benchmarks/join.py` measures the gain.
+ORCH_COLD_START=1 disables it.
 
-``python -P -m orch_core.worker.fork_server_start [--bare] AGENT CONTROL SCRIPT [ARGS...]``, where AGENT is the agent's pid
-and CONTROL the number of a socket that is inherited from it. It sends ``ready`` there once. From then on each message
-from the agent brings four descriptors: an *order* (a memory file with arguments and environment), the worker's output,
-its working directory, and a *cradle*, a socket that is used for this one start only:
+The command is ``python -P -m orch_core.worker.fork_server_start [--bare] AGENT CONTROL SCRIPT [ARGS...]``, where AGENT
+is the agent's pid and CONTROL is the descriptor of a socket inherited from the agent. The server sends ``ready`` on
+that socket once. After that, each message from the agent requests one worker and carries four descriptors: a file with
+the request, the worker's output, its working directory, and a *handshake* socket that is used for this start only:
 
-* ``pid N`` from here, as soon as the process exists, or ``no WHY``;
-* ``ready N`` from the new process, when it is ready to run the script;
-* ``go`` from the agent. Without it nothing runs: if the agent has given up, the cradle is closed and the process ends.
+* The server sends ``pid N`` as soon as the process exists, or ``no WHY``.
+* The new process sends ``ready N`` when it is ready to run the script.
+* The agent sends ``go``. If the agent has given up, it closes the socket instead, and the new process exits.
 
-So the agent alone decides whether a start counts, and this process may be killed or stopped at any moment without two
-processes running as one worker.
+So the agent alone decides whether a start counts, and the server can be killed or stopped at any moment without two
+processes running as the same worker.
 
-A fork must hardly differ from a program that was just started, so nothing here may start a thread, open a device or
-keep a descriptor. In addition to orch and torch, this process makes the imports with which the script *begins*: up to
-the first line that is no import, and only of the standard library and installed packages. The script would import these
-anyway before it can do anything. If that starts a thread or opens a device, this process starts again without them.
+A fork must be nearly indistinguishable from a new interpreter, so nothing here may start a thread, open a device or
+keep a descriptor. Besides orch and torch, the server runs the script's *leading* imports: up to the first line that is
+not an import, and only those of the standard library and installed packages. The script would run them anyway before
+anything else. If they start a thread or open a device, the server restarts without them (``--bare``).
 
-**The agent is the parent.** A worker is cloned with CLONE_PARENT: it is the agent's child from its first instruction
-on, so the agent reaps it, and it survives the death of the nursery. ``os.fork`` cannot do that, and the alternative, a
-double fork under a subreaper, would make the agent adopt every orphan of its workers just when one was killed. The C
-library's state is set up as by its own fork: the kernel writes the thread's id, and the list of robust locks is
-registered again. The library's handlers around a fork are not called; those of the libraries that are loaded here deal
-with threads and devices, and there are none.
+**The agent is the parent.** A worker is cloned with CLONE_PARENT: it is the agent's child from its first instruction,
+so the agent reaps it, and it survives the death of the fork server. ``os.fork`` cannot do that. The alternative, a
+double fork under a subreaper, would make the agent adopt every orphan of a worker that has just been killed. The C
+library's state is set up as its own fork would: the kernel writes the thread id, and the robust futex list is
+registered again. The C library's fork handlers are not called; those of the libraries loaded here deal with threads and
+devices, and there are none.
 """
 
 import ast
@@ -64,12 +65,13 @@ from orch_core.network.hosts import leaves_host
 from orch_core.network.tls import prepare
 
 BARE = "--bare"
-PLACE_HOLDER = b"ORCH_WORKER=nursery"  # ... and some more characters, so that any worker's id fits
-UNFIT = 3  # exit code: workers cannot be forked here, and trying again does not help
+PLACE_HOLDER = b"ORCH_WORKER=nursery"  # followed by padding, so that any worker's id fits
+UNFIT = 3  # exit code: workers cannot be forked here, and retrying does not help
 
 _PR_SET_PDEATHSIG, _PR_GET_TID_ADDRESS = 1, 40
 _CLONE_PARENT, _CLONE_CHILD_CLEARTID, _CLONE_CHILD_SETTID = 0x00008000, 0x00200000, 0x01000000
-#: clone, get_robust_list, set_robust_list; whether clone takes the thread's area before the address of the id
+#: System call numbers of clone, get_robust_list and set_robust_list, and whether clone takes its TLS argument before
+#: the address of the thread id.
 _CALLS = {"x86_64": (56, 274, 273, False), "aarch64": (220, 100, 99, True)}
 _DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dri")
 
@@ -79,19 +81,19 @@ _libc.syscall.restype = ctypes.c_long
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """What one worker is to be."""
+    """The agent's request for one worker: its command line and environment."""
 
-    program: tuple[str, ...]  # as it would be executed
+    program: tuple[str, ...]  # the command line that would start the worker without a fork server
     environment: Mapping[str, str]
 
     @property
     def arguments(self) -> list[str]:
-        """The script's path and its arguments, or -m, the module and its arguments."""
+        """The script's path and its arguments, or -m followed by the module and its arguments."""
         return list(self.program[self.program.index(worker_main.__name__) + 1 :])
 
 
 def main(argv: Sequence[str]) -> Order:
-    """Returns in each worker; the nursery itself ends in here."""
+    """Run the fork server. Returns only in a forked worker, with that worker's request."""
     bare = argv[0] == BARE
     agent, number, *target = argv[bare:]
     control = socket.socket(fileno=int(number))
@@ -109,14 +111,14 @@ def main(argv: Sequence[str]) -> Order:
         control.send(f"unfit: {why}".encode())
         os._exit(UNFIT)
     gc.collect()
-    gc.freeze()  # these objects stay for ever: a garbage collection would write to their pages, and so copy them
+    gc.freeze()  # these objects live forever: collecting would write to their pages, and so copy them
     gc.enable()
     control.send(b"ready")
     return serve(control, int(agent))
 
 
 def serve(control: socket.socket, agent: int) -> Order:
-    """One order after the other, until the agent is gone. Returns in the worker."""
+    """Fork a worker for each request until the agent is gone, then exit. Returns only in a forked worker."""
     while True:
         data, fds, _, _ = socket.recv_fds(control, 16, 4, socket.MSG_CMSG_CLOEXEC)
         if not data:
@@ -133,7 +135,7 @@ def serve(control: socket.socket, agent: int) -> Order:
 
 
 def load() -> None:
-    """What a worker needs before and in its first step, whatever its script."""
+    """Import and initialize what every worker needs up to its first step, whatever its script."""
     import_optimizers()
     try:
         job = codec.decode(JobFile, Path(os.environ["ORCH_JOB_FOLDER"], "job.json").read_bytes())
@@ -146,23 +148,23 @@ def load() -> None:
 
 
 def import_optimizers() -> None:
-    """The first optimizer of a process imports half of torch."""
+    """Create a throwaway optimizer, because the first optimizer of a process imports much of torch."""
     torch.optim.SGD([torch.zeros(1, requires_grad=True)])
 
 
 def load_beginning(path: str, folder: str) -> None:
-    """Make the script's first imports. If one fails, it fails again in the script, which then reports it."""
+    """Run the script's leading imports. An import that fails here fails again in the script, which reports it."""
     try:
         with io.open_code(path) as file:
             source = file.read()
         for statement in beginning(ast.parse(source), folder):
             exec(compile(ast.Module([statement], []), path, "exec", dont_inherit=True), {})
-    except BaseException as error:  # noqa: BLE001 - code of others, which may even try to end the process
+    except BaseException as error:  # noqa: BLE001 - third-party code, which may even call sys.exit()
         print(f"orch: stopped at {type(error).__name__}: {error}", file=sys.stderr)
 
 
 def beginning(module: ast.Module, folder: str) -> Iterator[ast.stmt]:
-    """The imports that a script in `folder` starts with, up to the first of a file of its user."""
+    """Yield the leading import statements of a script in `folder`, up to the first import of the user's own code."""
     for statement in module.body:
         match statement:
             case ast.Expr(ast.Constant(str())) | ast.ImportFrom(module="__future__"):
@@ -179,7 +181,10 @@ def beginning(module: ast.Module, folder: str) -> Iterator[ast.stmt]:
 
 
 def _is_installed(root: str, folder: str) -> bool:
-    """It is neither a file next to the script nor an editable install: code under development may do anything."""
+    """Return whether `root` is a standard or installed module, not a file beside the script or an editable install.
+
+    Code under development is not preloaded, because its import may do anything.
+    """
     if importlib.machinery.PathFinder.find_spec(root, [folder]) is not None:
         return False
     if root in sys.modules or root in sys.stdlib_module_names:
@@ -198,7 +203,7 @@ def _is_installed(root: str, folder: str) -> bool:
 
 @contextlib.contextmanager
 def _finding_modules_beside(found: tuple[str, str] | None) -> Iterator[None]:
-    """Modules are looked for as they will be when the script runs."""
+    """Put the script's folder first on `sys.path` temporarily, as it will be when the script runs."""
     before = list(sys.path)
     if found is not None:
         sys.path.insert(0, found[1])
@@ -209,7 +214,7 @@ def _finding_modules_beside(found: tuple[str, str] | None) -> Iterator[None]:
 
 
 def _script_of(target: Sequence[str]) -> tuple[str, str] | None:
-    """Its file, and the folder in which it finds its own modules first."""
+    """Return the script's file and the folder that comes first on its `sys.path`, or None if they are unknown."""
     if target[:1] != ["-m"]:
         full = os.path.abspath(target[0])
         return full, os.path.dirname(os.path.realpath(full))
@@ -221,7 +226,7 @@ def _script_of(target: Sequence[str]) -> tuple[str, str] | None:
 
 
 def unfit() -> str:
-    """Why a fork of this process would not be a worker; empty if it would."""
+    """Return the reason why workers cannot safely be forked from this process, or an empty string if they can."""
     if platform.machine() not in _CALLS:
         return f"it is not known how to clone on {platform.machine()}"
     if (threads := len(os.listdir("/proc/self/task"))) != 1:
@@ -236,7 +241,7 @@ def unfit() -> str:
 
 
 def _bear(control: socket.socket, agent: int, fds: Sequence[int]) -> Order | None:
-    """The order in the new process, None in this one."""
+    """Fork one worker. Return its request in the new process, and None in the fork server."""
     cradle = socket.socket(fileno=os.dup(fds[3]))
     if _given_up(cradle):
         cradle.close()
@@ -254,12 +259,12 @@ def _bear(control: socket.socket, agent: int, fds: Sequence[int]) -> Order | Non
         try:
             cradle.send(f"pid {pid}".encode())
         except OSError:
-            pass  # given up: the new process sees that, too
+            pass  # the agent has given up, which the new process also detects
         cradle.close()
         return None
     try:
         return _become(control, cradle, agent, fds)
-    except BaseException:  # noqa: BLE001 - a failed start, which must not return into the nursery's loop
+    except BaseException:  # noqa: BLE001 - a failed start must not return into the server's loop
         traceback.print_exc()
         os._exit(1)
 
@@ -271,7 +276,7 @@ def _given_up(cradle: socket.socket) -> bool:
 
 
 def clone() -> int:
-    """As ``os.fork()``, but the new process is a child of this one's parent. Raises OSError."""
+    """Fork like ``os.fork()``, but make the new process a child of this process's parent. Raises OSError."""
     number, get_robust, set_robust, area_first = _CALLS[platform.machine()]
     thread_id, robust, size = ctypes.c_void_p(), ctypes.c_void_p(), ctypes.c_size_t()
     if _libc.prctl(_PR_GET_TID_ADDRESS, ctypes.byref(thread_id), 0, 0, 0) != 0:
@@ -295,7 +300,10 @@ def clone() -> int:
 
 
 def _become(control: socket.socket, cradle: socket.socket, agent: int, fds: Sequence[int]) -> Order:
-    """In the new process: be what :mod:`orch_core.agent.spawn.exec_child` and a start of Python make of a process."""
+    """Set up a newly forked process as :mod:`orch_core.agent.spawn.exec_child` and a new interpreter would.
+
+    Returns the request once the agent has sent ``go``.
+    """
     order_fd, output, folder, spare = fds
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != agent:
@@ -324,15 +332,15 @@ def _become(control: socket.socket, cradle: socket.socket, agent: int, fds: Sequ
 
 
 def renew() -> None:
-    """What no two processes may share, and what a fork leaves as it was in its origin."""
-    torch.default_generator.seed()  # Python's own is seeded again by every fork
+    """Reset what a fork inherits but must not share: random seeds, the native thread id and the authentication key."""
+    torch.default_generator.seed()  # Python reseeds its own generator after every fork
     np.random.seed()
-    threading.main_thread()._set_native_id()  # type: ignore[attr-defined]  # Python 3.11 forgets it
+    threading.main_thread()._set_native_id()  # type: ignore[attr-defined]  # Python 3.11 does not update it
     multiprocessing.process.current_process().authkey = os.urandom(32)
 
 
 def adapt(wanted: Mapping[str, str]) -> None:
-    """Take over the wanted environment, but keep what the imports have changed, as if this process had made them."""
+    """Switch to the environment `wanted`, but keep the changes that the preloaded imports have made to it."""
     entries = (entry.partition(b"=") for entry in Path("/proc/self/environ").read_bytes().split(b"\0"))
     had = {os.fsdecode(name): os.fsdecode(value) for name, sign, value in entries if sign}
     for name in had.keys() - wanted.keys():
@@ -341,9 +349,10 @@ def adapt(wanted: Mapping[str, str]) -> None:
 
 
 def _show(order: Order) -> None:
-    """Look like the worker from outside: overwrite the memory that /proc/PID/environ and /proc/PID/cmdline show.
+    """Overwrite the memory behind /proc/PID/environ and /proc/PID/cmdline with the worker's id and command line.
 
-    The first says which worker a process belongs to, also one that the worker has forked; the second is for people.
+    The environment identifies the worker that a process belongs to, including processes that the worker forks. The
+    command line is for people.
     """
     numbers = proc.fields(Path("/proc/self/stat").read_bytes())[proc.ARGUMENTS]
     arguments, arguments_end, environment, environment_end = map(int, numbers)
@@ -359,13 +368,13 @@ def _show(order: Order) -> None:
 
 
 def write_words(begin: int, end: int, words: Sequence[str]) -> None:
-    """Into this process's memory from `begin` to `end`, as the kernel lays out arguments and environment."""
+    """Write NUL-separated `words` to this process's memory from address `begin` to `end`, truncating or padding."""
     room = end - begin
     line = b"\0".join(map(os.fsencode, words))[: room - 1]
     ctypes.memmove(begin, line.ljust(room, b"\0"), room)
 
 
 def enter() -> None:
-    """As a process of its own, and in each worker on the way to its own entry."""
+    """Run the fork server as a program, and continue with the worker's entry point in each forked worker."""
     main(sys.argv[1:])
     worker_main.enter()

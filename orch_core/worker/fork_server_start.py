@@ -1,6 +1,6 @@
-"""The process entry of :mod:`orch_core.worker.fork_server`.
+"""The entry point of the process that runs :mod:`orch_core.worker.fork_server`.
 
-Imports make no garbage, so the collector rests meanwhile: the first workers start a tenth sooner.
+Imports create little garbage, so the collector is disabled during them: the first workers start about 10 % sooner.
 """
 
 import gc

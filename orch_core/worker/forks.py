@@ -1,9 +1,9 @@
-"""Closes a worker's connections in the processes that it forks.
+"""A fork handler that closes a worker's connections in its child processes.
 
-A killed worker is noticed because the kernel closes its sockets. A forked child (a data loader, or any other child of
-the script) would hold copies of them and keep them open, and nobody would notice the death. So after every fork the
-child replaces each connection to another member or to a coordinator with /dev/null: the descriptor's number stays in
-use, so an object that still refers to it can do no harm.
+A killed worker is detected because the kernel closes its sockets. A forked child, such as a data loader, would keep
+copies of them open and so hide the death. So after every fork the child replaces each connection to another member or
+to a coordinator with /dev/null. The descriptor's number stays in use, so an object that still refers to it can do no
+harm.
 """
 
 import ctypes
@@ -22,19 +22,19 @@ _ports: set[int] = set()
 
 
 def watch(*sockets: socket.socket) -> None:
-    """Have children close these, too, in addition to all that `orch_core.network.links` has opened."""
+    """Close `sockets` in forked children, in addition to those that `orch_core.network.links` has opened."""
     _sockets.update(sockets)
 
 
 def watch_ports(ports: Iterable[int]) -> None:
-    """Have children close all connections to these ports: they are gRPC's, which does not give out its sockets."""
+    """Close all connections to `ports` in forked children. This is for gRPC, which does not expose its sockets."""
     _ports.update(ports)
 
 
 def follow_parent(parent: int) -> None:
-    """In a child: end when the process that forked it ends, however that happens."""
+    """Make this child process exit when its parent, the process `parent`, ends for any reason."""
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:  # it was gone before
+    if os.getppid() != parent:  # the parent has already exited
         os._exit(0)
 
 

@@ -1,7 +1,7 @@
-"""The process entry of a worker: ``python -m orch_core.worker.main SCRIPT [ARGS...]`` or ``-m MODULE [ARGS...]``.
+"""A worker's entry point: ``python -m orch_core.worker.main SCRIPT [ARGS...]`` or ``-m MODULE [ARGS...]``.
 
-Runs the script as Python itself would, with the keeper in another thread, and turns its end into an exit code and a
-report: 0, 1 (an error in the script), 2 (something to configure), 75 (left out of a view).
+The script runs in the main thread as Python itself would run it, beside the control thread. Its outcome becomes a
+report and an exit code: 0, 1 (an error in the script), 2 (a configuration error) or 75 (left out of a view).
 """
 
 import atexit
@@ -45,7 +45,10 @@ logger = logging.getLogger(__name__)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Does not return before the script has ended; see :func:`leave` for other ways out."""
+    """Run the script as a worker and return the exit code.
+
+    The control thread may exit earlier through :func:`leave`.
+    """
     try:
         setting = read_setting()
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), setting.worker)
@@ -73,8 +76,10 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _log_apart() -> None:
-    """orch and its plugins log through a handler of their own. The root logger is the script's: `logging.basicConfig`
-    does nothing where somebody else has configured it first."""
+    """Give the loggers of orch and its plugins their own handler.
+
+    The root logger is left to the script, because `logging.basicConfig` does nothing once it has been configured.
+    """
     handler = logging.StreamHandler()
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s %(message)s"))
     level = os.environ.get("ORCH_LOG", "WARNING").upper()
@@ -94,14 +99,17 @@ def _name_its_rank(setting: WorkerSettings) -> None:
 
 
 def _hold_lifeline() -> None:
-    """Lock the mutex that tells the agent of this process's death. In the main thread, which ends with the process."""
+    """Lock the robust mutex through which the agent detects this process's death.
+
+    Call this in the main thread, which ends only with the process.
+    """
     path = os.environ.pop(lifeline.VARIABLE, "")
     if not path:
         return
     try:
         lifeline.hold(path)
     except OSError as error:
-        logger.warning("event=no-lifeline why=%r", str(error))  # its death is seen a little later
+        logger.warning("event=no-lifeline why=%r", str(error))  # the agent detects a death a little later
 
 
 def _share_journal() -> None:
@@ -112,7 +120,7 @@ def _share_journal() -> None:
     try:
         telemetry.STEPS_TOLD.share(attach(path, journal.SIZE))
     except OSError as error:
-        logger.warning("event=no-journal why=%r", str(error))  # its steps are in no chart
+        logger.warning("event=no-journal why=%r", str(error))  # charts will lack this worker's steps
 
 
 def _show_stacks_on_signal(setting: WorkerSettings) -> None:
@@ -125,7 +133,10 @@ def _show_stacks_on_signal(setting: WorkerSettings) -> None:
 
 
 def leave(setting: WorkerSettings, code: int, reason: str, flush: Callable[[], None]) -> None:
-    """End the process from the keeper's thread, as soon as its telemetry is sent. The script does not go on."""
+    """Flush telemetry and exit the process from the control thread, without unwinding the script.
+
+    If `code` is a failure, `reason` is first printed and recorded in the job folder.
+    """
     if is_failure(code) and setting.folder is not None:
         failure = Failure(
             setting.worker, "configuration" if code == 2 else "orch", reason, exit_code=code, at=time.time()
@@ -149,7 +160,7 @@ def _execute(setting: WorkerSettings, keeper: ControlThread, session: Session, a
     except KeyboardInterrupt:
         session.failed = True
         return 130
-    except BaseException as error:  # noqa: BLE001 - the edge: whatever the script raises ends here
+    except BaseException as error:  # noqa: BLE001 - whatever the script raises ends here
         session.failed = True
         return _fail(setting, keeper, session, error)
     return 0
@@ -172,8 +183,10 @@ def _fail(setting: WorkerSettings, keeper: ControlThread, session: Session, erro
 
 
 def _die(error: BaseException) -> NoReturn:
-    """As a process does whose device is gone, where the driver does not raise an exception: by a signal. So another
-    life takes its place, and a shard on which several have died ends the job."""
+    """Abort the process after an accelerator failure, so that the failure is handled like any other crash.
+
+    A new incarnation then replaces the worker, and a shard on which several workers have died ends the job.
+    """
     print(script_errors.user_traceback(error), file=sys.stderr)
     print("orch: the accelerator of this worker has failed, so the worker ends", file=sys.stderr, flush=True)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -184,7 +197,10 @@ def _die(error: BaseException) -> NoReturn:
 
 
 def program(argv: Sequence[str]) -> Program:
-    """Set the process up as Python would for this script or module. Raises ConfigurationError, SyntaxError."""
+    """Set up the process as Python would for the script or module in `argv`, and return a function that runs it.
+
+    Raises ConfigurationError or SyntaxError.
+    """
     if argv[:1] == ["-m"] and len(argv) > 1:
         return _module(argv[1], argv[2:])
     if not argv:
@@ -209,7 +225,7 @@ def _script(path: str, arguments: Sequence[str]) -> Program:
         None,
         lines,
         full,
-    )  # also for worker/internals/loop_body.py: somebody may edit the file now
+    )  # loop_body.py needs the original source, even if the file is edited later
     loader = importlib.machinery.SourceFileLoader("__main__", full)
     module = _main_module(full, None, None, loader)
     return lambda: exec(compile(source, full, "exec", dont_inherit=True), module.__dict__)
@@ -217,7 +233,7 @@ def _script(path: str, arguments: Sequence[str]) -> Program:
 
 def _module(name: str, arguments: Sequence[str]) -> Program:
     sys.path.insert(0, os.getcwd())
-    sys.argv = ["-m", *arguments]  # as Python has it while it looks for the module
+    sys.argv = ["-m", *arguments]  # as in Python while it searches for the module
     try:
         spec = importlib.util.find_spec(name)
         if spec is not None and spec.submodule_search_locations is not None:
@@ -235,7 +251,7 @@ def _module(name: str, arguments: Sequence[str]) -> Program:
 
 
 def _main_module(path: str, package: str | None, spec: Any, loader: Any) -> types.ModuleType:
-    """The script's own ``__main__``, so that its classes can be pickled, and found by processes that it starts."""
+    """Install a new ``__main__`` module for the script, so that pickle and child processes can find its classes."""
     module = types.ModuleType("__main__")
     module.__dict__.update(
         __file__=path, __package__=package, __spec__=spec, __loader__=loader, __builtins__=builtins, __cached__=None
@@ -252,9 +268,10 @@ _kept: list[types.ModuleType] = []
 
 
 def _signals() -> socket.socket:
-    """Have the keeper handle SIGTERM, even while the script is in a long C call: it reads the number from a socket.
+    """Route SIGTERM to the control thread, and return the socket from which that thread reads signal numbers.
 
-    A handler that the script installs replaces ours, and is called as ever.
+    This works even while the script is in a long C call. A handler that the script installs replaces orch's, and is
+    called as usual.
     """
     ours, theirs = socket.socketpair()
     for end in (ours, theirs):
@@ -269,7 +286,7 @@ _ends: list[socket.socket] = []
 
 
 def _end_soon(code: int) -> None:
-    """The script has ended: other threads of this process get LINGER_S, then the process ends with `code`."""
+    """Exit with `code` after LINGER_S, in case other threads keep the process alive after the script has ended."""
     threading.Thread(target=_end_late, args=(code,), name="orch-linger", daemon=True).start()
 
 
@@ -279,7 +296,10 @@ def _end_late(code: int) -> None:
 
 
 def _end_now(codes: list[int]) -> None:
-    """The last exit handler. It skips the C++ destructors of libraries with threads, which may hang."""
+    """Flush the output and exit at once, skipping the C++ destructors of threaded libraries, which may hang.
+
+    This is the last exit handler to run.
+    """
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -289,7 +309,7 @@ def _end_now(codes: list[int]) -> None:
 
 
 def enter() -> None:
-    """As a process of its own."""
+    """Run the worker as a program and exit with its exit code."""
     codes: list[int] = []
     atexit.register(_end_now, codes)  # the first one that is registered is the last one that runs
     codes.append(main(sys.argv[1:]))

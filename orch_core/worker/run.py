@@ -1,4 +1,4 @@
-"""``orch.init()`` and what it returns: everything that a training script touches (docs/training-api.md)."""
+"""The training API: ``orch.init()`` and the :class:`Run` that it returns. See docs/training-api.md."""
 
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
@@ -25,9 +25,17 @@ _run: "Run | None" = None
 
 
 def init() -> "Run":
-    """Begin: seeds torch, numpy and random. A second call returns the same run.
+    """Start the training run of this process and return it.
 
-    In a worker of a job this attaches to what ``orch run`` has started; in plain Python it is a job of one.
+    Call this before you build the model: it seeds torch, numpy and random with the job's seed. Under ``orch run`` the
+    process is one of the job's workers. Under plain ``python`` it is a job with a single worker. Later calls return the
+    same run and do not seed again.
+
+    Returns:
+        The one :class:`Run` of this process.
+
+    Raises:
+        ConfigurationError: An ``ORCH_*`` environment variable has an invalid value.
     """
     run = current()
     run._session.begin()
@@ -43,25 +51,43 @@ def current() -> "Run":
 
 
 def attach(session: Session) -> None:
-    """Have :func:`init` return a run of this session. For the process entry of a worker."""
+    """Make :func:`init` return a run that is backed by `session`. A worker calls this before it starts the script."""
     global _run
     _run = Run(session)
 
 
 class Run:
-    """One training run, as its script sees it."""
+    """A training script's interface to its job. Get it from ``orch.init()``.
+
+    Each global batch is split into *shards* (micro-batches), which the workers divide among themselves. A *pass* is the
+    forward and backward computation of one shard, and may be repeated after a failure. The *post-backward code*, such
+    as ``optimizer.step()``, runs once per step on every worker.
+
+    Example::
+
+        run = orch.init()
+        model = Net().to(run.device)
+        optimizer = torch.optim.AdamW(model.parameters())
+        run.prepare(model, optimizer)
+        for epoch in run.epochs(10):
+            for x, y in run.loader(dataset, batch_size=64, shuffle=True):
+                optimizer.zero_grad()
+                loss = F.cross_entropy(model(x), y)
+                loss.backward()
+                optimizer.step()
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session
 
     @property
     def name(self) -> str:
-        """The job's. Equal on all workers, and so fit for the name of a folder."""
+        """The job's name. It is equal on all workers, so it can be used to name an output folder."""
         return str(self._session.setting.spec.name)
 
     @property
     def started_at(self) -> datetime:
-        """When the job started, in UTC. Equal on all workers."""
+        """The time at which the job started, in UTC. It is equal on all workers."""
         return datetime.fromtimestamp(self._session.setting.started_at, UTC)
 
     @property
@@ -71,62 +97,121 @@ class Run:
 
     @property
     def seed(self) -> int:
-        """The job's."""
+        """The job's random seed, equal on all workers."""
         return self._session.seed
 
     @property
     def shards(self) -> int:
-        """The number of parts into which each batch is cut."""
+        """The number of shards (micro-batches) into which each global batch is currently split."""
         return self._session.steps.cursor.shards
 
     @property
     def generator(self) -> torch.Generator:
-        """A generator for the script's own use, seeded like all others before each pass and each outer body."""
+        """A CPU generator for the script's use, reseeded together with the global generators.
+
+        Reseeding happens before each pass and before each step's post-backward code, so the numbers that the generator
+        draws do not depend on the worker.
+        """
         return self._session.generator
 
     @property
     def step(self) -> int:
-        """The step whose batch is being worked on; between batches the number of steps done."""
+        """The number of the current step, counted from 0. Between batches it equals the number of completed steps.
+
+        Before the loops it is the step that the job has reached, which is not 0 in a resumed job or a joining worker.
+        """
         return self._session.step
 
     @property
     def epoch(self) -> int:
+        """The number of the current epoch, counted from 0."""
         return self._session.loops.epoch
 
     @property
     def is_main(self) -> bool:
-        """True on one worker, from its start to its end. If it dies, nobody is main until its next life has joined."""
+        """Whether this is the main worker (`w0`), which should write logs and print messages.
+
+        The value never changes while the process lives. If the main worker dies, the job has none until its replacement
+        has joined.
+        """
         return self._session.is_main
 
     def prepare(self, *objects: Any) -> None:
-        """Name the objects that are restored after a failure: models, optimizers, schedulers, a GradScaler, anything
-        with state_dict and load_state_dict."""
+        """Register the objects that joining workers receive and checkpoints contain. Call this before the loops.
+
+        The objects are not wrapped: keep using them directly.
+
+        Args:
+            *objects: Models, bare parameters, optimizers, schedulers, a GradScaler, or anything else with `state_dict`
+                and `load_state_dict`.
+
+        Raises:
+            ConfigurationError: The state of an object cannot be read and restored.
+            LoopError: The loop over :meth:`epochs` has already begun.
+        """
         self._session.prepare(*objects)
 
     def keep(self, *variables: str, **objects: Any) -> None:
-        """The same for your own objects: saved and restored as a whole between two steps, without pickle.
+        """Register the script's own state, so that joining workers receive it and checkpoints contain it.
 
-        `variables`: names of numbers and the like in the function that loops over :meth:`loader`.
+        Call this before the loops. The state is saved and restored as a whole between two steps, without pickle::
+
+            run.keep("steps", history=history)
+
+        Args:
+            *variables: Names of variables, such as counters, in the function that loops over :meth:`loader`.
+            **objects: Dicts, lists, tensors or objects with attributes, each under a name of your choice. Change them
+                only in post-backward code or between epochs.
+
+        Raises:
+            ConfigurationError: A name is invalid or already stands for another object, or an object cannot be saved.
+            LoopError: The loop over :meth:`epochs` has already begun.
         """
         self._session.keep(variables, objects)
 
     def carry(self, *variables: str, **values: Any) -> Carried:
-        """Name what a pass hands to the next pass of the same shard, and give what the first one gets::
+        """Register values that each pass hands to the next pass of the same shard, such as an RNN's hidden state.
 
-            carried = run.carry(hidden=None)
+        Call this before the loops. The values follow their shard to whichever worker computes it::
 
-        In the inner loop `carried.hidden` is the present shard's. `variables`: the same for variables of the function
-        that loops over :meth:`loader`, which stay variables there.
+            run.carry("hidden")               # for a loop over run.loader()
+            carried = run.carry(hidden=None)  # for a loop over run.batches()
+
+        Args:
+            *variables: Names of variables in the function that loops over :meth:`loader`. The script keeps using them
+                as ordinary variables.
+            **values: Names of carried values, each with the value that a shard's first pass gets.
+
+        Returns:
+            An object with one attribute per name. In a pass, ``carried.hidden`` is the value of the current shard.
+
+        Raises:
+            ConfigurationError: A name is invalid.
+            LoopError: The loop over :meth:`epochs` has already begun.
         """
         return self._session.carry(variables, values)
 
     def epochs(
         self, count: int | None = None, *, steps: int | None = None, start: int = 0, samples_read: int = 0
     ) -> Epochs:
-        """Loop over it once: from the job's present epoch to `count` - 1, or as many as `steps` steps need.
+        """Return the epoch numbers for the script's outer loop, starting at the job's current epoch.
 
-        `start`, `samples_read`: the epoch, and how many of its samples to leave out, with which a new job begins. For
-        what was trained before in another way: a job that is resumed knows where it stands.
+        A job has one such loop. Give either `count` or `steps`.
+
+        Args:
+            count: The total number of epochs. The last epoch is ``count - 1``.
+            steps: The total number of steps. The loop runs as many epochs as these steps need.
+            start: The epoch at which a new job begins, for continuing training that was done without orch. A resumed
+                job takes its position from the checkpoint instead.
+            samples_read: How many samples of the epoch `start` a new job skips.
+
+        Returns:
+            An iterable of epoch numbers, to be looped over once.
+
+        Raises:
+            ConfigurationError: Both or neither of `count` and `steps` are given, an argument is not a non-negative
+                integer, or the job was started with ``--per-worker-batches``.
+            LoopError: The method has been called before.
         """
         if self._session.setting.spec.per_worker_batches:
             raise ConfigurationError(
@@ -154,7 +239,11 @@ class Run:
         prefetch_factor: int | None = None,
         persistent_workers: bool = False,
     ) -> TrainingLoader:
-        """In place of a DataLoader, with its arguments in its order, or with the DataLoader itself::
+        """Return a replacement for a DataLoader that yields this worker's part of each batch, on :attr:`device`.
+
+        In a loop over the loader, ``loss.backward()`` leaves the mean gradient of the whole batch in `.grad`. If a
+        worker has to compute several shards, orch reruns the code before ``loss.backward()``. Under ``torch.no_grad()``
+        every worker gets all samples. The arguments are those of a DataLoader, in the same order::
 
             for x, y in run.loader(dataset, batch_size=64, shuffle=True):
                 optimizer.zero_grad()
@@ -162,8 +251,30 @@ class Run:
                 loss.backward()
                 optimizer.step()
 
-        `batch_size` is the global one: all workers share each batch. orch seeds each sample and decides what is loaded
-        ahead, so `timeout`, `multiprocessing_context`, `generator` and `prefetch_factor` change nothing.
+        Args:
+            dataset: A map-style or iterable data set, or a DataLoader, whose data set and arguments are then used.
+            batch_size: The global batch size, over all workers. The default is 1; an iterable data set has no default.
+            shuffle: Whether to read a map-style data set in a new random order in each epoch. The default is False.
+            sampler: As for a DataLoader, but seeded from the job's seed. It must not be a DistributedSampler.
+            batch_sampler: Like `sampler`, but yields whole global batches.
+            num_workers: The number of data-loading processes of each worker. With 0 the script's process loads.
+            collate_fn: Combines the samples of one shard.
+            pin_memory: Whether to pin the samples' memory before they are moved to a GPU.
+            drop_last: Whether to skip an epoch's last batch if it is incomplete.
+            timeout: Ignored.
+            worker_init_fn: Called in each data-loading process with that process's number.
+            multiprocessing_context: Ignored: data-loading processes are always forked.
+            generator: Ignored: orch seeds the order and each sample itself.
+            prefetch_factor: Ignored: orch decides what is loaded ahead.
+            persistent_workers: Whether to keep the data-loading processes between epochs.
+
+        Returns:
+            An iterable that can be looped over in every epoch. For a map-style data set, its `len` is the number of
+            batches in an epoch.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+            LoopError: `dataset` is not a data set, or a sampler is a DistributedSampler.
         """
         options = {
             "batch_size": batch_size,
@@ -194,9 +305,31 @@ class Run:
         persistent_workers: bool = False,
         worker_init_fn: Callable[[int], None] | None = None,
     ) -> Batches:
-        """A data set's batches, as a DataLoader makes them. `batch_size` is the global one: all workers share it.
+        """Return a data set's global batches, for a script that loops over the shards of each batch explicitly.
 
-        A map-style data set is shuffled unless `shuffle` is False.
+        Use this instead of :meth:`loader` if a batch needs several backward passes. Each loop over a batch is one step,
+        and leaves the mean gradient of the whole batch in `.grad`::
+
+            for batch in run.batches(dataset, batch_size=64):
+                for x, y in batch:
+                    F.cross_entropy(model(x), y).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+        The arguments that are not listed here are the same as for :meth:`loader`.
+
+        Args:
+            dataset: A map-style or iterable data set, but not a DataLoader.
+            batch_size: The global batch size, over all workers.
+            shuffle: Whether to shuffle. Unlike with a DataLoader, a map-style data set is shuffled unless this is
+                False.
+
+        Returns:
+            An iterable of batches. A loop over a batch yields this worker's shards, collated and on :attr:`device`.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+            LoopError: `dataset` is not a data set, or a sampler is a DistributedSampler.
         """
         return self._session.loops.make_batches(
             dataset,
@@ -221,63 +354,156 @@ class Run:
         num_workers: int = 0,
         pin_memory: bool = False,
     ) -> Evaluation:
-        """A data set in its order, shared by all workers: ``for x, y in run.evaluate(dataset, 256)``. What the loop
-        gives to :meth:`log` is in its `means` afterwards, over all samples, on every worker."""
+        """Return an evaluation that divides the batches of a data set among the workers, without shuffling.
+
+        Loop over it on all workers, in post-backward code or between the loops over batches, and do not leave the loop
+        early. Outside of :meth:`epochs` every worker evaluates the whole data set::
+
+            held_out = run.evaluate(test_set, batch_size=256)
+            with torch.no_grad():
+                for x, y in held_out:
+                    run.log(accuracy=(model(x).argmax(1) == y).float().mean())
+            print(held_out.means["accuracy"])
+
+        Args:
+            dataset: The data set to evaluate on.
+            batch_size: The number of samples that a worker gets at a time.
+            collate_fn: As for :meth:`loader`.
+            num_workers: As for :meth:`loader`.
+            pin_memory: As for :meth:`loader`.
+
+        Returns:
+            An iterable of this worker's batches. After the loop its `means` has, on every worker, the mean over all
+            samples of each value given to :meth:`log`.
+        """
         return self._session.loops.make_evaluation(
             dataset, batch_size, collate_fn=collate_fn, num_workers=num_workers, pin_memory=pin_memory
         )
 
     @property
     def means(self) -> Mapping[str, float]:
-        """Of what the present epoch's passes have logged so far, over their samples; the same bits on every worker."""
+        """The mean of each value that the passes of the current epoch have logged so far, by name.
+
+        The means are over all samples of all workers, and are bit-identical on every worker.
+        """
         return self._session.steps.epoch.totals.means
 
     def log(self, **values: Any) -> None:
-        """In a pass: one number per name, averaged over the shards that log it (the last call of a name counts).
+        """Record named numbers, such as ``run.log(loss=loss)``.
 
-        In the outer body: a value that is the same on every member, such as a learning rate.
+        In a pass, each value is averaged over the shards that log it, and appears in :attr:`means`. If a pass logs a
+        name twice, the last value counts. In post-backward code and between epochs, a value must be equal on all
+        workers, as a learning rate is.
+
+        Args:
+            **values: Numbers, or tensors with one element.
+
+        Raises:
+            LoopError: The method is called in a loop over :meth:`batches` before the loop over the batch.
         """
         self._session.loops.log(values)
 
     def sum(self, value: Any) -> float:
-        """In the outer body and between the loops over batches: the sum of one number over all workers, equal on each.
+        """Return the sum of one number over all workers. The result is equal on all of them.
 
-        What a worker has counted is lost if it dies; what :meth:`log` has averaged is not.
+        Call this on all workers, in post-backward code or between the loops over batches. A worker's own count is lost
+        if the worker dies, so use :meth:`log` for results.
+
+        Args:
+            value: This worker's number.
+
+        Returns:
+            The sum, or NaN after :meth:`stop`, when the workers no longer wait for each other.
+
+        Raises:
+            LoopError: The method is called in a pass, before the first step, or outside of the loop over
+                :meth:`epochs`.
         """
         return self._session.loops.sum(value)
 
     def gather(self, value: Any) -> list[Any]:
-        """In the outer body and between the loops over batches: what each worker gives, in an order that is the same on
-        all of them. ``run.gather(value)[0]`` is one worker's value on all.
+        """Collect one value from each worker and return all of them to every worker.
 
-        `value`: numbers, strings, tensors, and lists and dicts of them. Tensors arrive on the CPU.
+        Call this on all workers, in post-backward code or between the loops over batches.
+
+        Args:
+            value: A number, string or tensor, or a list or dict of these. Tensors arrive on the CPU.
+
+        Returns:
+            The values, in the same order on all workers, so ``run.gather(value)[0]`` is a broadcast. The value of a
+            worker that has died is missing. Once :meth:`stop` has ended training, the list has only this worker's
+            value.
+
+        Raises:
+            LoopError: The method is called in a pass, before the first step, or outside of the loop over
+                :meth:`epochs`.
         """
         return self._session.gathering.gather(value)
 
     def map(self, act: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
-        """At the same places: ``[act(item) for item in items]``, with the calls shared among the workers. All of them
-        get the whole list, as :meth:`gather` hands it on. What a worker has not returned when it dies is done again.
+        """Compute ``[act(item) for item in items]``, dividing the calls among the workers.
+
+        Call this on all workers, in post-backward code or between the loops over batches. If a worker dies, others
+        repeat the calls whose results it has not delivered. Before the first step and after training, every worker
+        makes all calls itself.
+
+        Args:
+            act: The function to call. It must return what :meth:`gather` accepts. Its random numbers depend on the
+                item's index, not on the worker.
+            items: The arguments, which must be the same on all workers.
+
+        Returns:
+            All results in the order of `items`, on every worker.
+
+        Raises:
+            LoopError: The method is called in a pass.
         """
         return self._session.gathering.map(act, items)
 
     def once(self, act: Callable[[], T]) -> T | None:
-        """At the same places: one worker calls `act`, such as a function that writes a folder. The others wait for it,
-        and all get what it has returned. If that worker dies meanwhile, another one calls it.
+        """Call a function on one worker while the others wait, for example to write a folder.
+
+        Call this on all workers, in post-backward code or between the loops over batches. If the chosen worker dies
+        before it has finished, another worker calls the function.
+
+        Args:
+            act: The function to call. It must return what :meth:`gather` accepts.
+
+        Returns:
+            The function's result, on every worker. Where workers do not wait for each other (before the first step,
+            after training, after :meth:`stop`), the main worker calls the function and the others get None.
+
+        Raises:
+            LoopError: The method is called in a pass.
         """
         return self._session.gathering.once(act)
 
     def weigh(self, count: Any) -> None:
-        """In a pass: its weight in the mean, for gradients and logged values. By default its number of samples.
+        """Set the weight of the current pass in the batch's mean gradient and in the means of logged values.
 
-        Give the number of tokens if the loss is a mean over tokens, and 1 if gradients should be the mean over the
-        shards.
+        Args:
+            count: The weight, which by default is the pass's number of samples. Give the number of tokens if the loss
+                is a mean over tokens, 1 to weigh all shards equally, or 0 if the pass should not count.
+
+        Raises:
+            LoopError: The method is called outside of a pass, or `count` is negative or not finite.
         """
         self._session.loops.weigh(count)
 
     def stop(self) -> None:
-        """End training with the present step, or with the next one if another worker has begun that already."""
+        """End training after the current step, or after the next one if another worker has already begun that."""
         self._session.stop()
 
     def save(self, path: Any, obj: Any) -> None:
-        """``torch.save``, atomic, and written by one of the members that call it."""
+        """Write an object to a file atomically with ``torch.save``. If several workers make the call, one writes.
+
+        The call is skipped while a joining or resumed worker fast-forwards to the middle of an epoch.
+
+        Args:
+            path: The file to write. Unlike in ``torch.save``, the path comes first.
+            obj: The object to save.
+
+        Raises:
+            ConfigurationError: `path` is not a path, or its folder does not exist.
+        """
         self._session.save(path, obj)

@@ -1,4 +1,4 @@
-"""From an exception to the report of a failure, and the hints that turn PyTorch's own errors into something to do."""
+"""Failure reports for a script's exceptions, with hints on how to fix common PyTorch errors under orch."""
 
 import re
 import traceback
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from orch_core.worker.session import Session
 
 _OURS = str(Path(__file__).parent.parent)  # orch_core
-_OF_TORCHRUN = {  # what its scripts read from the environment -> what stands for it here
+_OF_TORCHRUN = {  # variables that torchrun sets, and what to use instead
     "RANK": "run.is_main says which worker writes and prints",
     "LOCAL_RANK": "run.device is the device of this worker, and run.is_main says which one writes and prints",
     "WORLD_SIZE": "run.batches() takes the batch size of the whole job, whatever the number of workers",
@@ -25,7 +25,7 @@ _RUNPY = ("<frozen runpy>", "<frozen importlib._bootstrap>", "<frozen importlib.
 
 
 def add_hints(error: BaseException, session: "Session | None") -> None:
-    """Notes below the message, for errors whose cause lies in how orch runs a script."""
+    """Add notes to an exception whose likely cause is the way in which orch runs the script."""
     text = str(error)
     if isinstance(error, ValueError) and "more than 1 value per channel" in text:
         size = f"{session.steps.cursor.shards} shards" if session is not None else "shards"
@@ -72,7 +72,7 @@ def add_hints(error: BaseException, session: "Session | None") -> None:
 
 
 def report(error: BaseException, session: "Session | None", worker: str, at: float) -> Failure:
-    """The report that goes to the leader and into a file."""
+    """Build the failure report for an exception, to be sent to the leader and written to a file."""
     step, shard, samples = session.loops.where if session is not None else (None, None, ())
     return Failure(
         worker=worker,  # type: ignore[arg-type]
@@ -88,7 +88,7 @@ def report(error: BaseException, session: "Session | None", worker: str, at: flo
 
 
 def write_failure(folder: Path, failure: Failure) -> None:
-    """``failures/<worker>.json``, at the moment of the exception; the first one stays."""
+    """Write the report to ``failures/<worker>.json`` in the job folder, unless that file already exists."""
     path = folder / "failures" / f"{failure.worker}.json"
     path.parent.mkdir(exist_ok=True)
     if not path.exists():
@@ -96,21 +96,21 @@ def write_failure(folder: Path, failure: Failure) -> None:
 
 
 def user_traceback(error: BaseException) -> str:
-    """As Python prints it, without orch's own frames around the script's; notes included."""
+    """Format an exception as Python does, including its notes but without orch's own frames."""
     formatted = traceback.TracebackException.from_exception(error)
     _trim(formatted, set())
     return "".join(formatted.format()).rstrip()
 
 
 def shown(failure: Failure) -> str:
-    """What a worker prints."""
+    """Return the text that a worker prints for a failure."""
     if failure.kind == "configuration":
         return f"orch: {failure.message}" + (f"\n{failure.traceback}" if failure.traceback else "")
     return failure.traceback or failure.message
 
 
 def _place(error: BaseException) -> str:
-    """The script's line only: a configuration error's message needs no traceback."""
+    """Format only the script's line that raised the error: a configuration error needs no full traceback."""
     frames = [
         f for f in traceback.extract_tb(error.__traceback__) if not _ours(f.filename) and f.filename.endswith(".py")
     ]

@@ -1,11 +1,11 @@
-"""Seeds for all random numbers.
+"""Random seeds that do not depend on which worker does the work.
 
-Before each epoch, each pass, each outer body, and the code after an epoch's batches, the global generators of torch,
-numpy and Python are seeded with a number that depends on the job's seed and on what is computed, never on the worker
-that computes it. So a shard gets the same dropout on every worker.
+Before each epoch, each pass, each step's post-backward code and the code after a loop over batches, the global
+generators of torch, numpy and Python are reseeded. The seed depends on the job's seed and on what is computed, so a
+shard gets the same dropout on every worker.
 
-``seed_of`` is the first 8 bytes of a SHA-256, big-endian. torch and Python's ``random`` take all of it; numpy's legacy
-generator, which takes 32 bits, gets its higher half.
+A seed is the first 8 bytes of a SHA-256, big-endian. torch and Python's ``random`` take all of it. numpy's legacy
+generator takes only 32 bits, and gets the upper half.
 """
 
 import hashlib
@@ -23,7 +23,7 @@ VERSION = 1
 
 
 def seed_of(*parts: object) -> int:
-    """``seed_of("pass", 7, 3, 4)``: 0 .. 2**64 - 1, from ``orch/1/pass/7/3/4``."""
+    """Derive a 64-bit seed from `parts`. For example, ``seed_of("pass", 7, 3, 4)`` hashes ``orch/1/pass/7/3/4``."""
     text = "/".join(map(str, ("orch", VERSION, *parts)))
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
 
@@ -33,29 +33,29 @@ def pass_seed(seed: int, step: GlobalStep, shard: Shard) -> int:
 
 
 def step_seed(seed: int, step: GlobalStep) -> int:
-    """Of the outer body of a step."""
+    """Return the seed for a step's post-backward code."""
     return seed_of("step", seed, step)
 
 
 def epoch_seed(seed: int, epoch: int) -> int:
-    """Of the code at an epoch's head."""
+    """Return the seed for the code at the start of an epoch."""
     return seed_of("epoch", seed, epoch)
 
 
 def after_seed(seed: int, epoch: int, turn: int) -> int:
-    """Of the code after an epoch's loop over batches, of which there may be several. A resumed job may begin there."""
+    """Return the seed for the code after loop number `turn` over batches in an epoch. A resumed job may start there."""
     return seed_of("after", seed, epoch, turn)
 
 
 def sample_seed(seed: int, epoch: int, index: int) -> int:
-    """Of the augmentation of one sample."""
+    """Return the seed for loading and augmenting one sample."""
     return seed_of("sample", seed, epoch, index)
 
 
 def seed_all(value: int, own: torch.Generator | None = None) -> None:
-    """torch (the CPU and the accelerator that is in use), numpy, random and, if given, ``run.generator``.
+    """Seed torch (the CPU and an accelerator in use), numpy, random, and the generator `own` if it is given.
 
-    Not ``torch.manual_seed``: it takes 100 us, because it looks for every backend that torch knows.
+    This avoids ``torch.manual_seed``, which takes 100 us because it checks every backend that torch knows.
     """
     torch.default_generator.manual_seed(value)
     accelerator.seed(value)
@@ -66,7 +66,7 @@ def seed_all(value: int, own: torch.Generator | None = None) -> None:
 
 
 def seed_sample(value: int) -> None:
-    """As :func:`seed_all`, on the CPU alone: loading a sample touches no device."""
+    """Seed the CPU generators of torch, numpy and random. Loading a sample does not use the accelerator."""
     torch.default_generator.manual_seed(value)
     np.random.seed(value >> 32)
     random.seed(value)
@@ -93,7 +93,7 @@ class Generators(NamedTuple):
         return found
 
     def moved(self, other: "Generators") -> set[str]:
-        """Those that have another state there."""
+        """Return the names of the generators whose state differs in `other`."""
         same_numpy = all(np.array_equal(one, two) for one, two in zip(self.numpy, other.numpy, strict=True))
         same = torch.equal(self.torch, other.torch), same_numpy, self.python == other.python
         return {name for name, is_same in zip(self._fields, same, strict=True) if not is_same}
@@ -105,7 +105,7 @@ class Generators(NamedTuple):
 
 
 def fingerprint(device: torch.device) -> str:
-    """What the bits of this process's kernels depend on. Members of one job must agree in it."""
+    """Describe the versions and hardware that determine this process's exact results. A job's members must agree."""
     parts = [
         f"torch {torch.__version__}",
         f"numpy {np.__version__}",

@@ -40,17 +40,19 @@ from orch_core.worker.state.variables import LoopVariables, check_names
 from orch_core.worker.step.driver import StepDriver
 from orch_core.worker.view.thread_bridge import Announcement, ControlBridge
 
-FAILING_S = 10.0  # for checkpoints that are written when the script fails
+FAILING_S = 10.0  # time limit for the checkpoint that is written when the script fails
 
 logger = logging.getLogger(__name__)
 
 
 class Session:
+    """The training state of one worker process, which connects the script's API calls to the loops and the job."""
+
     def __init__(self, setting: WorkerSettings, bridge: ControlBridge) -> None:
         self.setting = setting
         self.seed = setting.spec.seed
         self.generator = torch.Generator()
-        self.failed = False  # an exception ends the script: it does not wait for the end of training
+        self.failed = False  # the script has raised an exception, so do not wait for the end of training
         self.prepared = Prepared()
         spec = setting.spec
         self._facts = {
@@ -91,7 +93,7 @@ class Session:
 
     @classmethod
     def alone(cls, setting: WorkerSettings) -> "Session":
-        """Plain Python."""
+        """Create the session of a script that runs under plain Python, and install its exception and exit hooks."""
         session = cls(setting, standalone_bridge(setting))
         session._summary.check()
         previous = sys.excepthook
@@ -120,7 +122,7 @@ class Session:
             self._bridge.tell(doing="building the model")
 
     def seed_all(self) -> None:
-        """As each worker begins."""
+        """Seed all generators with the job's seed, as every worker does when it starts."""
         seed_all(self.seed % 2**64, self.generator)
         accelerator.seed(self.seed % 2**64, early=True)
 
@@ -128,7 +130,7 @@ class Session:
 
     @functools.cached_property
     def device(self) -> torch.device:
-        """Looked up when the script asks: it may have imported what makes PyTorch know the device."""
+        """This worker's device. It is looked up on first use, because the script may first import a device backend."""
         return accelerator.own(self.setting.slot)
 
     @property
@@ -139,7 +141,7 @@ class Session:
         return self.steps.made if step is None else step
 
     def _begins_with(self) -> GlobalStep:
-        """No state is here yet. A progress bar that the script makes now should begin where the job stands."""
+        """Return the job's step before this worker has received any state, so that progress bars can start there."""
         if not self._bridge.job_runs():
             return GlobalStep(0)
         with self._bridge as stepper:
@@ -157,7 +159,8 @@ class Session:
         for obj in objects:
             self.prepared.add(obj)
             if isinstance(obj, torch.amp.GradScaler) and obj.is_enabled():
-                obj.scale(torch.zeros((), device=self.device))  # make its tensors, for steps without shards, too
+                # create its tensors, which a step without shards also needs
+                obj.scale(torch.zeros((), device=self.device))
 
     def keep(self, variables: Sequence[str], objects: Mapping[str, Any]) -> None:
         self.loops.check()
@@ -197,7 +200,7 @@ class Session:
 
     @property
     def loss_scale(self) -> float:
-        """By which the script multiplies its losses, for float16."""
+        """The factor by which the script's GradScaler multiplies losses, or 1.0 without an enabled scaler."""
         for other in self.prepared.others:
             if isinstance(other, torch.amp.GradScaler) and other.is_enabled():
                 return other.get_scale()
@@ -209,14 +212,14 @@ class Session:
         return self._bridge.job_runs()
 
     def joins(self) -> bool:
-        """Whether this worker joins a running job. Then it announces itself, to follow from here on."""
+        """Return whether this worker is joining a running job. If so, announce the worker so that it can catch up."""
         if not self._bridge.job_runs():
             return False
         self._announce(None)
         return True
 
     def get_ready(self, training: Training) -> None:
-        """The first ``batches()``."""
+        """Announce this worker and its training setup to the job, unless it has been announced already."""
         if not self._announced:
             self._announce(training)
 
@@ -231,7 +234,7 @@ class Session:
         failpoints.reach("before-first-view", 0)
 
     def note(self, step: GlobalStep | None, shard: Shard = Shard(0), samples: Sequence[int] = ()) -> None:
-        """Write down what is being computed, for the agent to read if this process is killed."""
+        """Record the step, shard and samples being computed, for the agent to read if this process is killed."""
         if self._notes is not None:
             self._notes.write(None if step is None else Note(step, shard, tuple(samples)))
 
@@ -239,14 +242,14 @@ class Session:
         self._bridge.tell(epoch=epoch)
 
     def finished(self) -> None:
-        """The end of training is committed."""
+        """Handle the committed end of training: under plain Python, write the summary."""
         told = self._bridge.read().told
         if told.done is not None:
-            self._write_summary(JobStatus.FINISHED)  # "stopped" is what `orch stop` does
+            self._write_summary(JobStatus.FINISHED)  # the status "stopped" is reserved for `orch stop`
 
     def _open_checkpoints(self) -> CheckpointStore:
         folder = self.setting.folder
-        home = "" if folder is None else str(folder.parent)  # plain Python has been given a whole path
+        home = "" if folder is None else str(folder.parent)  # under plain Python the path is complete
         return plugins.installed().make_checkpoint_store(self.setting.spec.checkpoint_url(home))
 
     def _make_engine(self) -> GradientReducer:
@@ -269,8 +272,11 @@ class Session:
     # ---------------------------------------------------------------- the end of the process
 
     def save_before_failing(self, report: Callable[[], None] = lambda: None) -> None:
-        """An exception ends the script. Nothing that goes wrong here may hide it, nor a store that hangs or is slow. So
-        the leader gets the `report` at once: it ends the job when the state is saved."""
+        """Try to write a checkpoint after the script has raised an exception, waiting at most FAILING_S.
+
+        Neither an error nor a slow or hanging store may hide the script's exception. So `report` is called first to
+        notify the leader, which ends the job once the state is saved.
+        """
         self._bridge.tell(is_saving=True)
         report()
         thread = threading.Thread(target=self._try_to_save, name="orch-saves-before-failing", daemon=True)
@@ -286,13 +292,13 @@ class Session:
             logger.warning("event=not-saved-before-failing why=%r", str(error) or type(error).__name__)
 
     def settle(self) -> None:
-        """The script has ended without an exception: wait for the end of training if its loops were left."""
+        """Finish after the script has ended normally: run the callbacks, and wait for training to end if necessary."""
         for callback in self.at_script_end:
             callback()
         self.loops.settle()
 
     def _at_exit(self) -> None:
-        """Plain Python ends."""
+        """Finish the session and write the summary when a script under plain Python exits."""
         if not self.failed:
             try:
                 self.settle()
@@ -312,8 +318,8 @@ class Session:
 
 
 def _source() -> str | None:
-    """The digest of the script, which runs by now."""
+    """Return the digest of the running script's source file, or None if there is no such file."""
     try:
         return manifests.digest(Path(sys.modules["__main__"].__file__ or "").read_bytes())
     except (AttributeError, OSError):
-        return None  # there is no file: plain Python reads the script from a terminal, say
+        return None  # for example, Python reads the script from a terminal

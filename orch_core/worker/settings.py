@@ -1,4 +1,4 @@
-"""What this process is: a worker of a job, or plain Python, which is a job of one. Read once, by ``init()``."""
+"""A worker's settings, read once from the environment and the job file. Plain Python is a job with one worker."""
 
 import os
 import sys
@@ -23,14 +23,14 @@ LOOPBACK = "127.0.0.1"
 class WorkerSettings:
     spec: JobSpec
     worker: WorkerId = SOLO_WORKER
-    folder: Path | None = None  # the job's; None: plain Python
+    folder: Path | None = None  # the job folder; None under plain Python
     coordinators: tuple[str, ...] = ()  # host:port
     whereabouts: str = ""  # see `JobFile`
     token: str = ""
-    host: str = LOOPBACK  # under which the other workers reach this one
-    tls_token: str = ""  # that, if connections to other hosts are encrypted
-    slot: int = 0  # its number among the workers of its host
-    summary: Path | None = None  # plain Python writes its own
+    host: str = LOOPBACK  # the address at which other workers reach this one
+    tls_token: str = ""  # the token if connections to other hosts are encrypted, else empty
+    slot: int = 0  # the local index among the workers of this host
+    summary: Path | None = None  # where to write the summary under plain Python
     started_at: float = field(default_factory=time.time)
 
     @property
@@ -39,23 +39,23 @@ class WorkerSettings:
 
     @property
     def insecure(self) -> bool:
-        """The user accepts that connections between hosts are not encrypted."""
+        """Whether the user has accepted unencrypted connections between hosts."""
         return bool(self.token) and not self.tls_token
 
     @property
     def on_one_host(self) -> bool:
-        """All of the job is. Otherwise each agent has a folder of its own."""
+        """Whether the whole job runs on this host. Otherwise each agent has its own job folder."""
         return self.folder is None or self.folder.name == self.spec.name
 
     @property
     def place(self) -> int:
-        """0 is the main worker. Servers come after all workers that the job has begun with."""
+        """The worker's rank, which is its slot's number: 0 is the main worker. Servers follow the initial workers."""
         place = slot_and_incarnation(self.worker)[0]
         return int(place[1:]) + self.spec.workers * is_server(place)
 
 
 def read_setting(environment: Mapping[str, str] = os.environ) -> WorkerSettings:
-    """Raises ConfigurationError."""
+    """Read this process's settings from the environment and the job file. Raises ConfigurationError."""
     if "ORCH_WORKER" not in environment:
         return _alone(environment)
     try:
@@ -110,7 +110,7 @@ def _alone(environment: Mapping[str, str]) -> WorkerSettings:
 
 
 def _interval(text: str) -> tuple[int, float]:
-    """Steps, or else seconds."""
+    """Parse ORCH_CHECKPOINT_EVERY into (steps, seconds), of which only one is set."""
     try:
         return read_interval(text)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""A job of one, under plain ``python train.py``: the same engine, and a summary of its own."""
+"""Support for plain ``python train.py``: a job with one worker, which has no coordinator and writes its own summary."""
 
 import sys
 import time
@@ -20,8 +20,11 @@ REASON = "a job of one"
 
 
 def standalone_bridge(setting: WorkerSettings) -> ControlBridge:
-    """A plan that is never replaced, and an end that no coordinator has to commit. If the job resumes another one, the
-    plan comes when a checkpoint is read."""
+    """Return a control bridge that makes the coordinator's decisions locally, for a job with one worker.
+
+    The plan never changes, and the end of training needs no commit. A resumed job gets its plan once the checkpoint has
+    been read.
+    """
     view, me, spec = _view(setting), setting.worker, setting.spec
     bridge = ControlBridge.of(spec)
     resuming = bool(spec.resume)
@@ -71,7 +74,7 @@ def _view(setting: WorkerSettings) -> View:
 
 
 class SummaryFile:
-    """Written when training ends, or when the process does."""
+    """The file named by ORCH_SUMMARY, which is written once: when training ends or when the process exits."""
 
     def __init__(self, setting: WorkerSettings) -> None:
         self._setting = setting
@@ -79,7 +82,7 @@ class SummaryFile:
         self._written = False
 
     def check(self) -> None:
-        """Raise ConfigurationError now rather than after hours of training."""
+        """Raise ConfigurationError if the file's folder is missing, now rather than after hours of training."""
         path = self._setting.summary
         if path is not None and not path.absolute().parent.is_dir():
             raise ConfigurationError(f"ORCH_SUMMARY is {path}: there is no folder {path.absolute().parent}")

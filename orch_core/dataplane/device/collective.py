@@ -1,7 +1,7 @@
-"""A process group of ``torch.distributed`` that only moves slices between the members of an island: NCCL on GPUs.
+"""A private ``torch.distributed`` process group (NCCL on GPUs) that moves tensor slices between members.
 
-It adds nothing, so no bit depends on it. It is no default group: the script's libraries do not see it. And it needs no
-server to form: each member has a store of its own, whose entries travel in the barriers.
+The group never adds, so results do not depend on it. It is not the default group, so the script's libraries do not see
+it. It needs no rendezvous server: each member has its own store, whose entries are exchanged in the step barriers.
 """
 
 import base64
@@ -14,10 +14,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-PATIENCE = timedelta(minutes=15)  # orch ends a view before
+PATIENCE = timedelta(minutes=15)  # longer than orch waits before it ends a view
 LOOPBACK = "127.0.0.1"
 
-#: PyTorch's watchdog would end a process whose peer has died, or abort a transfer without telling anybody.
+#: Disable PyTorch's watchdog, which would kill a process whose peer has died, or abort a transfer silently.
 NCCL = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
@@ -27,7 +27,7 @@ NCCL = {
 
 
 def why_not(device: torch.device) -> str:
-    """Why this process can have none; "" if it can."""
+    """Return why this process cannot create a process group for `device`, or "" if it can."""
     if not (dist.is_available() and hasattr(dist.HashStore, "list_keys")):
         return f"PyTorch {torch.__version__} is too old for it"
     is_known = {"cpu": dist.is_gloo_available(), "cuda": dist.is_nccl_available()}.get(device.type, _plugin(device))
@@ -35,9 +35,10 @@ def why_not(device: torch.device) -> str:
 
 
 class Collective:
-    """Its calls wait for the other members, so a thread of its own makes them. Errors are RuntimeErrors.
+    """A process group among the members of one island (see `transport.py`).
 
-    `host`: under which members on other hosts reach this one; "" if it must listen on loopback only.
+    Its operations block until the other members call them, so they run in a separate thread. They raise RuntimeError on
+    failure. `host` is the address at which other hosts reach this member, or "" to listen on loopback only.
     """
 
     def __init__(self, rank: int, size: int, device: torch.device, host: str) -> None:
@@ -51,19 +52,19 @@ class Collective:
             os.environ.update(NCCL if host else {**NCCL, "NCCL_SOCKET_IFNAME": "=lo"})
 
     def news(self) -> dict[str, str]:
-        """The script's thread: what the others need of this member, to form it."""
+        """Return this member's new rendezvous keys, to be sent to its peers. Call from the script thread."""
         keys = [key for key in self._store.list_keys() if key not in self._shared]
         self._shared.update(keys)
         return {key: base64.b64encode(self._store.get(key)).decode() for key in keys}
 
     def learn(self, news: Mapping[str, str]) -> None:
-        """The script's thread: the same of another member."""
+        """Import a peer's rendezvous keys. Call from the script thread."""
         for key in news.keys() - self._shared:
             self._shared.add(key)
             self._store.set(key, base64.b64decode(news[key]))
 
     def form(self) -> None:
-        """And try both of its moves, for which NCCL connects only now."""
+        """Create the process group and test both operations, which also makes NCCL open its connections."""
         self._backend = self._made()
         size, device = self._size, self._device
         table = torch.arange(size * size, dtype=torch.float32, device=device).view(size, size)
@@ -73,17 +74,20 @@ class Collective:
             raise RuntimeError("it has delivered other numbers than were sent")
 
     def scatter(self, value: Tensor, sends: Sequence[int], receives: Sequence[int]) -> Tensor:
-        """So many numbers of a flat value to each member. Returns so many from each, one after the other."""
+        """Run an all-to-all: send ``sends[i]`` elements of the flat `value` to member i, and receive ``receives[i]``.
+
+        Returns the received elements, concatenated in member order.
+        """
         received = value.new_empty(sum(receives))
         self._living.alltoall_base(received, value, list(receives), list(sends), dist.AllToAllOptions()).wait()
         return received
 
     def gather(self, value: Tensor, into: Tensor) -> None:
-        """Every member's value, one after the other."""
+        """Run an all-gather that writes every member's `value` to `into`, concatenated in member order."""
         self._living._allgather_base(into, value).wait()
 
     def abort(self) -> None:
-        """End the calls that wait. Any other thread; it may take seconds."""
+        """Abort the operations in progress. Call from another thread; this may take seconds."""
         self._aborted = True
         if self._backend is not None:
             self._backend.abort()
@@ -100,7 +104,7 @@ class Collective:
             return gloo(*given, PATIENCE, self._host or LOOPBACK)
         if self._device.type == "cuda":
             options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
-            options._timeout, options.config.blocking = PATIENCE, 0  # else it cannot be aborted while it forms
+            options._timeout, options.config.blocking = PATIENCE, 0  # non-blocking, so that forming can be aborted
             return dist.ProcessGroupNCCL(*given, options)
         return _plugin(self._device)(*given, PATIENCE)
 
@@ -113,6 +117,6 @@ def gloo(store: Any, rank: int, size: int, timeout: timedelta, host: str = LOOPB
 
 
 def _plugin(device: torch.device) -> Any:
-    """What makes the backend that a device's own package has registered."""
+    """Return the factory of the backend that the device's own package has registered, or None."""
     found = dist.Backend._plugins.get(dist.Backend.default_device_backend_map.get(device.type, "").upper())
     return None if found is None or found.extended_api else found.creator_fn

@@ -1,14 +1,15 @@
-"""A round whose partials are on a device, or travel by a collective.
+"""All-reduce rounds whose partial sums are on a device, or are exchanged through a process group.
 
-::
+An *island* is a set of members that share a process group (a *collective*). A round has three stages::
 
-    way out     the collective gives each member of an island a slice of all their partials, which it adds there
-                what must leave the island is copied to the host, at once
-    the links   a :class:`Round` with the other islands
-    way back    the sum is copied to the device, at once
+    way out     the collective gives each member a slice of all the island's partials, which it adds on the device;
+                what must leave the island is copied to the host in one transfer
+    the links   a Round with the other islands
+    way back    the sum is copied to the device in one transfer;
                 the collective gives all slices to each member
 
-With one island nothing is copied. Without a collective each member is its own island, and its slice is everything.
+With a single island nothing is copied. Without a collective each member is its own island, and its slice is the whole
+value.
 """
 
 from collections import deque
@@ -33,13 +34,14 @@ from orch_core.protocol.sharding import routes
 from orch_core.protocol.sharding.summation_tree import Subtree, joined
 
 OUT, BACK = 0, 1
-AHEAD = 2  # buckets that are on their way out while one is on the links
+AHEAD = 2  # buckets on their way out while one is on the links
 
 
 class Island:
-    """This member's. It sees to it that all its `members` call the collective in the same order, and in the same step.
+    """The scheduler that makes all `members` of this worker's island call their collective in the same order and step.
 
-    A collective cannot tell what the others mean. So none is called before all have answered a roll call on the links.
+    A collective cannot detect mismatched calls, so none is made until all members have answered a roll call on the
+    links.
     """
 
     def __init__(
@@ -80,7 +82,7 @@ class Island:
 
 
 class DeviceRound:
-    """As :class:`Round`, of a flat value. The sum is on the device."""
+    """The counterpart of :class:`Round` for a flat value whose partial sums and result are on a device."""
 
     def __init__(
         self,
@@ -101,7 +103,7 @@ class DeviceRound:
         self._padded = self._sum.view(count, -1)[rank]
         self._slice = self._padded[: self._sizes[rank]]
         self._made = moment(device)
-        self._leaving: dict[Subtree, Tensor] = {}  # peers may read them, and the next one, until the barrier is through
+        self._leaving: dict[Subtree, Tensor] = {}  # peers may read these and `_arriving` until the barrier completes
         self._arriving: Tensor | None = None
 
     def start(self) -> None:
@@ -125,7 +127,7 @@ class DeviceRound:
     def _come_back(self, *_: Tensor) -> None:
         self._give(BACK, Job(self._way_back, lambda: self._ended(self._sum[: self._call.operation.size])))
 
-    # ---------------------------------------------------------------- in the courier's thread
+    # ---------------------------------------------------------------- in the wait thread
 
     def _way_out(self) -> None:
         values = {subtree: whole(value) for subtree, value in self._call.partials.items()}
@@ -142,7 +144,10 @@ class DeviceRound:
                 self._leaving = dict(zip(values, here.split(size), strict=True))
 
     def _scattered(self, collective: Collective, own: dict[Subtree, Tensor]) -> dict[Subtree, Tensor]:
-        """This member's slice of the island's partials. All send their first one, then their second, and so on."""
+        """Exchange partial sums within the island, and return this member's slice of them, added as far as possible.
+
+        All members send their first partial, then their second, and so on.
+        """
         carriers = self._carriers
         values: dict[Subtree, Tensor] = {}
         held, mine = [carriers.subtrees[member] for member in self._members], carriers.subtrees[carriers.me]
@@ -166,7 +171,10 @@ class DeviceRound:
 
 @contextmanager
 def _ending_the_view() -> Iterator[None]:
-    """If it is this worker's device that has failed, it does so again on the way over the links."""
+    """Convert a collective's RuntimeError into ViewBroken.
+
+    If the cause is this worker's own device, the error recurs when the step is retried over the links.
+    """
     try:
         yield
     except RuntimeError as error:

@@ -1,9 +1,10 @@
-"""How the partials of gradients travel in one view: over its links, or by a collective.
+"""The choice of how gradients travel in one view: over its TCP links, or through a process group (a *collective*).
 
-Every view begins with its links, so a step that a death left open waits for no collective. After its first barrier
-each island forms one in the background. Members say in the barriers how far they are, so all switch at the same step.
+Every view starts with its links, so a step that a death has interrupted never waits for a collective to form. After the
+first barrier, each *island* of members forms one in the background. Members report their progress in the barriers, so
+all switch at the same step.
 
-A collective is not encrypted. So an island is a host, unless the job runs with ``--insecure``: then it is the view.
+A collective is not encrypted. So an island is one host, or the whole view if the job runs with ``--insecure``.
 """
 
 import json
@@ -26,16 +27,16 @@ from orch_core.dataplane.tensors.side_stream import SideStream
 from orch_core.dataplane.wire.group import Group
 from orch_core.protocol.sharding import routes
 
-READY, FORMING = "ready", "forming"  # anything else is why a member has none
-FAILURES = 3  # of collectives among the same members, until they do without
-PROVEN = 1000  # barriers: the end of a view that has lasted so long is no such failure
+READY, FORMING = "ready", "forming"  # any other state is the reason why a member has no collective
+FAILURES = 3  # after this many failed collectives, the same members use only their links
+PROVEN = 1000  # a view that ends after this many barriers does not count as such a failure
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class TransportOptions:
-    """Of the job. The first two are options of `orch run`."""
+    """The job's settings for gradient transport: the options ``--transport``, ``--overlap`` and ``--insecure``."""
 
     transport: str = "auto"
     overlap: str = "auto"
@@ -43,7 +44,11 @@ class TransportOptions:
 
 
 class Transport:
-    """`addresses`: of all members; none if they are on one host. `before`: that of the last view."""
+    """The gradient transport of one view, which creates its rounds and switches to a collective once one has formed.
+
+    `addresses` has the address of each member, or is empty if all are on one host. `before` is the previous view's
+    transport.
+    """
 
     def __init__(
         self,
@@ -61,8 +66,8 @@ class Transport:
         self._mates = next(island for island in self._islands if (0 if group is None else group.me) in island)
         self._wait_thread: WaitThread | None = None
         self._collective: Collective | None = None
-        self._state = ""  # of that, until all members have decided
-        self._island: Island | None = None  # once they use it
+        self._state = ""  # the collective's state, until all members have decided
+        self._island: Island | None = None  # set once the collective is in use
         self._refused: str = "" if before is None else before._refused
         self._failures: int = 0
         if before is not None and before._addresses == self._addresses and before.barriers < PROVEN:
@@ -73,21 +78,23 @@ class Transport:
         return self._island is not None
 
     def close(self) -> None:
-        """Its group is closed. Rounds that wait let go of their memory."""
+        """Release the memory of the waiting rounds after the group has been closed."""
         if self._island is not None:
             self._island.close()
 
     # ---------------------------------------------------------------- a step
 
     def begin(self, carriers: RoundContext, buckets: Sequence[int]) -> None:
-        """Each of these buckets will have one :meth:`round`."""
+        """Start a step in which each of `buckets` will have exactly one :meth:`round`."""
         if self._island is not None and buckets:
             self._island.begin(carriers, buckets)
 
     def round(
         self, call: Call[Operation], carriers: RoundContext, ended: Callable[[Tensor], None]
     ) -> Round | DeviceRound:
-        """In the thread that has made the partials. The one that drives the links starts it."""
+        """Create the round for `call`. Call from the thread that made the partial sums; the I/O thread starts the
+        round.
+        """
         operation = call.operation
         if self._device.type == "cpu" and self._island is None:
             return Round(call, carriers, ended)
@@ -107,12 +114,12 @@ class Transport:
     # ---------------------------------------------------------------- forming a collective
 
     def say(self) -> str:
-        """In a barrier."""
-        state = self._state  # before the news, which are complete if it is ready
+        """Return this member's process-group status and new rendezvous keys, to be sent in the barrier."""
+        state = self._state  # read first: if it is ready, the keys read afterwards are complete
         return state and json.dumps([state, {} if self._collective is None else self._collective.news()])
 
     def hear(self, said: Sequence[str]) -> None:
-        """What all members have said there."""
+        """Process all members' statuses from a barrier: start forming a collective, switch to it, or give it up."""
         self.barriers += 1
         if self.barriers == 1 and self._is_wanted:
             self._begin_to_form()
@@ -148,7 +155,7 @@ class Transport:
             SideStream(self._device)
             made.form()
             state = READY
-        except Exception as error:  # noqa: BLE001 - whatever a backend raises, the links are still there
+        except Exception as error:  # noqa: BLE001 - whatever a backend raises, the links still work
             state = " ".join(str(error).split())[:300] or type(error).__name__
         if self._collective is made:
             self._state = state
@@ -169,7 +176,7 @@ class Transport:
         self._state, self._refused = "", why
 
     def let_go(self) -> None:
-        """Any thread; returns at once."""
+        """Abort the collective in the background. Any thread may call this, and it does not block."""
         made, self._collective = self._collective, None
         if made is not None:
             threading.Thread(target=made.abort, name="orch-aborts", daemon=True).start()

@@ -1,6 +1,6 @@
-"""The thread that waits for a device or a collective, so that the one that drives the links never does.
+"""A thread that does the blocking waits for a device or a collective, so that the I/O thread never blocks on them.
 
-So a view can end at any moment: what hangs is left behind, with the memory that it writes to.
+This lets a view end at any moment: a hanging call is abandoned, together with the memory that it writes to.
 """
 
 import contextlib
@@ -17,13 +17,15 @@ from orch_core.dataplane.wire.callback_queue import CallbackQueue
 
 
 class Job(NamedTuple):
-    act: Callable[[], object]  # in the courier's side stream
-    then: Callable[[], object]  # in the thread that drives the links, when the device is through
-    after: Any = None  # a moment of another stream
+    """A piece of device work for the wait thread, with the callback to run when it is done."""
+
+    act: Callable[[], object]  # runs in the wait thread's side stream
+    then: Callable[[], object]  # runs in the I/O thread when the device has finished
+    after: Any = None  # an event of another stream to wait for first
 
 
 class WaitThread:
-    """One per view. It does its jobs in the order in which it gets them."""
+    """The thread that runs one view's blocking device jobs, in the order in which they are submitted."""
 
     def __init__(self, device: torch.device, callbacks: CallbackQueue) -> None:
         self._device, self._callbacks = device, callbacks
@@ -40,7 +42,10 @@ class WaitThread:
             self.close()
 
     def close(self) -> None:
-        """Any thread; returns at once. Jobs that wait let go of their memory, which the next view needs."""
+        """Stop the thread and drop the queued jobs, whose memory the next view needs.
+
+        Any thread may call this, and it does not block.
+        """
         self._closed = True
         with contextlib.suppress(queue.Empty):
             while True:
@@ -52,8 +57,8 @@ class WaitThread:
             stream = SideStream(self._device)
             while self._do(self._jobs.get(), stream):
                 pass
-        except Exception as error:  # noqa: BLE001 - it is raised again where the links are driven
-            error.__context__ = error.__traceback__ = None  # they hold the round
+        except Exception as error:  # noqa: BLE001 - it is raised again in the I/O thread
+            error.__context__ = error.__traceback__ = None  # they would keep the round alive
             self._callbacks.post(partial(_raise, [error]))
 
     def _do(self, job: Job | None, stream: SideStream) -> bool:

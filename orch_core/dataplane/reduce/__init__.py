@@ -1,1 +1,1 @@
-"""Collective operations that add in a fixed order, so that the result has the same bits everywhere."""
+"""Collective operations that add in a fixed order, so that every member gets a bit-identical result."""

@@ -1,8 +1,7 @@
-"""``comm.gather``: every shard's value on every member, in the order of shards.
+"""The implementation of ``comm.gather``, which delivers every shard's value to every member, in shard order.
 
-Each member sends the values of its shards to all others in one frame: how many rows each of them has, and their bytes.
-Nothing is added up, so the order in which frames arrive changes nothing, and a shard that moves is simply sent by
-somebody else.
+Each member sends the values of its shards to all others in one frame: their row counts, then their bytes. Nothing is
+added, so the order in which frames arrive does not matter, and a reassigned shard is simply sent by its new member.
 """
 
 import functools
@@ -22,12 +21,12 @@ from orch_core.dataplane.tensors.scattered import Value
 from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind, bytes_of
 from orch_core.protocol.sharding.summation_tree import Subtree, leaf
 
-_ALIGNED = 16  # bytes: as the widest dtype needs it
+_ALIGNED = 16  # bytes, as required by the widest dtype
 
 
 @dataclass(frozen=True, slots=True)
 class Gather:
-    """What a shard asks for in one round. It must be the same for all shards."""
+    """The dtype and row shape of a gather round, which must be the same for all shards."""
 
     dtype: torch.dtype
     row: tuple[int, ...] | None  # the shape without its first dimension; None: a single number
@@ -45,7 +44,7 @@ class Gather:
         return zlib.crc32(str(self).encode())
 
     def flatten(self, value: Tensor) -> Tensor:
-        """A contribution as it is sent: contiguous, on the CPU."""
+        """Return a contribution in the form in which it is sent: contiguous and on the CPU."""
         return value.resolve_conj().resolve_neg().cpu().contiguous()
 
     def __str__(self) -> str:
@@ -54,16 +53,16 @@ class Gather:
 
 
 class Pieces(Partials):
-    """This member's values of one gather, by shard."""
+    """This member's contributions to one gather round, stored by shard without being added."""
 
     def add(self, shard: Shard, value: Value, *, given: bool = False) -> bool:
-        """Take a shard's contribution, by reference."""
+        """Store a shard's contribution by reference. Always returns True, because its memory stays in use."""
         self._sums[leaf(shard)] = value
         return True
 
 
 class GatherRound:
-    """One call while its frames are under way: as :class:`~orch_core.dataplane.reduce.rounds.Round`."""
+    """One gather in progress over the links: the counterpart of :class:`~orch_core.dataplane.reduce.rounds.Round`."""
 
     def __init__(self, call: Call[Gather], carriers: RoundContext, ended: Callable[[tuple[Tensor, ...]], None]) -> None:
         self._call = call
@@ -71,10 +70,10 @@ class GatherRound:
         self._ended = ended
         self._values: dict[Shard, Tensor] = {}
         self._waiting = 0  # members that have not sent their values yet
-        self._rows = torch.empty(0)  # of this member's values; peers may read it until the barrier is through
+        self._rows = torch.empty(0)  # this member's row counts; peers may read them until the barrier completes
 
     def start(self) -> None:
-        """Queue this member's frames, and say which ones are expected."""
+        """Queue this member's frames, and register the frames that it expects."""
         carriers = self._carriers
         mine = carriers.deal[carriers.me]
         self._values = {shard: _only(self._call.partials, shard) for shard in mine}
@@ -136,7 +135,7 @@ def _only(values: Mapping[Subtree, Value], shard: Shard) -> Tensor:
 
 
 def _row_counts(values: Sequence[Tensor]) -> Tensor:
-    """How many rows each has, padded such that the values after it are aligned."""
+    """Return each value's number of rows as an int64 tensor, padded so that the bytes after it are aligned."""
     counts = torch.zeros(_aligned(8 * len(values)) // 8, dtype=torch.int64)
     counts[: len(values)] = torch.tensor([len(value) if value.dim() else 1 for value in values])
     return counts

@@ -1,7 +1,7 @@
-"""This member's partials of one round: sums of maximal subtrees of the canonical tree.
+"""One member's partial sums in a round: the sums of its maximal subtrees of the canonical summation tree.
 
-Siblings are added as soon as both are there, so the contributions of any number of shards take the memory of O(log V).
-They are always added as left + right, so the bits do not depend on the order in which shards were computed.
+Siblings are added as soon as both exist, so contributions from V consecutive shards need O(log V) tensors. They are
+always added as left + right, so the result does not depend on the order in which the shards were computed.
 """
 
 from collections.abc import Collection
@@ -17,22 +17,22 @@ from orch_core.protocol.sharding.summation_tree import Subtree, joined, leaf, pa
 
 
 class Partials:
-    """Sums by subtree. Values are flat, contiguous, and all of one kind, size, dtype and device."""
+    """A member's partial sums, by subtree. All values are flat, contiguous, and of one kind, size, dtype and device."""
 
     def __init__(self, shards: int) -> None:
         self._shards = shards
         self._sums: dict[Subtree, Value] = {}
-        self._own: set[Subtree] = set()  # sums whose memory nothing else uses: others may be added into them
+        self._own: set[Subtree] = set()  # sums whose memory nothing else uses, so they can be added to in place
 
     @property
     def sums(self) -> dict[Subtree, Value]:
         return self._sums
 
     def add(self, shard: Shard, value: Value, *, given: bool = False) -> bool:
-        """Take a shard's contribution. Returns whether a sum is in its memory from now on.
+        """Add a shard's contribution, and return whether a stored partial sum now uses the contribution's memory.
 
-        It is kept by reference and not written to, unless it is `given`: then nothing else uses its memory, and others
-        may be added into it.
+        The contribution is kept by reference and is not modified, unless `given` declares that nothing else uses its
+        memory.
         """
         subtree, mine, contribution = leaf(shard), given, value
         while (addition := parent(subtree, self._shards)) is not None:
@@ -56,14 +56,14 @@ class Partials:
         return value is contribution
 
     def with_(self, shard: Shard, value: Tensor) -> dict[Subtree, Value]:
-        """What they would be with this contribution. Nothing changes here."""
+        """Return the partial sums that would result from adding one more contribution, without storing it."""
         sums = {**self._sums, leaf(shard): value}
         for left, right, subtree in joined(sums, self._shards)[0]:
             sums[subtree] = whole(sums.pop(left)) + whole(sums.pop(right))
         return sums
 
     def keep(self, shards: Collection[Shard]) -> None:
-        """Forget the partials of other shards. They are indivisible: raises StrategyError for a part of one."""
+        """Discard the partial sums of all shards except `shards`. Raises StrategyError if that would split a sum."""
         for subtree in list(self._sums):
             wanted = sum(shard in shards for shard in range(subtree.lo, subtree.hi))
             if wanted == 0:

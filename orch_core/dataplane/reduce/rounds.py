@@ -1,8 +1,8 @@
-"""Rounds over the group: partials in, canonical sums out.
+"""All-reduce rounds over a group's links, which turn the members' partial sums into the canonical sum.
 
-A big value is cut into chunks, each of which takes a way of :mod:`orch_core.protocol.sharding.routes`: a reduce-scatter and an
-all-gather that overlap. A chunk's sum is on its way while the next chunk comes in, and it fits the processor's cache.
-Members without shards contribute nothing, but receive the sums.
+A large value is split into chunks, each of which follows a route from :mod:`orch_core.protocol.sharding.routes`. The
+result is an overlapping reduce-scatter and all-gather: one chunk's sum is sent while the next chunk arrives, and a
+chunk fits in the processor's cache. Members without shards contribute nothing, but receive the sums.
 """
 
 import functools
@@ -24,28 +24,28 @@ from orch_core.protocol.sharding import routes
 from orch_core.protocol.sharding.routes import Chunk
 from orch_core.protocol.sharding.summation_tree import Subtree, maximal
 
-SMALL_BYTES = 1024 * 1024  # to all other members together: up to here one trip is faster than two
+SMALL_BYTES = 1024 * 1024  # bytes to all peers together, up to which one network hop is faster than two
 CHUNK_BYTES = 2 * 1024 * 1024
 
 _ADDED_IN = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
 _SUMMED = (torch.float32, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
-ShardAssignment = Sequence[Collection[Shard]]  # per member the shards it carries
+ShardAssignment = Sequence[Collection[Shard]]  # the shards of each member
 Asked = TypeVar("Asked")  # the kind of operation
 
 
 @dataclass(frozen=True)
 class Operation:
-    """What a shard asks for in one round. It must be the same for all shards."""
+    """The kind, dtype and shape of a sum or mean round, which must be the same for all shards."""
 
     name: Literal["sum", "mean"]
     dtype: torch.dtype
     shape: tuple[int, ...]
-    widens: bool = True  # numbers of 16 bits are added as float32
+    widens: bool = True  # 16-bit floats are added as float32
 
     @property
     def added_in(self) -> torch.dtype:
-        """The dtype on the wire. Raises StrategyError for one that cannot be summed."""
+        """The dtype in which values are sent and added. Raises StrategyError for a dtype that cannot be reduced."""
         if not self.widens:
             return self.dtype
         dtype = self.dtype.to_real() if self.dtype.is_complex else self.dtype
@@ -56,7 +56,7 @@ class Operation:
 
     @functools.cached_property
     def size(self) -> int:
-        """Elements on the wire."""
+        """The number of real elements that are sent; a complex number counts as two."""
         return functools.reduce(int.__mul__, self.shape, 2 if self.dtype.is_complex else 1)
 
     @functools.cached_property
@@ -64,13 +64,13 @@ class Operation:
         return zlib.crc32(str(self).encode())
 
     def flatten(self, value: Tensor) -> Tensor:
-        """A contribution as it is added: flat, contiguous, on the CPU."""
+        """Return a contribution in the form in which it is added: flat, contiguous and on the CPU."""
         if value.is_complex():
             value = torch.view_as_real(value.resolve_conj())
         return value.reshape(-1).to("cpu", self.added_in).contiguous()
 
     def shape_result(self, flat: Tensor) -> Tensor:
-        """The inverse of :meth:`flatten`, rounded to the contributions' dtype."""
+        """Convert a flat sum back to the shape and dtype of the contributions, undoing :meth:`flatten`."""
         if self.dtype.is_complex:
             return torch.view_as_complex(flat.view(*self.shape, 2)).to(self.dtype)
         return flat.view(self.shape).to(self.dtype)
@@ -80,7 +80,7 @@ class Operation:
 
 
 class CursorMismatch(ViewBroken):
-    """The script of the member with this index is elsewhere in the same step."""
+    """The error for a peer whose script is at a different position in the same step. `member` is its index."""
 
     def __init__(self, member: int) -> None:
         super().__init__(f"the script of member {member} is elsewhere")
@@ -88,7 +88,7 @@ class CursorMismatch(ViewBroken):
 
 
 class RoundContext:
-    """Which member carries which shards of a step, and the links to them: the same for all rounds of a view."""
+    """The data that all rounds of one step in one view share: the shard assignment and the links to the members."""
 
     def __init__(
         self,
@@ -101,7 +101,10 @@ class RoundContext:
         made: int | None = None,
         hosts: routes.Sets = (),
     ) -> None:
-        """`mark`: a checksum of where the script is. `made`: the steps that it has made before, for messages."""
+        """Create the context for protocol step `step`, with the shard assignment `deal`.
+
+        `mark` is a checksum of the script's position. `made` is the global step, which is used only in messages.
+        """
         self.step = step
         self.made = step if made is None else made
         self.mark = mark
@@ -120,21 +123,21 @@ def _held(deal: tuple[tuple[Shard, ...], ...], shards: int) -> tuple[tuple[tuple
 
 @dataclass(slots=True)
 class Call(Generic[Asked]):
-    """One round of one bucket, as this member takes part in it."""
+    """This member's part in one round of one bucket: the operation and the local partial sums."""
 
     strategy: str
     bucket: int
     round: int
     operation: Asked
-    partials: Mapping[Subtree, Value]  # of the shards that are dealt to this member
+    partials: Mapping[Subtree, Value]  # of the shards that are assigned to this member
 
 
 class Round:
-    """One call while its frames are under way.
+    """One sum or mean in progress over the links.
 
-    `ended(sum)` is called when the last frame is in, from within the group's run; or at once, if there is nobody to
-    wait for. The sum is flat, and in `out` if that is given. `chunks`: if this member has only a slice of the value.
-    Raises StrategyError if another member does something else.
+    `ended(sum)` is called from the group's run when the last frame has arrived, or immediately if there is no peer to
+    wait for. The sum is flat, and is written to `out` if that is given. `chunks` overrides the routes, for a member
+    that has only a slice of the value. A peer that performs a different operation causes a StrategyError.
     """
 
     def __init__(
@@ -153,8 +156,9 @@ class Round:
         self._signature = operation.signature
         self._sum = empty(operation.size, self._dtype) if out is None else out
         self._chunks = self._all_chunks() if chunks is None else chunks
-        self._waiting: dict[int, int] = {}  # by chunk that is not summed yet: members that have not sent their partials
-        self._arrived: dict[int, dict[Subtree, Tensor]] = {}  # and what is made of them, which a peer may be reading
+        self._waiting: dict[int, int] = {}  # by unfinished chunk: the number of members whose partials are missing
+        # received partials and their sums; a peer may be reading them
+        self._arrived: dict[int, dict[Subtree, Tensor]] = {}
 
     def _all_chunks(self) -> Sequence[Chunk]:
         size, width, where = self._sum.numel(), self._dtype.itemsize, self._carriers
@@ -163,7 +167,7 @@ class Round:
         return routes.by_hosts(size, CHUNK_BYTES // width, where.subtrees, where.hosts, where.me, where.shards)
 
     def start(self) -> None:
-        """Queue this member's frames, and say which ones are expected."""
+        """Queue this member's frames, and register the frames that it expects."""
         self._waiting = {chunk.number: len(chunk.route.inputs) for chunk in self._chunks}
         if not self._chunks:
             self._ended(self._sum)
@@ -201,7 +205,11 @@ class Round:
             self._add_up(chunk)
 
     def _add_up(self, chunk: Chunk) -> None:
-        """One half of each addition has arrived, and can take its result: this member's own partials are maximal."""
+        """Add a chunk's partial sums once all have arrived, and send the result on.
+
+        This member's own partials are maximal, so each addition has an operand in scratch memory that can take the
+        result.
+        """
         route, scratch, out = chunk.route, self._arrived[chunk.number], self._sum_of(chunk)
         values = self._own(chunk) | {subtree: [value] for subtree, value in scratch.items()}
         for left, right, subtree in route.additions:
@@ -212,7 +220,7 @@ class Round:
             self._send_partials(chunk, values, (route.up,))
             return
         [[total, *rest]] = values.values()
-        if rest:  # nobody else has a part in it
+        if rest:  # only this member has contributed
             total = torch.cat([total, *rest], out=out)
         conclude(total, self._call.operation, self._carriers.shards, out)
         self._end_chunk(chunk, out)
@@ -244,7 +252,7 @@ class Round:
         self._carriers.group.expect(member, key, fill)
 
     def _check(self, member: int, header: Header, count: int) -> None:
-        """Before anything is added up."""
+        """Verify a frame's script position, operation and length before its payload is added."""
         if header.mark != self._carriers.mark:
             raise CursorMismatch(member)
         if header.signature != self._signature or header.length != count * self._dtype.itemsize:
@@ -257,7 +265,7 @@ class Round:
 
 
 def conclude(total: Tensor, operation: Operation, shards: int, out: Tensor) -> None:
-    """Make the operation's result of the sum over all shards."""
+    """Write the operation's result to `out`: `total`, the sum over all shards, divided by `shards` for a mean."""
     if operation.name == "mean" and total is out:
         out.mul_(1.0 / shards)
     elif operation.name == "mean":

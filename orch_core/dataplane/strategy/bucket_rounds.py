@@ -1,15 +1,15 @@
-"""All rounds of one bucket in the open step: this member's coroutines, what they ask for, and the results.
+"""Execution of a sync strategy for one bucket in the open step: its coroutines, their rounds and the results.
 
 ::
 
     bucket = BucketRounds(0, "topk", comm, shards=12)
     bucket.contribute(shard, reduce)                # after each pass: reduce(comm) runs up to its first round
-    bucket.begin(carriers, ended)                   # once in each view, when all shards dealt to this member are in
-    bucket.take_result(); bucket.start_round()      # each time that a round has ended
-    bucket.gradient(layout)                         # what all shards returned
+    bucket.begin(context, ended)                    # once per view, when all of this member's shards have contributed
+    bucket.take_result(); bucket.start_round()      # whenever a round has ended
+    bucket.gradient(layout)                         # the tensor that all shards returned
 
-Buckets do not wait for each other. In a new view all rounds run again from the same partials, because other members may
-lack their results. A coroutine that has used a result already goes on from there: it would get the same bits.
+Buckets do not wait for each other. In a new view all rounds run again from the same partial sums, because other members
+may lack their results. A coroutine that has already received a result is not rewound, since it would get the same bits.
 """
 
 import itertools
@@ -33,7 +33,7 @@ PHANTOM = Shard(0)
 
 @dataclass(slots=True)
 class _Asked:
-    """A round that the coroutines have asked for."""
+    """A round that the coroutines have requested, with its partial sums and, once known, its result."""
 
     operation: Operation | Gather
     partials: Partials
@@ -41,7 +41,7 @@ class _Asked:
 
 
 class BucketRounds:
-    """See the top of this file."""
+    """The driver of one bucket's strategy coroutines, one per local shard, through the rounds of a step."""
 
     def __init__(
         self,
@@ -54,8 +54,8 @@ class BucketRounds:
         self.index = index
         self._strategy = strategy
         self._comm = comm
-        #: Memory of a shard's flat gradient that the strategy does not read after its first round: its sum may be made
-        #: there, and then this is None. Otherwise the next pass overwrites it.
+        #: A shard's flat gradient that the strategy does not read after its first round. If a partial sum takes over
+        #: its memory, this becomes None. Otherwise the next pass overwrites it.
         self.scratch: Tensor | None = None
         self._shards = shards
         self._runs: list[Run] = []  # one per shard; or the stand-in, on a member without shards
@@ -63,8 +63,8 @@ class BucketRounds:
         self._asked: list[_Asked] = []
         self._rounds: list[
             Round | GatherRound
-        ] = []  # of the present view: peers may read their sums until the barrier is through
-        self._at = -1  # the round that is under way
+        ] = []  # of the current view: peers may read their sums until the barrier completes
+        self._at = -1  # the round in progress
         self._through = False
 
     # Contributions
@@ -77,17 +77,17 @@ class BucketRounds:
         self._start(shard, reduce)
 
     def stand_in(self, reduce: Reducer) -> None:
-        """On a member without shards: run the strategy for a phantom shard without gradients, which counts nowhere.
+        """Run the strategy for a phantom shard that contributes nothing, if this member has no shards.
 
-        Every shard issues the same rounds whatever its gradient is, and all return the same tensor. So this member
-        knows which rounds take place, and computes their outcome, without a message from others.
+        Every shard issues the same rounds whatever its gradient, and all return the same tensor. So this member can
+        determine which rounds take place, and compute their outcome, without extra messages.
         """
         if not self._runs:
             self._stands_in = True
             self._start(PHANTOM, reduce)
 
     def keep(self, shards: Collection[Shard]) -> None:
-        """Forget the contributions of other shards. Raises StrategyError for a part of a partial."""
+        """Discard the contributions of all shards except `shards`. Raises StrategyError if that would split a sum."""
         if self._stands_in:
             return
         for run in self._runs:
@@ -98,7 +98,7 @@ class BucketRounds:
             asked.partials.keep(shards)
 
     def close(self) -> None:
-        """Abandon all coroutines where they are."""
+        """Close all coroutines without finishing them, and release the rounds."""
         for run in self._runs:
             run.close()
         self._rounds.clear()
@@ -106,17 +106,17 @@ class BucketRounds:
     # Rounds
 
     def begin(self, carriers: RoundContext, ended: Callable[["BucketRounds"], object]) -> None:
-        """Start the first round of a view. Raises StrategyError.
+        """Start the first round in a new view. Raises StrategyError.
 
-        `ended(self)` is called when a round has a result: at once, or from within the group's run. Then it is the
-        caller's turn to `take_result` and to `start_round`.
+        `ended(self)` is called whenever a round has a result, either immediately or from the group's run. The caller
+        must then call `take_result` and `start_round`.
         """
         self._carriers, self._ended, self._at, self._through = carriers, ended, 0, False
         self._rounds.clear()
         self.start_round()
 
     def start_round(self) -> None:
-        """The next one, if the coroutines ask for it. Raises StrategyError."""
+        """Start the next round, if the coroutines have requested one. Raises StrategyError."""
         if not self._takes_place(self._at):
             self._through = True
             return
@@ -132,18 +132,18 @@ class BucketRounds:
         self._rounds[-1].start()
 
     def take_result(self) -> None:
-        """Hand a round's result to the coroutines. Raises StrategyError."""
+        """Pass the current round's result to the coroutines, and move to the next round. Raises StrategyError."""
         result = self._asked[self._at].result
         assert result is not None
         self._feed(self._at, result)
         self._at += 1
 
     def may_expect(self, index: int) -> bool:
-        """Whether a round may still begin here, as far as this member can tell."""
+        """Return whether round `index` may still start on this member."""
         return index > self._at and not self._through
 
     def finish_from(self, results: Mapping[tuple[int, int], Result]) -> None:
-        """Go through all rounds with the results that another member kept, by bucket and round."""
+        """Run the coroutines to the end with another member's stored `results`, which are keyed by (bucket, round)."""
         for index in itertools.count():
             if not self._takes_place(index):
                 return
@@ -155,7 +155,7 @@ class BucketRounds:
 
     @property
     def results(self) -> dict[tuple[int, int], Result]:
-        """The results of all rounds, by bucket and round."""
+        """The results of the finished rounds, keyed by (bucket, round)."""
         return {
             (self.index, index): asked.result for index, asked in enumerate(self._asked) if asked.result is not None
         }
@@ -165,13 +165,13 @@ class BucketRounds:
         return any(scope == "shard" for run in self._runs for _, scope in run.comm.staged)
 
     def staged(self) -> Iterator[tuple[StateKey, Tensor]]:
-        """What the coroutines staged, by shard; on a member without shards, what the phantom staged, as shard 0."""
+        """Yield the state changes that the coroutines have staged. A phantom shard's are reported as shard 0's."""
         for run in self._runs:
             for (name, scope), value in run.comm.staged.items():
                 yield StateKey(name, run.comm.shard if scope == "shard" else None, self.index), value
 
     def gradient(self, layout: BucketLayout) -> Tensor:
-        """What the strategy returned; every shard must have returned the same. Raises StrategyError."""
+        """Return the reduced gradient. Raises StrategyError unless all local shards returned the same valid tensor."""
         first = self._runs[0].result
         assert first is not None
         for run in self._runs:
@@ -189,7 +189,7 @@ class BucketRounds:
         return first.contiguous()
 
     def is_sum(self, gradient: Tensor) -> bool:
-        """Whether it is the result of a round, and nothing else refers to that: the script may change it."""
+        """Return whether `gradient` is a round's result that no staged state refers to, so the script may modify it."""
         memory = gradient.untyped_storage().data_ptr()
         results = (asked.result for asked in self._asked if isinstance(asked.result, Tensor))
         return not any(run.comm.staged for run in self._runs) and any(
@@ -198,12 +198,12 @@ class BucketRounds:
 
     def _end_round(self, result: Result) -> None:
         asked = self._asked[self._at]
-        if asked.result is None:  # otherwise it is known from an earlier view: the same bits, already used
+        if asked.result is None:  # otherwise an earlier view gave the same bits, which are already in use
             asked.result = result
         self._ended(self)
 
     def _takes_place(self, index: int) -> bool:
-        """Whether the coroutines ask for such a round. All must agree about that."""
+        """Return whether the coroutines request round `index`. Raises StrategyError if they disagree."""
         going = [run for run in self._runs if run.rounds > index]
         if going and len(going) < len(self._runs):
             through = next(run for run in self._runs if run not in going)
@@ -248,7 +248,7 @@ class BucketRounds:
         run.protect(request.given)
 
     def _ask(self, run: Run, operation: Operation | Gather) -> _Asked:
-        """The newest round of `run`, which must ask for the same operation as all others."""
+        """Return the record of the round that `run` has just requested. Raises StrategyError if other shards differ."""
         index = run.rounds - 1
         if index == len(self._asked):
             if isinstance(operation, Gather):
@@ -277,5 +277,5 @@ class BucketRounds:
         return scratch is not None and scratch.untyped_storage().data_ptr() == value.untyped_storage().data_ptr()
 
     def _lasting(self, value: Tensor) -> Tensor:
-        """A value that the next pass does not overwrite."""
+        """Return `value`, cloned if it is in the scratch memory that the next pass overwrites."""
         return value.clone() if self._is_scratch(value) else value

@@ -1,4 +1,4 @@
-"""A strategy's coroutine for one shard and bucket, and what it may do."""
+"""A sync strategy's coroutine for one shard and bucket, and the `Comm` object through which it communicates."""
 
 import hashlib
 import weakref
@@ -19,7 +19,7 @@ Result: TypeAlias = Tensor | tuple[Tensor, ...]  # of a round: a sum, or what wa
 
 
 class Request:
-    """What a coroutine waits for: one round."""
+    """An awaitable with which a strategy's coroutine requests one round and receives its result."""
 
     def __init__(self, operation: Operation | Gather, given: Tensor) -> None:
         self.operation = operation
@@ -31,7 +31,7 @@ class Request:
 
 
 class ShardComm(Comm[Tensor]):
-    """Contributions go out by `await`, state changes wait in `staged` until the step is applied."""
+    """The `Comm` for one shard and bucket. State changes are held in `staged` until the step is applied."""
 
     def __init__(
         self,
@@ -90,13 +90,16 @@ async def mean_of(value: Tensor, comm: ShardComm) -> Tensor:
 
 
 async def hand_on(value: Tensor, comm: ShardComm) -> Tensor:
-    """Every shard's value to every member, which takes them from the results of the round."""
+    """Gather every shard's `value` on every member, and return the local one.
+
+    The caller reads the gathered values from the round's stored result.
+    """
     await comm.gather(value)
     return value
 
 
 def generator(text: str) -> torch.Generator:
-    """A torch generator seeded from the first 8 bytes of `text`'s SHA-256."""
+    """Return a torch generator seeded with the first 8 bytes of the SHA-256 of `text`."""
     made = torch.Generator()
     made.manual_seed(int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big"))
     return made
@@ -106,7 +109,7 @@ Reducer = Callable[[ShardComm], Coroutine[Any, Any, Tensor]]  # a strategy, give
 
 
 class Run:
-    """One coroutine. It waits for a round's result, or has returned."""
+    """A running strategy coroutine for one shard, which is either waiting for a round's result or has returned."""
 
     def __init__(self, strategy: str, bucket: int, comm: ShardComm, reduce: Reducer) -> None:
         self.comm = comm
@@ -119,11 +122,14 @@ class Run:
 
     @property
     def where(self) -> str:
-        """For messages."""
+        """A description of this coroutine for error messages: its strategy, bucket, shard and step."""
         return f"strategy {self._strategy}, bucket {self._bucket}, shard {self.comm.shard}, step {self.comm.step}"
 
     def advance(self, result: Result | None) -> Request | None:
-        """Go on with a round's result (None at first): the next request, or None when it has returned."""
+        """Resume the coroutine with a round's result (None at first).
+
+        Return its next request, or None if it returned.
+        """
         for value in () if result is None else (result,) if isinstance(result, Tensor) else result:
             self.protect(value)
         alive = [(tensor, version) for ref, version in self._untouchable if (tensor := ref()) is not None]
@@ -138,11 +144,11 @@ class Run:
         return request
 
     def close(self) -> None:
-        """Abandon it where it is."""
+        """Close the coroutine without finishing it."""
         self._coroutine.close()
 
     def protect(self, tensor: Tensor) -> None:
-        """From now on the coroutine must not change it."""
+        """Make :meth:`advance` raise StrategyError if the coroutine modifies `tensor` from now on."""
         self._untouchable.append((weakref.ref(tensor), tensor._version))
 
     def _go_on(self, result: Result | None) -> Request | None:

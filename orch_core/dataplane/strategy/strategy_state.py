@@ -1,4 +1,4 @@
-"""State of strategies: what was staged in applied steps, keyed by name, shard (None: the same for all) and bucket."""
+"""The persistent state of a sync strategy, keyed by name, shard (None for job-wide state) and bucket."""
 
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
@@ -18,7 +18,7 @@ class StateKey(NamedTuple):
 
 
 class StrategyState:
-    """Changes only when a step is applied, or when state arrives from another member."""
+    """The strategy state that this member holds. A strategy's staged values enter it only when a step is applied."""
 
     def __init__(self, shards: int) -> None:
         self._values: dict[StateKey, Tensor] = {}
@@ -27,14 +27,14 @@ class StrategyState:
         self._held: set[Shard] = set(self._shards)  # while nothing is staged, every member holds all of it
 
     def cut(self, shards: int) -> None:
-        """There are other shards now, and none of them has a state."""
+        """Switch to a new shard count, discarding all per-shard state."""
         self._values = {key: value for key, value in self._values.items() if key.shard is None}
         self._shards = tuple(Shard(shard) for shard in range(shards))
         self._kinds, self._held = {}, set(self._shards)
 
     @property
     def held(self) -> tuple[Shard, ...]:
-        """Shards whose state is here; all, as long as no shard state exists."""
+        """The shards whose state this member holds. While no per-shard state exists, these are all shards."""
         return tuple(sorted(self._held)) if self._kinds else self._shards
 
     @property
@@ -53,7 +53,7 @@ class StrategyState:
         raise StrategyError(f"there is no state {name!r} yet: pass like= to start from zeros")
 
     def apply(self, staged: Iterable[tuple[StateKey, Tensor]], carried: Collection[Shard]) -> None:
-        """Take what was staged, and forget the state of shards that others carry now: only that it exists stays."""
+        """Store the `staged` values, and drop the state of shards that are not in `carried`, keeping only its shapes."""
         for key, value in staged:
             if key.shard is not None:
                 self._kinds[key.name, key.bucket] = (tuple(value.shape), value.dtype)
@@ -64,13 +64,13 @@ class StrategyState:
             self._held = set(carried)
 
     def lose(self, shards: Collection[Shard]) -> None:
-        """No member has the state of these shards any more: they begin from zeros."""
+        """Drop the state of `shards`, which no member holds any more, so that they restart from zeros."""
         for key in [key for key in self._values if key.shard in shards]:
             del self._values[key]
         self._held -= set(shards)
 
     def export(self, shard: Shard | None) -> Blob:
-        """One shard's state, or (None) what all shards share and which shard state exists."""
+        """Serialize one shard's state or, for None, the job-wide state and the shapes of the per-shard state."""
         keys = sorted((key for key in self._values if key.shard == shard), key=lambda key: (key.bucket, key.name))
         header: dict[str, Any] = {"version": 1, "shard": shard, "keys": [[key.name, key.bucket] for key in keys]}
         if shard is None:
@@ -81,8 +81,10 @@ class StrategyState:
         return Blob(header, [self._values[key] for key in keys])
 
     def take(self, blob: Blob) -> None:
-        """Take what :meth:`export` gave on another member. Shared state replaces all that was here. Raises
-        MalformedMessage."""
+        """Load a blob from another member's :meth:`export`. Raises MalformedMessage.
+
+        A blob with job-wide state replaces everything that is stored here.
+        """
         raw: Any = blob.header
         try:
             if raw["version"] != 1:

@@ -1,9 +1,9 @@
-"""Memory for tensors that live for a step or two: reused, so that pages are not faulted in again and again.
+"""A memory pool for tensors that live for a step or two, which avoids faulting in new pages for each of them.
 
-A big tensor's memory goes back to its shelf by itself when the last tensor that uses it is gone. So no memory is given
-out twice, and no caller has to release it. Blocks are private anonymous mappings that ask for huge pages: copying into
-reused memory is about five times faster than into fresh memory, and the sockets of a killed process close sooner (the
-kernel frees memory first).
+A large tensor's memory returns to the pool automatically when the last tensor that uses it is freed. So no memory is
+handed out twice, and callers release nothing. Blocks are private anonymous mappings that request huge pages: copying
+into reused memory is about five times faster than into fresh memory, and the sockets of a killed process close sooner,
+because the kernel frees its memory first.
 """
 
 import functools
@@ -26,14 +26,14 @@ _HUGE = getattr(mmap, "MADV_HUGEPAGE", None)
 
 
 class Shelf:
-    """Free blocks by size."""
+    """A pool of free memory blocks, grouped by size."""
 
     def __init__(self, kept_per_size: int = KEPT_PER_SIZE) -> None:
         self._kept = kept_per_size
         self._free: dict[int, list[mmap.mmap]] = {}
 
     def empty(self, shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
-        """An uninitialised, contiguous CPU tensor, aligned to 64 bytes or better."""
+        """Return an uninitialized, contiguous CPU tensor, aligned to at least 64 bytes."""
         wanted = _bytes(shape, dtype)
         if wanted < POOLED_FROM:
             return torch.empty(shape, dtype=dtype, device="cpu")
@@ -54,12 +54,12 @@ class Shelf:
 
 
 def empty(shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
-    """As :meth:`Shelf.empty`, from the process's own shelf."""
+    """Return an uninitialized CPU tensor from the process-wide pool."""
     return shelf().empty(shape, dtype)
 
 
 def empty_once(shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
-    """As :meth:`Shelf.empty`, for what is seldom needed: the kernel gets its memory back."""
+    """Return an uninitialized CPU tensor whose memory is not pooled, for allocations that are rarely needed."""
     wanted = _bytes(shape, dtype)
     if wanted < POOLED_FROM:
         return torch.empty(shape, dtype=dtype, device="cpu")
@@ -67,12 +67,12 @@ def empty_once(shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
 
 
 def room_for(tensors: Sequence[Tensor]) -> int:
-    """Bytes that :func:`laid_out` needs."""
+    """Return the number of bytes that :func:`laid_out` needs for `tensors`."""
     return sum(_aligned(tensor) for tensor in tensors)
 
 
 def laid_out(tensors: Sequence[Tensor], room: Tensor) -> list[Tensor]:
-    """Memory for a copy of each, in `room`, which is of uint8."""
+    """Return one aligned view into the uint8 tensor `room` for each of `tensors`, with its shape and dtype."""
     starts = zip(tensors, accumulate(map(_aligned, tensors), initial=0), strict=False)
     return [room[at : at + tensor.nbytes].view(tensor.dtype).view(tensor.shape) for tensor, at in starts]
 
@@ -104,5 +104,5 @@ def _map(size: int) -> mmap.mmap:
         try:
             block.madvise(_HUGE)
         except OSError:
-            pass  # a kernel without them
+            pass  # the kernel has no huge pages
     return block

@@ -1,4 +1,4 @@
-"""The dtypes of tensors that can be sent and stored: those whose values are nothing but their bytes."""
+"""The dtypes that can be sent and stored: those whose values are fully described by their bytes."""
 
 import re
 from collections.abc import Mapping
@@ -8,7 +8,7 @@ from torch import Tensor
 
 
 def name_of(dtype: torch.dtype) -> str:
-    """As people write it, without `torch.`."""
+    """Return the name of a dtype without the `torch.` prefix."""
     return str(dtype).removeprefix("torch.")
 
 
@@ -22,7 +22,7 @@ OPAQUE = frozenset(dtype for name, dtype in DTYPES.items() if name.startswith(("
 
 
 def why_not(tensor: Tensor) -> str:
-    """Why this tensor cannot be sent, and what to do, as the rest of a sentence; "" if it can be."""
+    """Return why `tensor` cannot be sent and what to do, as a phrase to follow its name, or "" if it can be sent."""
     if tensor.layout != torch.strided:
         return "is a sparse tensor, which cannot be sent to other workers yet: keep it dense"
     if tensor.is_quantized:

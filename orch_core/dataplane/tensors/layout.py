@@ -1,10 +1,10 @@
-"""Where each parameter's gradient travels: a pure function of names, shapes, dtypes and the bucket size.
+"""The assignment of gradients to flat buckets: a pure function of names, shapes, dtypes and the bucket size.
 
-Buckets are filled in reverse order of the parameters, because backward makes the last gradients first. Values are
-added in float32 (float64 for parameters of float64 and complex128); complex ones are sent as pairs of reals. Every
-parameter has a slot, also a frozen one, so that a script may unfreeze layers during training.
+Buckets are filled in reverse parameter order, because backward produces the last gradients first. Values are added in
+float32 (float64 for float64 and complex128 parameters), and complex values are sent as pairs of reals. Frozen
+parameters have a span too, so that a script may unfreeze layers during training.
 
-`.grad` is aligned to 64 bytes, as in plain PyTorch: some kernels add in another order where it is not.
+`.grad` is aligned to 64 bytes, as in plain PyTorch, because some kernels add in a different order otherwise.
 """
 
 import functools
@@ -23,13 +23,13 @@ from orch_core.dataplane.tensors.scattered import Scattered, Value
 from orch_core.dataplane.tensors.side_stream import pinned
 
 ALIGNED = 64  # bytes
-LARGE = 1 << 14  # reals, on average
+LARGE = 1 << 14  # the mean number of reals per parameter from which a bucket is added in place
 CPU = torch.device("cpu")
 
 
 @dataclass(frozen=True, slots=True)
 class ParameterSpan:
-    """One parameter's part of a bucket: `size` reals from `offset` on."""
+    """One parameter's part of a bucket: `size` real numbers starting at `offset`."""
 
     name: str
     position: int  # among the layout's parameters
@@ -44,15 +44,15 @@ class ParameterSpan:
 @dataclass(frozen=True, slots=True)
 class BucketLayout:
     index: int
-    dtype: torch.dtype  # that values are added in
+    dtype: torch.dtype  # the dtype in which values are added
     size: int  # reals
     slots: tuple[ParameterSpan, ...]
-    in_place: bool = False  # its gradients are large and need no conversion: they can be added where they are
+    in_place: bool = False  # its gradients are large and need no conversion, so they can be added in place
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """All buckets of a job's parameters."""
+    """The division of a job's parameters into gradient buckets."""
 
     buckets: tuple[BucketLayout, ...]
     names: tuple[str, ...]
@@ -60,9 +60,10 @@ class Layout:
 
     @classmethod
     def of(cls, parameters: Iterable[tuple[str, Tensor]], bucket_bytes: int, *, aligned: bool = False) -> "Layout":
-        """The layout of named parameters. One larger than `bucket_bytes` gets a bucket of its own.
+        """Compute the layout of named parameters. A parameter larger than `bucket_bytes` gets its own bucket.
 
-        `aligned`: each gradient begins at a multiple of 64 bytes. A strategy that reads buckets would see the padding.
+        With `aligned`, each gradient is padded to start at a multiple of 64 bytes. A strategy that reads the buckets
+        would see that padding.
         """
         named = list(parameters)
         closed: list[list[ParameterSpan]] = []
@@ -91,17 +92,17 @@ class Layout:
         return cls(buckets, tuple(name for name, _ in named), devices.pop() if len(devices) == 1 else CPU)
 
     def presence(self, grads: Sequence[Tensor | None]) -> int:
-        """Bit i: parameter i has a gradient."""
+        """Return a bit mask in which bit i is set if parameter i has a gradient."""
         return sum([1 << position for position, grad in enumerate(grads) if grad is not None])
 
     def flat(self, bucket: BucketLayout) -> Tensor:
-        """Uninitialised memory of the host for one shard's gradient of `bucket`."""
+        """Allocate an uninitialized host tensor for one shard's gradient of `bucket`."""
         return pinned(bucket.size, bucket.dtype, self.device)
 
     def weighted(
         self, bucket: BucketLayout, grads: Sequence[Tensor | None], weight: float, dtype: torch.dtype
     ) -> Value:
-        """A bucket's gradients times `weight`, on their device, and in their own memory if that saves a large copy."""
+        """Return a bucket's gradients times `weight`, on their device, scaled in place if that saves a large copy."""
         if not (bucket.in_place and dtype == bucket.dtype):
             return self.weighted_copy(bucket, grads, weight, dtype)
         pieces = self.pieces(bucket, grads)
@@ -112,7 +113,7 @@ class Layout:
     def weighted_copy(
         self, bucket: BucketLayout, grads: Sequence[Tensor | None], weight: float, dtype: torch.dtype
     ) -> Tensor:
-        """The same, always in new memory."""
+        """Return a bucket's gradients times `weight` as a new flat tensor of `dtype`, on their device."""
         size, device = bucket.size, self.device
         flat = empty(size, bucket.dtype) if device == CPU else torch.empty(size, dtype=bucket.dtype, device=device)
         self.gather(bucket, grads if weight else [None] * len(grads), flat)
@@ -142,14 +143,14 @@ class Layout:
             flat.copy_(target)  # waits for the device
 
     def pieces(self, bucket: BucketLayout, grads: Sequence[Tensor | None]) -> list[Tensor]:
-        """What :meth:`gather` would copy, one after the other, of a bucket whose gradients can be added in place.
+        """Return the gradients of an in-place bucket as flat tensors, whose concatenation equals what `gather` writes.
 
-        They may be written to: one that the script refers to, too, is copied. Raises ConfigurationError for sparse
-        ones.
+        The caller may modify them: a gradient that the script also refers to is copied first. Raises ConfigurationError
+        for sparse gradients.
         """
         pieces = []
         for slot in bucket.slots:
-            ours = references(grads, slot.position) == usual_references()  # before a name here refers to it, too
+            ours = references(grads, slot.position) == usual_references()  # before a local variable adds a reference
             grad = grads[slot.position]
             if grad is None:
                 pieces.append(torch.zeros(slot.size, dtype=bucket.dtype))
@@ -158,7 +159,7 @@ class Layout:
         return _padded(bucket, pieces, torch.device("cpu"))
 
     def bucket(self, bucket: BucketLayout, flat: Tensor) -> Bucket[Tensor]:
-        """What a strategy sees."""
+        """Wrap the flat gradient of a bucket in the `Bucket` object that a sync strategy receives."""
         return Bucket(bucket.index, flat, _Parameters(bucket.slots, flat))
 
     def write(
@@ -169,10 +170,11 @@ class Layout:
         left: Sequence[Tensor | None],
         given: Sequence[bool] = (),
     ) -> None:
-        """Put the mean gradients into `.grad`, added to what the script had left there.
+        """Write the mean gradients to the parameters' `.grad`, adding them to the earlier gradients in `left`.
 
-        `means` has one flat tensor per bucket. `given`: nobody else needs it, so `.grad` may lie in it. A parameter
-        without a gradient in any shard gets back what was left.
+        `means` has one flat tensor per bucket. `given` marks those that nothing else needs, whose memory `.grad` may
+        use directly. A parameter whose bit in `presence` is clear had no gradient in any shard, and gets back its entry
+        of `left`.
         """
         for bucket, mean, free in zip(self.buckets, means, given or [False] * len(means), strict=True):
             fresh: tuple[list[Tensor], list[Tensor]] = ([], [])
@@ -204,7 +206,7 @@ class Layout:
 
 
 def add_up(parameters: Sequence[Tensor], left: Sequence[Tensor | None]) -> None:
-    """Add what is in `.grad` to what the script had left there."""
+    """Set each parameter's `.grad` to its sum with the earlier gradient in `left`, reusing that tensor."""
     with torch.no_grad():
         for parameter, before in zip(parameters, left, strict=True):
             if before is not None:
@@ -212,7 +214,7 @@ def add_up(parameters: Sequence[Tensor], left: Sequence[Tensor | None]) -> None:
 
 
 def references(grads: Sequence[Tensor | None], position: int) -> tuple[int, int]:
-    """How many refer to a gradient, and to its memory."""
+    """Return the reference counts of the gradient at `position` and of its storage; zeros if it is None or sparse."""
     grad = grads[position]
     if grad is None or grad.layout != torch.strided:
         return 0, 0
@@ -221,21 +223,21 @@ def references(grads: Sequence[Tensor | None], position: int) -> tuple[int, int]
 
 @functools.cache
 def usual_references() -> tuple[int, int]:
-    """Of a gradient that the script has left alone."""
+    """Return the result of :func:`references` for a gradient to which the script holds no reference."""
     parameter = torch.nn.Parameter(torch.zeros(1))
     parameter.grad = torch.zeros(1)
     return references([parameter.grad], 0)
 
 
 def gradient_dtype(dtype: torch.dtype) -> torch.dtype | None:
-    """In which dtype gradients of `dtype` are added; None for what has no gradients."""
+    """Return the dtype in which gradients of `dtype` are added, or None if that dtype cannot have gradients."""
     if dtype in (torch.float64, torch.complex128):
         return torch.float64
     return torch.float32 if dtype.is_floating_point or dtype.is_complex else None
 
 
 class _Parameters(Sequence[BucketParameter[Tensor]]):
-    """Made on demand: a bucket may hold thousands, and most strategies look at none."""
+    """A lazy sequence of a bucket's parameters: a bucket may hold thousands, and most strategies use none."""
 
     def __init__(self, slots: tuple[ParameterSpan, ...], flat: Tensor) -> None:
         self._slots = slots
@@ -271,7 +273,7 @@ def _end(slots: Sequence[ParameterSpan]) -> int:
 
 
 def _padded(bucket: BucketLayout, parts: Sequence[Tensor], device: torch.device) -> list[Tensor]:
-    """With zeros where the bucket has padding."""
+    """Return `parts` with tensors of zeros inserted where the bucket has padding."""
     padded = []
     for slot, part in zip(bucket.slots, parts, strict=True):
         padded.append(part)
@@ -286,7 +288,7 @@ def _zeros(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
 
 
 def _real(slot: ParameterSpan, grad: Tensor) -> Tensor:
-    """A gradient as flat reals."""
+    """Return a gradient as a flat real tensor. Raises ConfigurationError if it is sparse or has changed shape."""
     if grad.layout != torch.strided:
         raise ConfigurationError(
             f"the gradient of {slot.name} is sparse, which orch cannot add up yet: build its layer with sparse=False"
@@ -304,7 +306,10 @@ def _real(slot: ParameterSpan, grad: Tensor) -> Tensor:
 
 
 def _shaped(slot: ParameterSpan, flat: Tensor) -> Tensor:
-    """Its part of a contiguous bucket. One call of torch costs more than the numbers of a small parameter."""
+    """Return one parameter's part of a contiguous bucket, in the parameter's shape.
+
+    A real parameter takes a single torch call, because each call costs more than a small parameter's arithmetic.
+    """
     if slot.dtype.is_complex:
         pairs = flat.narrow(0, slot.offset, slot.size).clone()  # a view would need an even offset
         return torch.view_as_complex(pairs.view(*slot.shape, 2))

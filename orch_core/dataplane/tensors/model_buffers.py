@@ -1,9 +1,9 @@
-"""Buffers (BatchNorm's running averages, tables, counters) in the canonical sum.
+"""Synchronization of model buffers, such as BatchNorm's running averages, tables and counters, across shards.
 
-Every pass starts from the buffers as they were at the step's start. After the step a buffer that no shard changed keeps
-its bits; running means and variances become the canonical mean over the shards. All others are what shard 0 has made of
-them, as under DistributedDataParallel: a mean of codebooks, queues or pointers would be none. So a step first finds out
-which buffers have changed, and only those are sent: constant tables cost nothing.
+Every pass starts from the buffers as they were at the start of the step. After the step, a buffer that no shard changed
+is unchanged, and running means and variances become the canonical mean over the shards. All other buffers take the
+values of shard 0, as under DistributedDataParallel, because a mean of codebooks, queues or pointers is meaningless. A
+step first determines which buffers have changed and sends only those, so constant tables cost nothing.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -15,17 +15,17 @@ from torch import Tensor
 from orch_core.contracts.sync import Comm
 from orch_core.dataplane.tensors.dtypes import OPAQUE
 
-AVERAGED = ("running_mean", "running_var")  # as torch's normalizations call them
+AVERAGED = ("running_mean", "running_var")  # the names in torch's normalization layers
 COUNTED = "num_batches_tracked"  # equal in all shards
 _BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 @dataclass(frozen=True, slots=True)
 class BufferGroup:
-    """Buffers that are added in one dtype: float32, float64 or int64."""
+    """A set of buffers that are reduced together in one dtype: float32, float64 or int64."""
 
     dtype: torch.dtype
-    averaged: bool  # over the shards; else they are shard 0's
+    averaged: bool  # averaged over the shards; otherwise taken from shard 0
     positions: tuple[int, ...]  # among the layout's buffers
 
 
@@ -47,31 +47,31 @@ class BufferLayout:
 
 
 def capture(buffers: Sequence[Tensor]) -> list[Tensor]:
-    """Copies, where the buffers are."""
+    """Return copies of the buffers, each on its own device."""
     return [buffer.detach().clone() for buffer in buffers]
 
 
 def restore(start: Sequence[Tensor], buffers: Sequence[Tensor]) -> None:
-    """Put captured values back where they changed."""
+    """Copy the values captured in `start` back into the buffers that have changed."""
     with torch.no_grad():
         for position in _changed(start, buffers):
             buffers[position].copy_(start[position])
 
 
 def changes(start: Sequence[Tensor], buffers: Sequence[Tensor]) -> dict[int, Tensor]:
-    """Copies of the buffers whose bits are not those captured, by position."""
+    """Return copies of the buffers that differ bitwise from those captured in `start`, by position."""
     return {position: buffers[position].detach().clone() for position in _changed(start, buffers)}
 
 
 def same_bits(left: Tensor, right: Tensor) -> bool:
-    """As torch.equal, but NaN equals itself and 0.0 is not -0.0."""
+    """Return whether two tensors are bitwise equal. Unlike in torch.equal, NaN equals itself and 0.0 is not -0.0."""
     if left.shape != right.shape or left.dtype != right.dtype or left.device != right.device:
         return False
     return torch.equal(_bits(left), _bits(right))
 
 
 def _changed(start: Sequence[Tensor], buffers: Sequence[Tensor]) -> list[int]:
-    """Positions of those whose bits differ. An accelerator is waited for once, however many there are."""
+    """Return the positions of the buffers that differ bitwise from `start`, synchronizing each device only once."""
     changed: list[int] = []
     elsewhere: dict[torch.device, list[int]] = {}
     for position, (before, buffer) in enumerate(zip(start, buffers, strict=True)):
@@ -91,9 +91,9 @@ def _changed(start: Sequence[Tensor], buffers: Sequence[Tensor]) -> list[int]:
 async def reduce_buffers(
     group: BufferGroup, start: Sequence[Tensor], changed: Mapping[int, Tensor], share: float, comm: Comm[Tensor]
 ) -> Tensor:
-    """One shard's part: round 0 finds the buffers that any shard has changed, round 1 adds up their values.
+    """Reduce a group of buffers for one shard: round 0 finds those that any shard changed, and round 1 adds them.
 
-    `share`: how much the shard counts in a mean over the shards.
+    `share` is the shard's relative weight in a mean over the shards.
     """
     flags = torch.tensor([position in changed for position in group.positions], dtype=torch.int32)
     moved = _moved(group, await comm.sum(flags))
@@ -107,7 +107,7 @@ async def reduce_buffers(
 
 
 def only_of_the_first(layout: BufferLayout, rounds: Sequence[tuple[Tensor, Tensor | None]]) -> tuple[str, ...]:
-    """Buffers of which only shard 0's changes count, although the others' may be different. Counters are not."""
+    """Return the names of the changed buffers that take shard 0's values, except BatchNorm's batch counters."""
     found: list[str] = []
     for group, (flags, values) in zip(layout.groups, rounds, strict=True):
         if values is not None and not group.averaged:
@@ -148,7 +148,7 @@ def _added_in(dtype: torch.dtype) -> torch.dtype:
 
 
 def _together(parts: Sequence[Tensor]) -> Tensor:
-    """One after the other, on the CPU. They are seldom on several devices: then each comes by itself."""
+    """Concatenate tensors into one on the CPU. Tensors on different devices are transferred separately."""
     alone = len({part.device for part in parts}) > 1
     return torch.cat([part.cpu() for part in parts] if alone else list(parts)).cpu()
 

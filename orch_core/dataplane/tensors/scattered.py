@@ -1,7 +1,4 @@
-"""A flat value in several pieces of memory: a shard's gradients where backward has left them.
-
-What is only summed need not be copied into one tensor first.
-"""
+"""Flat values that consist of several tensors, so that gradients can be summed where backward left them, uncopied."""
 
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -13,19 +10,22 @@ from torch import Tensor
 
 
 class Scattered:
-    """`pieces`: flat, contiguous, on the CPU, and of one dtype. Nobody else needs their memory."""
+    """A flat value that is stored as a sequence of tensors.
+
+    The `pieces` must be flat, contiguous, on the CPU and of one dtype. They may be overwritten.
+    """
 
     def __init__(self, pieces: Sequence[Tensor]) -> None:
         self._pieces = list(pieces)
         self._ends = list(accumulate(piece.numel() for piece in pieces))
 
     def add_(self, right: "Scattered") -> "Scattered":
-        """This value, to which another one of the same layout has been added."""
+        """Add `right`, which must have the same layout, to this value in place, and return this value."""
         torch._foreach_add_(self._pieces, right._pieces)
         return self
 
     def within(self, part: slice) -> list[Tensor]:
-        """The tensors that make up a part of it."""
+        """Return views of the pieces that together cover the slice `part`."""
         found, at = [], part.start
         index = bisect_right(self._ends, at)
         while at < part.stop:
@@ -40,7 +40,7 @@ Value: TypeAlias = Tensor | Scattered
 
 
 def whole(value: Value) -> Tensor:
-    """In one piece: a copy, if it is in several."""
+    """Return `value` as one tensor, concatenating its pieces if it is scattered."""
     return torch.cat(value._pieces) if isinstance(value, Scattered) else value
 
 
@@ -49,12 +49,15 @@ def within(value: Value, part: slice) -> list[Tensor]:
 
 
 def cut_out(flat: Tensor, start: int, stop: int) -> Tensor:
-    """Itself, if that is all of it: a call of torch costs more than adding a thousand numbers."""
+    """Return ``flat[start:stop]``, or `flat` itself if that is all of it.
+
+    A torch call costs more than adding a thousand numbers.
+    """
     return flat if stop - start == flat.numel() else flat[start:stop]
 
 
 def add(left: Sequence[Tensor], right: Sequence[Tensor], out: Tensor) -> None:
-    """left + right, each in one piece or in several."""
+    """Write `left` + `right` to `out`. Each operand is one flat tensor or a sequence of pieces."""
     if len(left) == len(right) == 1:
         torch.add(left[0], right[0], out=out)
         return

@@ -1,6 +1,6 @@
-"""Work on a device beside the script's: a stream for a thread of orch's, and copies to the host that it makes there.
+"""Device streams for orch's background threads, and copies from a device to the host that run in those streams.
 
-On the CPU there are no streams, and the same calls do the work at once.
+The CPU has no streams, so there the same calls do their work synchronously.
 """
 
 import functools
@@ -13,17 +13,17 @@ from torch import Tensor
 
 from orch_core.dataplane.tensors.buffer_pool import empty, laid_out
 
-_THREAD = threading.local()  # PyTorch has few streams, and hands them out in turn
+_THREAD = threading.local()  # one stream per thread, because PyTorch reuses a small pool of streams
 
 
 def moment(device: torch.device) -> Any:
-    """When all is done that this thread has queued on the device so far."""
+    """Record an event after the work queued so far on the device's current stream. Returns None without streams."""
     module = _with_streams(device)
     return None if module is None else module.current_stream(device).record_event()
 
 
 class SideStream:
-    """From now on all that this thread does on the device runs in it."""
+    """The calling thread's private device stream. Creating the object makes that stream current for the thread."""
 
     def __init__(self, device: torch.device) -> None:
         self._stream = getattr(_THREAD, "stream", None)
@@ -38,21 +38,24 @@ class SideStream:
             self._stream.wait_event(moment)
 
     def finish(self) -> None:
-        """Wait for it. Then any stream may use what it has made."""
+        """Wait until the stream's work is done, after which any stream may use the results."""
         if self._stream is not None:
             self._stream.synchronize()
 
 
 def pinned(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Memory of the host that the device reads and writes at full speed."""
+    """Allocate a host tensor for transfers to and from `device`: pinned for CUDA, otherwise from the pool."""
     return (
         torch.empty(size, dtype=dtype, device="cpu", pin_memory=True) if device.type == "cuda" else empty(size, dtype)
     )
 
 
 class HostCopy:
-    """Tensors as they are now, in `room`. The script waits for those of the CPU only: a device copies its own within
-    its memory, if enough of that is free, and another thread fetches them with :meth:`complete`."""
+    """A snapshot of `tensors` in the host memory `room`, taken with as little delay to the script as possible.
+
+    CPU tensors are copied immediately. Device tensors are cloned on the device if it has enough free memory, and
+    another thread transfers the clones with :meth:`complete`. Otherwise they are copied immediately too.
+    """
 
     def __init__(self, tensors: Sequence[Tensor], room: Tensor) -> None:
         self.tensors = laid_out(tensors, room)
@@ -68,17 +71,20 @@ class HostCopy:
         self._made = moment(device)
 
     def complete(self) -> None:
-        """In threads of orch's."""
+        """Transfer the remaining device clones to the host. Call from one of orch's background threads."""
         with self._lock:
             if self._later:
                 SideStream(self._device).after(self._made)
             while self._later:
-                Tensor.copy_(*self._later[-1])  # returns when it is there
+                Tensor.copy_(*self._later[-1])  # blocks until the copy is done
                 self._later.pop()
 
 
 def has_room(device: torch.device, size: int) -> bool:
-    """Twice over, beside all that PyTorch has taken: training must not run out of memory because of a copy."""
+    """Return whether the device has twice `size` bytes free outside of PyTorch's cache.
+
+    The margin keeps a copy from making training run out of memory.
+    """
     free = getattr(_with_streams(device), "mem_get_info", None)
     return free is not None and 2 * size <= free(device)[0]
 

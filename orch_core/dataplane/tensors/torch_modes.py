@@ -1,6 +1,8 @@
-"""A script may switch on things for all code that its thread runs, by `torch.autocast`, `torch.set_default_device` or
-`with torch.device(...)`. They must not reach what orch and strategies compute on the CPU: sums would be rounded, and
-new tensors would lie elsewhere."""
+"""Isolation of orch's tensor code from the thread-wide modes that a script may enable.
+
+`torch.autocast`, `torch.set_default_device` and `with torch.device(...)` must not affect what orch and sync strategies
+compute on the CPU: sums would be rounded, and new tensors would be on the wrong device.
+"""
 
 import functools
 from collections.abc import Callable
@@ -13,7 +15,7 @@ T = TypeVar("T")
 
 
 def in_plain_mode(function: Callable[P, T]) -> Callable[P, T]:
-    """Run it without them, and without gradients."""
+    """Decorate a function to run without gradients, without CPU autocast, and with the CPU as the default device."""
 
     @functools.wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -1,4 +1,4 @@
-"""What other threads hand to the one that drives a group's links. To the group it is one more end that it pumps."""
+"""A callback queue with a wake-up socket, through which other threads run code in a group's I/O loop."""
 
 import contextlib
 import socket
@@ -9,16 +9,18 @@ from collections.abc import Callable
 
 from orch_core.contracts.errors import ViewBroken
 
-PATIENCE_S = 600.0  # for a device or a collective
+PATIENCE_S = 600.0  # time limit for a result from a device or a collective
 
 
 class CallbackQueue:
+    """A thread-safe queue of callbacks, which a group's I/O loop polls like one more socket."""
+
     def __init__(self) -> None:
         self.sock, self._bell = socket.socketpair()
         self.sock.setblocking(False)
         self._bell.setblocking(False)
-        self._lock = threading.Lock()  # nobody must ring on a descriptor that is in use again
-        self.listens = False  # the group goes on although nothing is awaited
+        self._lock = threading.Lock()  # prevents a write to a descriptor that was closed and reused
+        self.listens = False  # keeps the I/O loop running even if no result is awaited
         self._awaited = 0
         self._since = 0.0
         self._posted: deque[tuple[Callable[[], object], bool]] = deque()
@@ -32,18 +34,21 @@ class CallbackQueue:
         return not self._posted
 
     def expect(self) -> None:
-        """The driving thread: an answer will be posted."""
+        """Keep the I/O loop running until a callback is posted with `answers=True`. Call from the I/O thread."""
         self._awaited, self._since = self._awaited + 1, time.monotonic()
 
     def post(self, act: Callable[[], object], *, answers: bool = False) -> None:
-        """Any thread. What `act` raises ends the group's run."""
+        """Queue `act` to run in the I/O loop. Any thread may call this. An exception in `act` ends the group's run.
+
+        With `answers`, the callback completes one earlier :meth:`expect`.
+        """
         with self._lock:
             if self.sock.fileno() >= 0:
                 self._posted.append((act, answers))
         self.ring()
 
     def ring(self) -> None:
-        with self._lock, contextlib.suppress(OSError):  # it rings already, or the group is closed
+        with self._lock, contextlib.suppress(OSError):  # a wake-up is pending, or the group is closed
             self._bell.send(b".", socket.MSG_NOSIGNAL)
 
     def pump(self) -> None:
@@ -55,7 +60,7 @@ class CallbackQueue:
             act()
 
     def check(self) -> None:
-        """Raises ViewBroken."""
+        """Raise ViewBroken if an expected callback has not arrived within PATIENCE_S."""
         if self._awaited and time.monotonic() > self._since + PATIENCE_S:
             raise ViewBroken(f"the device or its collective has not answered for {PATIENCE_S:.0f} s")
 

@@ -1,17 +1,18 @@
-"""The links of one view, as the script thread sees them: frames out, frames in, one poll loop.
+"""The TCP links of one view, and the poll loop that sends and receives their frames.
 
 ::
 
-    group = Group(me, {peer_index: Link(sender=socket, receiver=socket), ...})   # after the hellos; group owns them
-    group.send(peer, header, buffers); group.expect(peer, key, fill); group.run()   # what the engine uses
-    blobs = group.exchange_blobs(Kind.RESULTS, step, {peer: Blob(header, tensors)}, [peer, ...])  # what the worker uses
-    group.abort()      # from any thread: the script's run() raises ViewBroken now or at its next call
+    group = Group(me, {peer_index: Link(sender=socket, receiver=socket), ...})   # after the handshakes; owns them
+    group.send(peer, header, buffers); group.expect(peer, key, fill); group.run()   # used by the gradient reducer
+    blobs = group.exchange_blobs(Kind.RESULTS, step, {peer: Blob(header, tensors)}, [peer, ...])  # used by the worker
+    group.abort()      # from any thread: run() raises ViewBroken now or at its next call
     group.close()      # from the script thread, when it is done: closes the file descriptors; idempotent
 
-A link is two connections: one on which we only send, one on which we only receive. A group knows members by their
-index in the view and nothing of hellos, ids or rules. After it has raised any exception it cannot be used any more.
-Errors: :class:`LinkLost` (a ViewBroken, with `.peer`) for a link that ended, ViewBroken after :meth:`Group.abort`,
-MalformedMessage (UnexpectedFrame) for a peer that sends something other than what is expected.
+A link is two connections: one only for sending and one only for receiving. A group identifies members by their index in
+the view, and knows nothing of handshakes, ids or protocol rules. After it has raised any exception it is unusable.
+
+Errors: :class:`LinkLost` (a ViewBroken, with `.peer`) for a link that has ended, ViewBroken after :meth:`Group.abort`,
+and MalformedMessage (UnexpectedFrame) for a peer that sends something unexpected.
 """
 
 import json
@@ -48,14 +49,14 @@ from orch_core.local.peer_memory import MOST_PIECES, Neighbour, Seal
 from orch_core.network.links import configure
 
 JSON_LIMIT = 64 * 1024 * 1024  # bytes of a blob's header
-LOOK_AFTER_MS = 500  # without any progress: ask the kernel whether the peers can be reached
+LOOK_AFTER_MS = 500  # after this long without progress, ask the kernel whether the peers are reachable
 WAIT_NS = 100_000  # shorter waits are not recorded
 WAITS_LIMIT = 64  # recorded waits that were not taken yet
 OFFERED = (
     Kind.PARTIALS,
     Kind.SUM,
     Kind.UPDATE,
-)  # they stay as they are until all members have taken part in the step's barrier
+)  # kinds that a peer may read from this process's memory: unchanged until the step's barrier
 OFFERED_FROM = 64 * 1024  # bytes
 BLOB_LIMIT = 1 << 40  # bytes of a blob's tensors, where the caller sets no lower limit
 
@@ -63,7 +64,7 @@ End: TypeAlias = Sender | Receiver | CallbackQueue
 
 
 class LinkLost(ViewBroken):
-    """The link to the member with index `peer` ended or was reset; `silent`: nothing came back on it any more."""
+    """The error for a lost link to the member with index `peer`. `silent` means that the peer stopped responding."""
 
     def __init__(self, peer: int, why: str, *, silent: bool) -> None:
         super().__init__(f"the link to member {peer} is lost: {why}")
@@ -73,34 +74,34 @@ class LinkLost(ViewBroken):
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """Two connections with one other member."""
+    """The two connections to another member, one for each direction."""
 
     sender: socket.socket
     receiver: socket.socket
-    neighbour: Neighbour | None = None  # if its memory can be read from here
+    neighbour: Neighbour | None = None  # set if this process can read the peer's memory
 
 
 @dataclass(frozen=True, slots=True)
 class Blob:
-    """A message of any size: a JSON value and tensors, which arrive on the CPU."""
+    """A message of any size, consisting of a JSON value and tensors. The tensors arrive on the CPU."""
 
     header: Any
     tensors: Sequence[Tensor] = ()
 
     @classmethod
     def joined(cls, blobs: "Sequence[Blob]") -> "Blob":
-        """Several in one message."""
+        """Combine several blobs into one, which :meth:`split` takes apart again."""
         headers = [[blob.header, len(blob.tensors)] for blob in blobs]
         return cls(headers, [tensor for blob in blobs for tensor in blob.tensors])
 
     def split(self) -> "list[Blob]":
-        """What was joined."""
+        """Return the blobs that :meth:`joined` combined into this one."""
         tensors = iter(self.tensors)
         return [Blob(header, [next(tensors) for _ in range(count)]) for header, count in self.header]
 
 
 class Group:
-    """Connected sockets to every other member of a view."""
+    """The links to all other members of a view, with the I/O loop that drives them."""
 
     def __init__(self, me: int, links: Mapping[int, Link]) -> None:
         self.me = me
@@ -134,7 +135,7 @@ class Group:
 
     @property
     def callbacks(self) -> CallbackQueue:
-        """Ask for them first while nobody is in :meth:`run`."""
+        """The I/O loop's callback queue. It is created on first access, which must not happen during :meth:`run`."""
         if self._callbacks is None:
             self._callbacks = CallbackQueue()
             self._ends.append(self._callbacks)
@@ -142,14 +143,14 @@ class Group:
         return self._callbacks
 
     def at_abort(self, act: Callable[[], None]) -> None:
-        """Have it called when the view ends, in any thread, and perhaps several times."""
+        """Register `act` to be called when the group is aborted, from any thread and possibly more than once."""
         self._at_abort.append(act)
         if self._aborted:
             act()
 
     @property
     def last_heard(self) -> dict[int, float]:
-        """Per peer, time.monotonic() when its last byte was read; at first, when the group was made."""
+        """The time.monotonic() of the last read from each peer, or of the group's creation if nothing was read yet."""
         return {peer: receiver.last_heard for peer, receiver in self._receivers.items()}
 
     @property
@@ -157,13 +158,16 @@ class Group:
         return sum(sender.sent for sender in self._senders.values())
 
     def take_waits(self) -> list[tuple[int, int]]:
-        """When this member had nothing to do but wait for others, since the last call: time.perf_counter_ns()."""
+        """Return and clear the intervals in which this member only waited for others, in time.perf_counter_ns()."""
         waits, self._waits = self._waits, []
         return waits
 
     def send(self, peer: int, header: Header, buffers: Sequence[memoryview] = ()) -> None:
-        """Queue a frame. The buffers must not change until :meth:`run` has returned, and those of kinds in `OFFERED`
-        not until the step's barrier is through or the group is closed."""
+        """Queue a frame for `peer`.
+
+        The buffers must not change until :meth:`run` has returned. For the kinds in `OFFERED`, they must not change
+        until the step's barrier has completed or the group is closed.
+        """
         if header.length >= OFFERED_FROM and header.kind in OFFERED and self._receivers[peer].is_neighbour:
             filled = [buffer for buffer in buffers if len(buffer)]
             offer = self._seal.offer(filled) if len(filled) < MOST_PIECES else None
@@ -173,7 +177,10 @@ class Group:
         self._senders[peer].put(header, buffers)
 
     def expect(self, peer: int, key: Key, fill: Callable[[Header], Fill]) -> None:
-        """`fill(header)` is called when the frame's header is there; it says where the bytes go, and may send."""
+        """Register a frame that is expected from `peer`.
+
+        `fill(header)` is called when the frame's header arrives. It yields the buffers for the payload, and may send.
+        """
         self._receivers[peer].expect(key, fill)
 
     def run(
@@ -183,12 +190,14 @@ class Group:
         to_come: Callable[[Key], bool] = lambda key: False,
         is_enough: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Drive all links at once until all that was queued is out and all that was expected is in.
+        """Drive all links until every queued frame is sent and every expected frame is received.
 
-        `sent` is called once, when all is out and before anything more is read; `go_on` each time that all links have
-        moved what they could: it may send and expect more. A frame that nobody expects raises UnexpectedFrame, unless
-        `to_come(key)` says that it will be expected: its link is not read until then. When it `is_enough`, the rest is
-        left to the next call.
+        Args:
+            sent: Called once, when everything is sent and before anything more is read.
+            go_on: Called after each round of I/O. It may send and expect more frames.
+            to_come: Returns whether an unexpected frame will be expected later. If so, its link is not read until then.
+                Otherwise the frame raises UnexpectedFrame.
+            is_enough: Returns whether to stop early and leave the remaining frames to the next call.
         """
         ready: Collection[End] = [end for end in self._ends if end.pending]
         self._check()
@@ -231,7 +240,9 @@ class Group:
         return received
 
     def tell_all(self, kind: Kind, step: int, text: bytes, sent: Callable[[], None] | None = None) -> list[bytearray]:
-        """Send a short message to every peer, and return theirs. `sent`: see :meth:`run`."""
+        """Send a short message to every peer, and return their messages in order of arrival. See :meth:`run` for
+        `sent`.
+        """
         received: list[bytearray] = []
 
         def fill(header: Header) -> Fill:
@@ -246,12 +257,14 @@ class Group:
         return received
 
     def quiet(self) -> frozenset[int]:
-        """Peers from which nothing comes back any more. Ask before :meth:`close`."""
+        """Return the peers whose hosts have stopped responding. Call this before :meth:`close`."""
         return frozenset(peer for peer, link in self._links.items() if is_quiet(link.sender) or is_quiet(link.receiver))
 
     def abort(self) -> None:
-        """End the view here; the peers see their links break, and end it, too. Any thread; returns at once;
-        idempotent."""
+        """Shut down all links, which ends the view on this member and on its peers.
+
+        Any thread may call this. It is idempotent and does not block.
+        """
         self._aborted = True
         self._seal.break_()
         for act in self._at_abort:
@@ -265,7 +278,7 @@ class Group:
                         pass  # broken already
 
     def close(self) -> None:
-        """Close the file descriptors. Only from the thread that calls :meth:`run`."""
+        """Abort the group and close its file descriptors. Call only from the thread that calls :meth:`run`."""
         self.abort()
         with self._lock:
             self._closed = True
@@ -295,7 +308,10 @@ class Group:
             raise MalformedMessage(f"member {end.peer}: {error}") from error
 
     def _moving(self, blocked: list[End], to_come: Callable[[Key], bool]) -> list[End]:
-        """The ends that can go on: a link is not read while its peer is ahead of this member."""
+        """Return the blocked ends that are worth polling, leaving out links whose peer is ahead of this member.
+
+        Raises UnexpectedFrame if such a peer's frame will never be expected.
+        """
         moving = [end for end in blocked if not isinstance(end, Receiver) or end.early is None]
         for end in blocked:
             if isinstance(end, Receiver) and end.early is not None and not (moving and to_come(end.early)):
@@ -311,7 +327,7 @@ class Group:
         began = time.perf_counter_ns()
         spinning = (
             self._spinning if self._callbacks is None or not self._callbacks.pending else None
-        )  # a thread computes
+        )  # do not spin while another thread computes
         ready = () if spinning is None else spinning.until(lambda: poll.poll(0))
         while not (ready := ready or poll.poll(LOOK_AFTER_MS)):
             for end in blocked:
@@ -326,7 +342,7 @@ class Group:
 
 
 def pack_blob(blob: Blob) -> tuple[bytes, list[memoryview]]:
-    """Its JSON and its tensors' bytes. Raises MalformedMessage for a header that is too long."""
+    """Return a blob's JSON and its tensors' bytes. Raises MalformedMessage if the JSON is too long."""
     tensors = [tensor.detach().contiguous().cpu() for tensor in blob.tensors]
     specs = [(name_of(tensor.dtype), list(tensor.shape)) for tensor in tensors]
     text = json.dumps({"header": blob.header, "tensors": specs}, separators=(",", ":"), sort_keys=True).encode()
@@ -350,8 +366,11 @@ def _fill_blob(header: Header, limit: int, received: dict[int, Blob], peer: int)
 
 
 def read_specs(text: bytes | bytearray, limit: int, what: str, *, seldom: bool) -> tuple[Any, list[Tensor]]:
-    """A blob's header and uninitialised tensors for its contents. Their memory is kept for later blobs, unless they
-    come `seldom`. Raises MalformedMessage."""
+    """Parse a blob's JSON, and return its header and uninitialized tensors for its contents.
+
+    The tensors' memory is pooled for later blobs unless `seldom` is set. Raises MalformedMessage if the JSON is invalid
+    or declares more than `limit` bytes.
+    """
     try:
         raw = json.loads(text)
         specs = [(DTYPES[name], [int(size) for size in shape]) for name, shape in raw["tensors"]]

@@ -1,11 +1,11 @@
-"""Waits for a neighbour without sleeping, if that takes a moment only.
+"""Busy waiting for peers on the same host, for waits that are too short to be worth sleeping.
 
-A step waits twice or more for members that are less than a millisecond behind. A core that has gone idle for that comes
-back late and with cold caches, above all in a virtual machine, and the sender pays for waking it. So a member that has
-a core to itself keeps asking instead, as MPI does.
+A step waits two or more times for members that are less than a millisecond behind. A core that goes idle for that long
+resumes late and with cold caches, especially in a virtual machine, and the sender pays for waking it. So a member that
+has a core to itself polls instead, as MPI does.
 
-Nobody says whether other programs want that core. So each turn lets them go first, and after a wait that was too long
-the next ones sleep at once: the more of them, the more often that happens.
+Other programs may need that core. So each poll yields the CPU first, and after a spin times out, the following waits
+sleep immediately, with exponential backoff.
 """
 
 import functools
@@ -25,15 +25,18 @@ T = TypeVar("T")
 
 
 class Spinning:
-    """For the waits of one thread."""
+    """A bounded busy wait with backoff, for use by one thread."""
 
     def __init__(self, clock_ns: Callable[[], int] = time.perf_counter_ns) -> None:
         self._clock_ns = clock_ns
-        self._penalty = 0  # waits that sleep at once after the next one that is too long
+        self._penalty = 0  # how many waits skip spinning after the next timeout
         self._skipped = 0
 
     def until(self, look: Callable[[], Sequence[T]]) -> Sequence[T]:
-        """What `look` finds within a moment. Nothing: the caller has to sleep."""
+        """Poll `look` for up to SPIN_NS and return its first non-empty result.
+
+        If empty, the caller must sleep instead.
+        """
         if self._skipped:
             self._skipped -= 1
             return ()
@@ -48,7 +51,7 @@ class Spinning:
 
 
 def has_cores_for(members: int) -> bool:
-    """Whether so many workers like this one can compute at the same time here."""
+    """Return whether this host has enough cores for `members` workers with this process's number of threads."""
     return members * torch.get_num_threads() <= _cores()
 
 

@@ -1,9 +1,9 @@
-"""Frames on simplex TCP links, without copies and without blocking.
+"""Non-blocking, zero-copy framing on one-directional TCP connections.
 
-A frame is a header of fixed size and bytes, or an *offer*: where the bytes are in the sender's memory, for a peer on
-the same host that can read them there. A :class:`Sender` owns the queue of one outgoing socket, a
-:class:`Receiver` what is expected on one incoming socket; both only move bytes when they are pumped, and never wait.
-The group waits for them, and decides what a broken link means.
+A frame is a fixed-size header followed by either the payload or an *offer*: the payload's location in the sender's
+memory, for a peer on the same host that can read it there. A :class:`Sender` owns the queue of one outgoing socket, and
+a :class:`Receiver` the frames expected on one incoming socket. Both move bytes only when their `pump` is called, and
+never wait. The group does the waiting, and decides what a broken link means.
 """
 
 import enum
@@ -26,9 +26,9 @@ VERSION = 4
 MAGIC = 0x6F44
 SILENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 SILENCE_MS = 2_000  # data in flight and no acknowledgement for this long: the peer's host cannot be reached
-PROBES = 4  # of a closed window, unanswered
+PROBES = 4  # this many unanswered zero-window probes mean the same
 VIEWS_PER_CALL = 64  # buffers passed to the kernel at once
-BYTES_PER_TURN = 4 * 1024 * 1024  # of one link, before the others get their turn
+BYTES_PER_TURN = 4 * 1024 * 1024  # bytes of one link before the others get their turn
 
 _HEADER = struct.Struct("<HBBIqIIIIIQ")
 HEADER_BYTES = _HEADER.size
@@ -36,30 +36,33 @@ _TCP_INFO = struct.Struct("=8B13I")  # the head of the kernel's struct tcp_info,
 
 
 class Kind(enum.IntEnum):
-    """What a frame contains."""
+    """The type of a frame's payload."""
 
-    PARTIALS = 1  # slices of a member's partials, to the member that adds them up
+    PARTIALS = 1  # slices of a member's partial sums, to the member that adds them
     SUM = 2  # a piece of a round's result, from the member that added it up
     BARRIER = 3
     RESULTS = 4
     STATE = 5
     SHARD_STATE = 6
-    FOLLOWED_STATE = 7  # to a follower
+    FOLLOWED_STATE = 7  # to a joiner
     FOLLOWED_RESULTS = 8
-    OUTPACED = 9  # to a follower: it cannot keep up, so it should join as it is
+    OUTPACED = 9  # to a joiner that cannot catch up, so it should join as it is
     EVALUATION = 10  # a barrier without any rounds before it
     UPDATE = 11  # new values of parameters, from one of their owners
     OWNED = 12  # optimizer state, to a new owner
     ROLL_CALL = 13  # the sender is about to call its collective
 
 
-OFFER = 0x80  # in place of bytes: where they are
+OFFER = 0x80  # the frame has the payload's location instead of the payload
 CAN_READ = 0x40  # the sender can read the receiver's memory
 _FLAGS = OFFER | CAN_READ
 
 
 class Header(NamedTuple):
-    """`signature`: a checksum of the operation, by which both ends see whether they do the same one."""
+    """The fixed-size header of a frame.
+
+    `signature` is a checksum of the operation, by which both ends verify that they perform the same one.
+    """
 
     kind: Kind
     step: int
@@ -67,17 +70,17 @@ class Header(NamedTuple):
     round: int = 0
     part: int = 0
     signature: int = 0
-    length: int = 0  # bytes; of a blob: of its JSON alone
-    behind: int = 0  # of a follower's results: how many steps more wait behind these; of an offer: its buffers
+    length: int = 0  # payload bytes; for a blob, only those of its JSON
+    behind: int = 0  # in results for a joiner: the steps queued after these; in an offer: its buffer count
     flags: int = 0
-    mark: int = 0  # a checksum of where the sender's script is
+    mark: int = 0  # a checksum of the sender's position in the script
 
     @property
     def key(self) -> "Key":
         return Key(self.kind, self.step, self.bucket, self.round, self.part)
 
     def pack(self, flags: int = 0) -> bytes:
-        """`flags`: besides its own."""
+        """Serialize the header, with `flags` set in addition to its own."""
         fields = (self.step, self.bucket, self.round, self.part, self.signature, self.mark, self.length)
         return _HEADER.pack(MAGIC, VERSION, self.kind | self.flags | flags, self.behind, *fields)
 
@@ -94,7 +97,7 @@ class Header(NamedTuple):
 
 
 class Key(NamedTuple):
-    """Identifies an expected frame."""
+    """The fields of a header that identify an expected frame."""
 
     kind: Kind
     step: int
@@ -111,7 +114,7 @@ class Key(NamedTuple):
 
 
 class UnexpectedFrame(MalformedMessage):
-    """A well-formed frame that is not expected: the two ends do not do the same thing."""
+    """The error for a well-formed but unexpected frame, which means that the two ends do different things."""
 
     def __init__(self, got: Key, expected: Sequence[Key], peer: int) -> None:
         wanted = " or ".join(str(key) for key in list(expected)[:3]) or "nothing"
@@ -126,7 +129,7 @@ Fill = Generator[Sequence[memoryview], None, None]
 
 
 def bytes_of(tensor: Tensor) -> memoryview:
-    """A contiguous CPU tensor's own memory. Writing to it writes the tensor."""
+    """Return a byte view of a contiguous CPU tensor's memory. Writing to the view changes the tensor."""
     if tensor.numel() == 0:
         return memoryview(b"")
     if tensor.dtype is torch.float32 and not tensor.requires_grad and tensor.is_contiguous():  # as in every round
@@ -136,12 +139,12 @@ def bytes_of(tensor: Tensor) -> memoryview:
 
 
 def is_silent(error: OSError | EOFError) -> bool:
-    """Whether a link ended because nothing came back any more, neither from the peer nor from its kernel."""
+    """Return whether a link failed because neither the peer nor its kernel responded, rather than being closed."""
     return isinstance(error, OSError) and error.errno in SILENT
 
 
 def unreachable(sock: socket.socket) -> str:
-    """Why the peer's *kernel* cannot be reached over a link that takes no more data; "" if it answers."""
+    """Return why the peer's *kernel* appears unreachable on a blocked sending socket, or "" if it responds."""
     if sock.family not in (socket.AF_INET, socket.AF_INET6):
         return ""
     info = _TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
@@ -152,9 +155,9 @@ def unreachable(sock: socket.socket) -> str:
 
 
 def is_quiet(sock: socket.socket) -> bool:
-    """Nothing has come back for SILENCE_MS, although the kernel asks every second: no data, no acknowledgement.
+    """Return whether neither data nor an acknowledgement has arrived for SILENCE_MS, despite a keepalive each second.
 
-    Of a socket that another thread has closed nothing is known.
+    Returns False for a socket that another thread has closed.
     """
     if sock.family not in (socket.AF_INET, socket.AF_INET6):
         return False
@@ -173,11 +176,11 @@ class Sender:
     """The outgoing end of a link."""
 
     def __init__(self, peer: int, sock: socket.socket, flags: int = 0) -> None:
-        """`flags`: of all frames."""
+        """Wrap the outgoing socket to `peer`. `flags` are set in every frame's header."""
         self.peer = peer
         self.sock = sock
         self.blocked = False  # the last pump ended because the kernel's buffer was full
-        self.sent = 0  # bytes, with those that were offered
+        self.sent = 0  # bytes, including those that were offered
         self._flags = flags
         self._queue: deque[memoryview] = deque()
 
@@ -186,7 +189,7 @@ class Sender:
         return bool(self._queue)
 
     def drop(self) -> None:
-        """The link is closed: let go of the memory of its frames."""
+        """Release the memory of the queued frames after the link has been closed."""
         self._queue.clear()
 
     def put(self, header: Header, buffers: Sequence[memoryview]) -> None:
@@ -194,12 +197,12 @@ class Sender:
         self.add(buffers)
 
     def offer(self, header: Header, buffers: int, offer: bytes) -> None:
-        """A frame whose bytes the peer fetches. `buffers`: how many the offer names."""
+        """Queue a frame whose payload the peer reads from this process's memory. `offer` lists `buffers` buffers."""
         self._queue.append(memoryview(header._replace(behind=buffers).pack(self._flags | OFFER) + offer))
         self.sent += header.length
 
     def add(self, buffers: Sequence[memoryview]) -> None:
-        """Queue more bytes of the newest frame."""
+        """Append more payload to the most recently queued frame."""
         self._queue.extend(filter(len, buffers))
 
     def pump(self) -> None:
@@ -224,19 +227,21 @@ class Receiver:
         self.peer = peer
         self.sock = sock
         self.neighbour = neighbour
-        self.is_neighbour = False  # the peer has said that it can read this process's memory
-        self.blocked = False  # the last pump ended because nothing was there
+        self.is_neighbour = False  # the peer has reported that it can read this process's memory
+        self.blocked = False  # the last pump ended because no data was available
         self.last_heard = time.monotonic()
-        self.early: Key | None = None  # the next frame, if nobody expects it yet: its bytes stay in the kernel
+        self.early: Key | None = None  # the next frame if it is not expected yet; its payload stays unread
         self._expected: dict[Key, Callable[[Header], Fill]] = {}
         self._head = bytearray(_HEADER.size)
-        self._queue: deque[memoryview] = deque()  # what is being filled
+        self._queue: deque[memoryview] = deque()  # the buffers being filled
         self._fill: Fill | None = None
         self._offer: bytearray | None = None
 
     @property
     def pending(self) -> bool:
-        """While it is False the next bytes stay in the kernel: a peer may be one exchange ahead."""
+        """Whether a frame is expected or partly read. If not, incoming bytes stay unread: a peer may be one exchange
+        ahead.
+        """
         return bool(self._expected) or self._fill is not None
 
     @property
@@ -244,7 +249,7 @@ class Receiver:
         return tuple(self._expected)
 
     def drop(self) -> None:
-        """The link is closed: let go of the rounds that wait for it, and of their memory."""
+        """Release the rounds that wait for this link, and their memory, after the link has been closed."""
         self._expected, self._fill = {}, None
 
     def expect(self, key: Key, fill: Callable[[Header], Fill]) -> None:
@@ -253,7 +258,10 @@ class Receiver:
             self.blocked = False
 
     def pump(self) -> None:
-        """Read what is there. Raises OSError or EOFError for a broken link, MalformedMessage for nonsense."""
+        """Read the available data.
+
+        Raises OSError or EOFError for a broken link, MalformedMessage for an invalid frame.
+        """
         budget, self.blocked = BYTES_PER_TURN, False
         if self.early is not None:
             self._begin()
@@ -278,7 +286,7 @@ class Receiver:
                 budget -= self._filled()
 
     def _filled(self) -> int:
-        """Returns how many bytes were fetched."""
+        """Continue with the frame once the current buffers are full. Return the bytes read from the peer's memory."""
         if self._fill is None:
             self._begin()
         elif self._offer is not None:
@@ -296,7 +304,7 @@ class Receiver:
         return size
 
     def _begin(self) -> None:
-        """The frame whose header is here, unless it is early."""
+        """Start receiving the frame whose header has been read, or record it as early if it is not expected yet."""
         header = Header.unpack(self._head)
         self.is_neighbour = self.is_neighbour or bool(header.flags & CAN_READ)
         start = self._expected.pop(header.key, None)
@@ -320,7 +328,7 @@ class Receiver:
 
 
 def _advance(queue: deque[memoryview], count: int) -> None:
-    """Take `count` bytes off the front."""
+    """Remove `count` bytes from the front of a queue of buffers."""
     while count:
         first = queue[0]
         if count < len(first):

@@ -1,8 +1,8 @@
-"""Loads a shard's samples of a map-style data set: which samples these are does not depend on the worker.
+"""Loading of a shard's samples from a map-style data set, with the same result on any worker.
 
-With ``num_workers=0`` the script's process loads; otherwise processes of :mod:`orch_core.worker.data.loader_pool` do, ahead
-of time, for the shards that are dealt to this worker. Every sample is loaded under its own seed, and loading leaves the
-script's generators as they were.
+With ``num_workers=0`` the script's process loads. Otherwise the processes of :mod:`orch_core.worker.data.loader_pool`
+prefetch the shards that are assigned to this worker. Every sample is loaded under its own seed, and loading leaves the
+script's generators unchanged.
 """
 
 import copy
@@ -28,14 +28,14 @@ from orch_core.worker.seeds import Generators, seed_of
 if TYPE_CHECKING:
     from orch_core.worker.streams.loader import StreamLoader
 
-TASTED = 256  # numbers of each tensor
-AHEAD = 2  # tasks per loader process that are under way or done and not yet used
+TASTED = 256  # the most elements of each tensor that the data checksum covers
+AHEAD = 2  # tasks per loader process that are in progress, or done and not yet used
 
 
 class Loader:
-    """One loop over ``run.batches``: what it reads, and the processes that load it."""
+    """The loader for one loop over a map-style data set: its sample order and its loader processes."""
 
-    is_far = False  # any sample is found at once
+    is_far = False  # random access: seeking to any batch is immediate
 
     def __init__(
         self,
@@ -71,17 +71,19 @@ class Loader:
         self._persists = persistent_workers
         self._pool = Pool(self._samples, num_workers) if num_workers else None
         self._versions = _versions(dataset)
-        self.taste = 0  # of what was loaded last; 0 where :meth:`reads_the_same_as` knows better
+        self.taste = 0  # data checksum of the last load; 0 for plain tensors, which `reads_the_same_as` compares
         self.epoch = 0
         self._order: ReadingOrder | None = None
 
     def __len__(self) -> int:
-        """Batches in a whole epoch, also if an earlier run has read a part of this one."""
+        """Return the number of batches in a whole epoch, even if an earlier run has read part of this epoch."""
         return self.sampling.count() if self._order is None else len(self._order)
 
     def begin(self, epoch: int, turn: int = 0, before: "Loader | StreamLoader | None" = None) -> None:
-        """The epoch's loop number `turn` begins. `before`: the loader of the last one, whose processes end, or go on
-        here if that was wished."""
+        """Start loop number `turn` of an epoch, and close `before`, the loader of the previous loop.
+
+        With `persistent_workers`, this loader takes over the processes of `before` if they load the same data.
+        """
         if before is not None and before is not self:
             if self._persists and isinstance(before, Loader) and self._samples.same_as(before._samples):
                 self._pool, before._pool = before._pool, self._pool
@@ -89,7 +91,7 @@ class Loader:
         self.epoch, self._order = epoch, self.order_of(epoch, turn)
 
     def order_of(self, epoch: int, turn: int) -> ReadingOrder:
-        """Of that loop. Another order for each, if they are shuffled."""
+        """Return the sample order for loop number `turn` of an epoch. If shuffled, each loop has a different order."""
         return self.sampling.order(seed_of("turn", self._seed, turn) if turn else self._seed, epoch)
 
     @property
@@ -97,14 +99,17 @@ class Loader:
         return self.sampling.is_foreseeable
 
     def reads_the_same_as(self, other: "Loader | StreamLoader") -> bool:
-        """As far as that can be seen beforehand: a data set of the script's own may have changed inside."""
+        """Return whether `other` appears to read the same samples, without loading any.
+
+        Internal changes to a data set of the script's own class are not detected.
+        """
         if not isinstance(other, Loader) or self.sampling != other.sampling:
             return False
         old, new = other.dataset, self.dataset
         if type(old) is not TensorDataset or type(new) is not TensorDataset:
             return old is new
         if other._versions != _versions(old):
-            return False  # written to since then
+            return False  # modified since `other` was created
         pairs = zip(old.tensors, new.tensors, strict=False)
         return len(old.tensors) == len(new.tensors) and all(one is two or torch.equal(one, two) for one, two in pairs)
 
@@ -114,7 +119,7 @@ class Loader:
         return self._order
 
     def cuts(self, start: int, shards: int) -> tuple[int, ...]:
-        """Where the shards begin and end of the batch that begins at `start`: shards + 1 offsets."""
+        """Return the `shards` + 1 shard boundaries, as offsets within the batch that begins at `start`."""
         return cut(len(self.order.batch(start)), shards, self.order.usual)
 
     def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
@@ -124,15 +129,15 @@ class Loader:
         return ShardSamples(self.epoch, number, shard, listed, start)
 
     def whole(self, start: int) -> Sequence[Any]:
-        """The samples of the batch that begins there."""
+        """Return the data set indices of the whole batch that begins at `start`."""
         return self.task(start, 1, Shard(0)).samples
 
     def load(self, task: ShardSamples) -> Any:
-        """What the collate function makes of a shard's samples, on the device."""
+        """Return a shard's collated samples on the device, and record their data checksum."""
         if self._pool is not None:
             loaded = self._pool.take(task)
         elif self._fast:
-            is_plain = type(task.samples[0]) is int  # numpy reads these in half the time
+            is_plain = type(task.samples[0]) is int  # numpy converts ints in half the time
             index = torch.from_numpy(np.array(task.samples)) if is_plain else torch.tensor(task.samples, device="cpu")
             loaded = [tensor[index] for tensor in self.dataset.tensors]
         elif self._quiet:
@@ -152,21 +157,27 @@ class Loader:
         return {self.taste}
 
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
-        """For a trip whose gradient does not count. `other`: the script did not like the task's own samples."""
+        """Load samples for an iteration whose gradient does not count.
+
+        With `other`, load samples from the end of the batch instead, because the script ran no backward pass on the
+        task's own.
+        """
         return self.load(replace(task, samples=self.whole(task.start)[-len(task.samples) :]) if other else task)
 
     def go_past(self, said: Sequence[str] = ()) -> None:
-        """The batch is done. Nothing has to be remembered of it."""
+        """Do nothing: unlike a stream, a map-style data set has no position to advance after a batch."""
 
     def expect(self, wanted: Sequence[tuple[int, Shard]], shards: int) -> None:
-        """Load these ahead, in this order; whatever else was loaded or is waiting is dropped. `wanted`: where a batch
-        begins, and a shard of it."""
+        """Prefetch the shards in `wanted`, given as (batch start, shard), in order.
+
+        Discard all other prefetched work.
+        """
         if self._pool is not None:
             self._pool.expect([self.task(start, shards, shard) for start, shard in wanted])
 
     @property
     def ahead(self) -> int:
-        """How many shards to load ahead."""
+        """The number of shards to prefetch."""
         return 0 if self._pool is None else AHEAD * self._pool.size
 
     def close(self) -> None:
@@ -175,7 +186,7 @@ class Loader:
 
 
 def moved(loaded: Any, device: torch.device, *, pin: bool) -> Any:
-    """What a collate function has returned, on the device."""
+    """Move the tensors in a collated batch to `device`, pinning their memory first if `pin` is set."""
     if pin:
         loaded = _map(loaded, lambda tensor: tensor.pin_memory())
     if device.type == "cpu":
@@ -190,7 +201,7 @@ def check_processes(num_workers: int) -> None:
 
 @rank_patches.as_zero()
 def samples_in(dataset: Any) -> int:
-    """The data set's length. Raises LoopError for what is not map-style."""
+    """Return the length of a map-style data set. Raises LoopError for anything else."""
     if isinstance(dataset, torch.utils.data.DataLoader):
         raise LoopError(
             "batches() takes the data set itself, not a DataLoader: pass loader.dataset, batch_size and so on"
@@ -204,7 +215,7 @@ def samples_in(dataset: Any) -> int:
 
 
 def subset_of(dataset: Any) -> int:
-    """A checksum of which samples a Subset has. 0: it is none."""
+    """Return a checksum of the indices of a (possibly nested) Subset, or 0 for any other data set."""
     found = 0
     while isinstance(dataset, Subset):
         found, dataset = checksum(dataset.indices, found), dataset.dataset
@@ -212,7 +223,7 @@ def subset_of(dataset: Any) -> int:
 
 
 def taste(loaded: Any) -> int:
-    """A checksum of a little of it, never 0: enough to tell data apart that were made anew."""
+    """Return a nonzero checksum of a few elements of each CPU tensor in a batch, enough to detect regenerated data."""
     found = 1
 
     def add(tensor: torch.Tensor) -> torch.Tensor:
@@ -227,14 +238,14 @@ def taste(loaded: Any) -> int:
 
 
 def draws_nothing(dataset: Any) -> bool:
-    """Whether reading a sample is known not to touch any generator, so that none need be seeded for it."""
+    """Return whether reading a sample is known to use no random numbers, so that seeding can be skipped."""
     if type(dataset) is Subset:
         return draws_nothing(dataset.dataset)
     return type(dataset) is TensorDataset
 
 
 def _versions(dataset: Any) -> list[int]:
-    """How often its tensors were written to."""
+    """Return the version counters of a TensorDataset's tensors, or an empty list for any other data set."""
     return [tensor._version for tensor in dataset.tensors] if type(dataset) is TensorDataset else []
 
 
@@ -243,8 +254,10 @@ def _is_plain(dataset: TensorDataset) -> bool:
 
 
 def _map(value: Any, change: Callable[[torch.Tensor], torch.Tensor], move: Callable[[Any], Any] | None = None) -> Any:
-    """Change the tensors in what a collate function has returned. What holds them keeps its kind. `move`: for things
-    that know how to move themselves, such as a PackedSequence."""
+    """Apply `change` to each tensor in a collated batch, keeping the types of the containers.
+
+    If `move` is given, it is applied to other objects that have a `to` method, such as a PackedSequence.
+    """
     if isinstance(value, torch.Tensor):
         return change(value)
     if isinstance(value, Mapping):
@@ -260,12 +273,12 @@ def _map(value: Any, change: Callable[[torch.Tensor], torch.Tensor], move: Calla
 
 
 def _with(mapping: Mapping[Any, Any], values: dict[Any, Any]) -> Mapping[Any, Any]:
-    """A copy with other values, and with everything else that a mapping of its kind has."""
+    """Return a copy of `mapping` with new `values`, keeping its type and attributes where possible."""
     if isinstance(mapping, MutableMapping):
         made = copy.copy(mapping)
         made.update(values)
         return made
     try:
-        return type(mapping)(values)  # type: ignore[call-arg]  # most can be made so
+        return type(mapping)(values)  # type: ignore[call-arg]  # most mappings accept a dict
     except TypeError:
         return values

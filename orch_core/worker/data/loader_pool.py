@@ -1,7 +1,7 @@
-"""Loader processes that load a map-style data set's samples ahead.
+"""A pool of processes that prefetch the samples of a map-style data set.
 
-Unlike with a DataLoader, what is to be loaded next may change at any time: after a view change this worker may have
-other shards, and those come first. So a process gets one task at a time.
+Unlike with a DataLoader, what must be loaded next can change at any time: after a view change this worker may have
+other shards, which then come first. So each process gets one task at a time.
 """
 
 import select
@@ -21,7 +21,7 @@ from orch_core.worker.data.samples import Key, Samples, ShardSamples
 
 
 class Pool:
-    """Used by the script thread alone. Processes start with the first task."""
+    """A pool of loader processes, started on first use. Only the script thread may use it."""
 
     def __init__(self, samples: Samples, size: int) -> None:
         self.size = size
@@ -31,9 +31,9 @@ class Pool:
         self._queue: deque[ShardSamples] = deque()
 
     def expect(self, tasks: Sequence[ShardSamples]) -> None:
-        """Load these ahead, in this order, and nothing else."""
+        """Prefetch `tasks` in order, and discard all other queued tasks and results."""
         wanted = [task.key for task in tasks]
-        if wanted:  # a worker without shards, such as a follower, needs no processes
+        if wanted:  # a worker without shards, such as a joiner, needs no processes
             self._start()
         keys = set(wanted)
         self._ready = {key: data for key, data in self._ready.items() if key in keys}
@@ -44,7 +44,7 @@ class Pool:
         self._pump(0)
 
     def take(self, task: ShardSamples) -> Any:
-        """The loaded samples of a shard; waits for them. Raises what the data set raised, or LoaderDied."""
+        """Wait for a shard's samples and return them. Raises the data set's exception, or LoaderDied."""
         self._start()
         key = task.key
         if key not in self._ready and all(child.key != key for child in self._children):
@@ -74,7 +74,10 @@ class Pool:
             self._children.append(_Child(loader_process.start(number, partial(_serve, self._samples, number))))
 
     def _pump(self, timeout: float | None) -> None:
-        """Give idle processes tasks, and take what is done; waits for one answer at most."""
+        """Assign tasks to idle processes and collect finished results.
+
+        With `timeout` None, wait for the first result if any process is busy.
+        """
         self._assign()
         busy = {child.process.sock.fileno(): child for child in self._children if child.key is not None}
         if not busy:
@@ -102,7 +105,7 @@ class Pool:
 @dataclass(slots=True)
 class _Child:
     process: Process
-    key: Key | None = None  # of the task that is under way
+    key: Key | None = None  # of the task in progress
     wanted: bool = False
 
 
@@ -110,7 +113,7 @@ def _serve(samples: Samples, number: int, sock: socket.socket) -> None:
     info = torch_data.worker.WorkerInfo(
         id=number, num_workers=samples.num_workers, seed=samples.seed + number, dataset=samples.dataset
     )
-    torch_data.worker._worker_info = info  # what torch.utils.data.get_worker_info() tells data sets
+    torch_data.worker._worker_info = info  # what torch.utils.data.get_worker_info() returns
     if samples.begin_process is not None:
         samples.begin_process(number)
     for task in loader_process.requests(sock):

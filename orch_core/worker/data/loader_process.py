@@ -1,7 +1,7 @@
-"""A process that loads data. It is forked from the script's process, so the data set need not be picklable.
+"""A data-loading process. It is forked from the script's process, so the data set need not be picklable.
 
-It gets requests over a socket pair, and sends an answer to each. It ends when its parent does, in whatever way, and
-holds none of its parent's connections.
+The process answers requests that arrive over a socket pair. It exits when its parent ends for any reason, and holds
+none of its parent's connections.
 """
 
 import io
@@ -30,17 +30,17 @@ ENDS_WITHIN_S = 2.0
 
 
 class LoaderDied(RuntimeError):
-    """A loader process ended while samples were wanted from it."""
+    """A loader process has exited while it was still needed."""
 
 
 class Process:
-    """As its parent sees it."""
+    """The parent's handle to a loader process."""
 
     def __init__(self, number: int, pid: int, sock: socket.socket) -> None:
         self.number = number
         self.pid = pid
         self.sock = sock
-        self.doing = "waited"  # for people, if it dies
+        self.doing = "waited"  # for the error message if the process dies
 
     def send(self, request: Any) -> None:
         try:
@@ -78,7 +78,7 @@ class Process:
 
 
 class Failed:
-    """What a data set raised in a loader process."""
+    """An exception from a loader process, in a form that can be sent to the parent and raised there."""
 
     def __init__(self, error: bytes, text: str, trace: str, number: int) -> None:
         self._error = error
@@ -115,7 +115,7 @@ def start(number: int, serve: Callable[[socket.socket], None]) -> Process:
     sys.stderr.flush()
     parent = os.getpid()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of a fork with threads: the child uses nothing of theirs
+        warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads, which the child never uses
         pid = os.fork()
     if pid:
         theirs.close()
@@ -138,7 +138,7 @@ def start(number: int, serve: Callable[[socket.socket], None]) -> Process:
 
 
 def requests(sock: socket.socket) -> Iterator[Any]:
-    """Until the parent has no more."""
+    """Yield the parent's requests until the parent closes the connection."""
     while True:
         try:
             yield _receive(sock)
@@ -157,11 +157,11 @@ def reply(sock: socket.socket, answer: Any, number: int) -> None:
     sys.stderr.flush()
 
 
-# ---------------------------------------------------------------- between the two, on one machine, of one program
+# ---------------------------------------------------------------- messages between parent and child
 
 
 class _Pickler(pickle.Pickler):
-    """Tensors travel as raw memory: faster than torch's own way, and without /dev/shm."""
+    """A pickler that sends CPU tensors as raw buffers, which is faster than torch's pickling and needs no /dev/shm."""
 
     def reducer_override(self, obj: Any) -> Any:
         if (
@@ -183,7 +183,7 @@ class _Pickler(pickle.Pickler):
 
 
 def _tensor(raw: Any, dtype: torch.dtype, shape: tuple[int, ...], stride: tuple[int, ...] | None) -> torch.Tensor:
-    """With the memory layout it had where that is dense: some kernels' bits depend on it."""
+    """Rebuild a tensor from its raw buffer, with its original strides if given: kernel results can depend on them."""
     flat = torch.from_numpy(np.asarray(raw))
     if not flat.numel():
         return torch.empty(shape, dtype=dtype, device="cpu")

@@ -1,4 +1,4 @@
-"""Reads and collates one shard's samples, each with its own seed. Runs in the script's process or in a loader's."""
+"""Reading and collating of one shard's samples, each under its own seed, in the script's or a loader process."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -8,7 +8,7 @@ from orch_core.contracts.ids import Shard
 from orch_core.worker.internals import rank_patches
 from orch_core.worker.seeds import sample_seed, seed_of, seed_sample
 
-FEW = 2  # samples of a trip that does not count: BatchNorm wants more than one
+FEW = 2  # samples in an iteration that does not count: BatchNorm needs more than one
 NO_SHARD = Shard(-1)
 
 Key = tuple[int, int, Shard, tuple[range, ...]]  # epoch, batch, shard and pieces
@@ -16,13 +16,13 @@ Key = tuple[int, int, Shard, tuple[range, ...]]  # epoch, batch, shard and piece
 
 @dataclass(frozen=True, slots=True)
 class ShardSamples:
-    """What one shard of a batch reads. Another trip through the batch reads the same."""
+    """The samples that make up one shard of a batch. A repeated pass over the shard reads the same samples."""
 
     epoch: int
     batch: int
     shard: Shard
     samples: Sequence[Any]
-    start: int = 0  # of the batch
+    start: int = 0  # the batch's position in the epoch's order
     pieces: tuple[range, ...] = ()  # positions in the batch; if given, each piece is collated separately
 
     @property
@@ -31,7 +31,7 @@ class ShardSamples:
 
 
 class Samples:
-    """A data set and how its samples become a batch."""
+    """A data set together with its collate function and the settings for loading it."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Samples:
         self._collate = collate
 
     def same_as(self, other: "Samples") -> bool:
-        """Processes that have been started for one can serve the other."""
+        """Return whether loader processes that were started for `other` can also serve this object."""
         return (
             self.dataset is other.dataset and self.num_workers == other.num_workers and self._collate is other._collate
         )

@@ -1,8 +1,8 @@
-"""Which samples an epoch reads, and in which batches: the job's own order, or what the script's samplers draw.
+"""The order and batching of an epoch's samples, taken from the job's seed or from the script's samplers.
 
-A sampler draws from a seed that belongs to the job and the epoch, also if it has a generator of its own. So it draws
-the same on every worker, and on one that has just come. One with ``set_epoch`` is told which epoch it is, and what it
-gives has to follow from that.
+A sampler is seeded from the job's seed and the epoch, even if it has its own generator, so it draws the same order on
+every worker, including one that has just joined. If it has ``set_epoch``, orch calls that, and the order must then
+depend only on the epoch.
 """
 
 import zlib
@@ -24,38 +24,38 @@ from orch_core.worker.seeds import Generators, seed_of, seed_sample
 
 @dataclass(frozen=True, slots=True)
 class ReadingOrder:
-    """One epoch's samples. A batch is named by its `start`: how many samples of the order come before it."""
+    """One epoch's samples in order. A batch is identified by its `start`: the number of samples before it."""
 
-    samples: Any  # a sequence of what the data set is asked for: numbers, or whatever a sampler gives
-    usual: int  # the size of a batch
+    samples: Any  # the data set's indices: numbers, or whatever a sampler yields
+    usual: int  # the size of a full batch
     checksum: int
     drop_last: bool = False
-    starts: Sequence[int] = ()  # where the script's own batches begin, and where the last one ends
+    starts: Sequence[int] = ()  # with a batch sampler: the start of each batch, then the end of the last one
 
     def __len__(self) -> int:
-        """In batches."""
+        """Return the number of batches."""
         return self.count(0)
 
     @property
     def span(self) -> int:
-        """What a loop takes up of its epoch, in samples."""
+        """The number of samples by which a loop over this order advances the position in its epoch."""
         return len(self.samples)
 
     def is_last(self, start: int) -> bool:
         return not self.batch(self.batch(start).stop)
 
     def count(self, start: int) -> int:
-        """Batches from there on."""
+        """Return the number of batches from position `start` to the end."""
         if self.starts:
             return len(self.starts) - 1 - self.number(start)
         return batches_in(len(self.samples) - start, self.usual, drop_last=self.drop_last)
 
     def number(self, start: int) -> int:
-        """Of the batch that begins there: how many of the usual size come before it."""
+        """Return the index of the batch that begins at `start`."""
         return bisect_right(self.starts, start) - 1 if self.starts else start // self.usual
 
     def batch(self, start: int) -> range:
-        """What the batch that begins there reads, as positions in `samples`. Empty: there is none."""
+        """Return the positions in `samples` of the batch that begins at `start`; empty if there is no such batch."""
         if not self.starts:
             return batch_from(start, len(self.samples), self.usual, drop_last=self.drop_last)
         after = bisect_right(self.starts, start)
@@ -64,7 +64,7 @@ class ReadingOrder:
 
 @dataclass(frozen=True, slots=True)
 class Sampling:
-    """What ``batches()`` was told about the order."""
+    """The loader arguments that determine the order and batching of samples."""
 
     length: int  # of the data set
     batch_size: int
@@ -72,10 +72,10 @@ class Sampling:
     drop_last: bool = False
     sampler: Any = None
     batch_sampler: Any = None
-    subset: int = 0  # a checksum of the numbers that a Subset's samples have in the whole data set
+    subset: int = 0  # a checksum of a Subset's indices in the underlying data set
 
     def check(self) -> None:
-        """Raise LoopError, ConfigurationError."""
+        """Raise LoopError for a DistributedSampler, and ConfigurationError if both kinds of sampler are given."""
         for name, sampler in (("sampler", self.sampler), ("batch_sampler", self.batch_sampler)):
             if any(isinstance(part, DistributedSampler) for part in _parts(sampler)):
                 raise LoopError(
@@ -87,7 +87,7 @@ class Sampling:
 
     @property
     def unbatched(self) -> "Sampling":
-        """The same without a BatchSampler of torch's: it makes batches as this class does, which can go on anywhere."""
+        """An equivalent Sampling with torch's BatchSampler unwrapped, so that a batch can start at any sample."""
         if type(own := self.batch_sampler) is not BatchSampler:
             return self
         return replace(
@@ -96,8 +96,10 @@ class Sampling:
 
     @property
     def is_foreseeable(self) -> bool:
-        """Each epoch's order follows from the job's seed, or from the epoch: samplers of the script's own may keep
-        count of something."""
+        """Whether each epoch's order depends only on the job's seed and the epoch.
+
+        A custom sampler without `set_epoch` may keep state between epochs, so it does not qualify.
+        """
         for own in (self.sampler, self.batch_sampler):
             parts = _parts(own)
             plain = all(type(part).__module__ == "torch.utils.data.sampler" for part in parts)
@@ -106,14 +108,14 @@ class Sampling:
         return True
 
     def count(self) -> int:
-        """Batches in an epoch, as far as they are known before it begins. Raises TypeError."""
+        """Return the number of batches in an epoch without drawing it. Raises TypeError if a sampler has no length."""
         if self.batch_sampler is not None:
             return len(self.batch_sampler)
         length = self.length if self.sampler is None else len(self.sampler)
         return batches_in(length, self.batch_size, drop_last=self.drop_last)
 
     def order(self, seed: int, epoch: int) -> ReadingOrder:
-        """Raises ConfigurationError if there is nothing to read."""
+        """Draw the order of an epoch. Raises ConfigurationError if there is no batch to read."""
         if self.batch_sampler is not None:
             return self._batched(_drawn(self.batch_sampler, seed, epoch))
         if self.sampler is not None:
@@ -140,7 +142,7 @@ class Sampling:
 
 
 def checksum(samples: Sequence[Any], before: int = 0) -> int:
-    """Of a sequence of samples. `before`: a checksum to go on from."""
+    """Return the CRC-32 of a sequence of sample indices, continuing from the checksum `before`."""
     try:
         return zlib.crc32(np.asarray(samples, dtype=np.int64).tobytes(), before)
     except (TypeError, ValueError, OverflowError):
@@ -149,7 +151,7 @@ def checksum(samples: Sequence[Any], before: int = 0) -> int:
 
 @rank_patches.as_zero()
 def _drawn(sampler: Iterable[Any], seed: int, epoch: int) -> list[Any]:
-    """Everything that it gives, from the job's seed. Leaves the script's generators as they were."""
+    """Return everything that `sampler` yields when seeded for `epoch`, leaving the global generators unchanged."""
     before, value = Generators.now(), seed_of("sampler", seed, epoch)
     try:
         seed_sample(value)
@@ -164,7 +166,7 @@ def _drawn(sampler: Iterable[Any], seed: int, epoch: int) -> list[Any]:
 
 
 def _parts(sampler: Any) -> list[Any]:
-    """It, and the samplers that it draws from."""
+    """Return `sampler` and the chain of samplers that it wraps."""
     parts: list[Any] = []
     while sampler is not None and all(part is not sampler for part in parts):
         parts.append(sampler)

@@ -1,4 +1,4 @@
-"""Messages for members whose scripts or states differ. The cause is always in the script."""
+"""Error messages for members whose scripts or states have diverged. The cause is always in the script."""
 
 from collections.abc import Sequence
 
@@ -9,7 +9,7 @@ from orch_core.dataplane.step.step_results import Decision
 
 
 class StatesDiffer(OrchError):
-    """Members hold different bits at one step, or are at different places of the script."""
+    """An error raised when members have different states, or are at different points of the script, in one step."""
 
 
 CAUSES = (
@@ -23,11 +23,12 @@ EVALUATES = (
 
 
 def who_is_elsewhere(me: WorkerId, other: WorkerId, step: GlobalStep, here: Cursor) -> str:
+    """Return the message for a member `other` whose script is not at this worker's position `here`."""
     return f"the scripts of {me} and {other} are at different points in step {step}: {me} is at {here}; {_why(here)}"
 
 
 def who_strays(results: Decision, workers: Sequence[WorkerId], step: GlobalStep) -> str:
-    """`workers`: the members of the view."""
+    """Return the message for a barrier in which members were at different positions. `workers` lists the members."""
     one, other = results.parts[0], results.parts[results.strays[0]]
     names = [workers[part.member] if part.member < len(workers) else "a worker" for part in (one, other)]
     return (
@@ -43,7 +44,10 @@ def _why(*places: Cursor | None) -> str:
 def what_differs(
     results: Decision, entries: Sequence[str], workers: Sequence[WorkerId], step: GlobalStep, check_every: int
 ) -> str:
-    """`entries`: what each digest was of. `step`: whose State(step) was compared."""
+    """Return the message for members whose states differ at the start of `step`.
+
+    `entries` names the part of the state that each compared digest covers.
+    """
     difference = results.difference
     assert difference is not None
     groups = [", ".join(workers[m] for m in group if m < len(workers)) for group in difference.groups]

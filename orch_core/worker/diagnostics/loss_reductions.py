@@ -1,11 +1,11 @@
-"""An analysis of a pass's operations that finds out whether its loss is a plain mean over its samples.
+"""An analysis of a pass's operations that determines whether its loss is a plain mean over its samples.
 
-Only then is the mean of the shards' gradients the gradient of the whole batch. The analysis follows the dimension
-that holds the samples, from the pass's data through every operation. A sum or a mean along that dimension makes an
-*aggregate*, which may only be scaled and added to others from then on.
+Only then is the mean of the shards' gradients the gradient of the whole batch. The analysis tracks the sample dimension
+from the pass's data through every operation. A sum or mean along that dimension produces an *aggregate*, which from
+then on may only be scaled or added to other aggregates.
 
-Where the dimension is lost, nothing more is concluded: a missed warning is better than a false one. Notes are kept on
-memory, so views need no rules. The operations themselves run unchanged.
+Where the dimension is lost, nothing more is concluded: a missed warning is better than a false one. Notes are attached
+to storages, so views need no rules. The operations themselves run unchanged.
 """
 
 import logging
@@ -48,13 +48,13 @@ class Flaw(Enum):
 
 @dataclass(frozen=True, slots=True)
 class _Note:
-    """What is known of a tensor that was computed from the samples."""
+    """The analysis result for a tensor that was computed from the samples."""
 
     axis: int | None = None  # the dimension with the samples. None: it is lost, or reduced
     run: int = 1  # consecutive positions on that axis that belong to one sample, as after flatten(0, 1)
     is_aggregate: bool = False
-    is_divided: bool = False  # by the number of samples, or by something that may be that
-    is_picked: bool = False  # by a mask, so the samples have different numbers of elements
+    is_divided: bool = False  # divided by the number of samples, or by something that may be that number
+    is_picked: bool = False  # selected by a mask, so samples have different numbers of elements
     flaws: Mapping[Flaw, str] = field(default_factory=dict)  # each with its line in the script
 
     def having(self, flaw: Flaw) -> "_Note":
@@ -70,16 +70,16 @@ _Input = tuple[Tensor, _Note]
 
 
 class Reductions:
-    """The analysis of one pass over `data`, which has `samples` of the `batch_size` samples of its batch."""
+    """The loss analysis of one pass over `data`, which holds `samples` of the batch's `batch_size` samples."""
 
     def __init__(self, data: Any, samples: int, batch_size: int) -> None:
         self.found: dict[Flaw, str] = {}  # in the losses on which backward() was called
         self._data, self._samples, self._batch_size = tensors_in([data]), samples, batch_size
-        self._notes: dict[StorageWeakRef, tuple[_Note, int]] = {}  # with the distance between two samples in memory
+        self._notes: dict[StorageWeakRef, tuple[_Note, int]] = {}  # with the stride between two samples
         self._is_lost = False
 
     def observe(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> None:
-        """Follow one operation that has just run."""
+        """Update the analysis with one tensor operation that has just run."""
         if self._is_lost or not hasattr(func, "_schema") or torch._C._current_graph_task_id() != -1:
             return
         try:
@@ -88,7 +88,7 @@ class Reductions:
                 sizes = [*tensor.shape[:2]]  # sequences may have time first
                 self._write(tensor, _Note(sizes.index(self._samples) if self._samples in sizes else None))
             self._follow(func, args, kwargs, result)
-        except Exception as error:  # noqa: BLE001 - there are many kinds of tensors, and a warning ends no script
+        except Exception as error:  # noqa: BLE001 - tensors vary widely, and a diagnostic must not end the script
             logger.info("event=loss-not-followed operation=%s why=%r", func, str(error) or type(error).__name__)
             self._is_lost = True
 
@@ -134,7 +134,7 @@ class Reductions:
     def _result(
         self, name: str, named: Mapping[str, Any], inputs: Sequence[_Input], output: Tensor, *, is_pointwise: bool
     ) -> _Note:
-        """Return the note of an operation's result. `named`: its arguments. `inputs`: those that have a note."""
+        """Return the note for an operation's result. `named` has its arguments, and `inputs` those that have notes."""
         notes = [note for _, note in inputs]
         note = _Note(flaws={flaw: where for one in reversed(notes) for flaw, where in one.flaws.items()})
         if any(one.is_aggregate for one in notes):
@@ -179,7 +179,7 @@ class Reductions:
         return note.having(Flaw.COUPLED)
 
     def _divides(self, name: str, named: Mapping[str, Any]) -> bool:
-        """Return whether the operation may divide by the number of samples. Only some factors certainly do not."""
+        """Return whether the operation may divide by the number of samples. In doubt, the answer is True."""
         if name not in ("mul", "div"):
             return False
         constants = [
@@ -198,7 +198,7 @@ class Reductions:
         return not (constant.is_integer() or math.isclose(constant, float(f"{constant:.0e}"), rel_tol=1e-6))
 
     def _reduced(self, name: str, named: Mapping[str, Any], first: _Input, note: _Note, output: Tensor) -> _Note:
-        """Return the note of an operation that works along the dimensions `dim`, or along all."""
+        """Return the note for the result of a reduction along the dimensions in its `dim` argument, or along all."""
         tensor, before = first
         given = named.get("dim")
         dims = [given] if isinstance(given, int) else given or range(tensor.dim())
@@ -214,7 +214,7 @@ class Reductions:
         return _aggregate(note, is_sum=is_sum and not before.is_divided, is_uneven=before.is_picked and not is_sum)
 
     def _loss(self, named: Mapping[str, Any], notes: Sequence[_Note], note: _Note) -> _Note:
-        """Return the note of one of torch's losses that reduces by itself."""
+        """Return the note for the result of a torch loss function with `reduction` set to mean or sum."""
         if not note.is_picked and all(one.axis is None for one in notes):
             return note
         is_mean, is_uneven = named["reduction"] == _MEAN, note.is_picked
@@ -224,7 +224,7 @@ class Reductions:
         return _aggregate(note, is_sum=not is_mean, is_uneven=is_mean and is_uneven)
 
     def _picks(self, named: Mapping[str, Any], inputs: Sequence[_Input], output: Tensor) -> bool:
-        """Return whether a mask over the samples selects a number of elements that they cannot share equally."""
+        """Return whether a mask over the samples selects a number of elements that is no multiple of the sample count."""
         masks = [one for tensor, one in inputs if tensor.dtype == torch.bool and tensor is not named["self"]]
         return any(one.axis == 0 for one in masks) and len(output) % self._samples != 0
 
@@ -250,7 +250,7 @@ def _aggregate(note: _Note, *, is_sum: bool, is_uneven: bool) -> _Note:
 def _placed(
     name: str, named: Mapping[str, Any], placed: Sequence[_Input], note: _Note, output: Tensor, *, is_pointwise: bool
 ) -> _Note:
-    """Return the note with the axis of the result. `placed`: the inputs whose axis is known."""
+    """Return `note` with the sample axis of an operation's result. `placed` has the inputs whose axis is known."""
     tensor, first = placed[0]
     axis = first.axis
     assert axis is not None
@@ -266,6 +266,6 @@ def _placed(
 
 
 def _begins_backward() -> bool:
-    """Return whether ``backward()`` is making the gradient of its loss, and not the script or ``autograd.grad()``."""
+    """Return whether the caller is ``backward()`` creating its initial gradient, not the script or ``autograd.grad``."""
     autograd = [frame.f_code.co_name for frame in callers(sys._getframe()) if frame.f_globals is vars(torch.autograd)]
     return autograd[:2] == ["_make_grads", "backward"]

@@ -1,8 +1,8 @@
-"""A search in the source of a loop for totals that the script builds from this worker's samples.
+"""A static analysis of a loop's source that finds totals which the script builds from only this worker's samples.
 
-A total is a variable or an object that outlives a trip, and to which the loop adds something that was computed from
-the samples: `correct += ...`, `losses.append(...)`, `metric.update(...)`. One that may reach `run.sum` or `run.gather`
-is left out. The result feeds a warning only, so a loop whose source is missing has no totals.
+A total is a variable or object that outlives an iteration, and to which the loop adds something computed from the
+samples: `correct += ...`, `losses.append(...)`, `metric.update(...)`. Totals that may reach `run.sum` or `run.gather`
+are ignored. The result is used only for a warning, so a loop whose source is missing has no totals.
 """
 
 import ast
@@ -32,20 +32,21 @@ _Path = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class Total:
-    """A total, as a warning names it."""
+    """A variable or object that accumulates values from only this worker's samples, as reported in a warning."""
 
     name: str
     where: str  # "line 17 of train.py"
-    is_metric: bool  # it is an object of torchmetrics
+    is_metric: bool  # a torchmetrics object
 
     def __str__(self) -> str:
         return f"`{self.name}` ({self.where})"
 
 
 def find(path: Sequence[FrameType], *, carried: Collection[str]) -> list[Total]:
-    """Return the totals of the loop that is asking for samples.
+    """Return the totals of the loop that is currently fetching samples.
 
-    `path`: the frames through which the samples go, from the inside out. `carried`: variables that belong to a shard.
+    `path` has the frames through which the samples pass, innermost first. `carried` names the variables given to
+    `run.carry`, which are not totals.
     """
     for frame in path:
         try:
@@ -65,7 +66,7 @@ def find(path: Sequence[FrameType], *, carried: Collection[str]) -> list[Total]:
 
 
 class _Search:
-    """One walk through a loop's body, in the order of its statements. `known`: the values of variables."""
+    """A walk through a loop's statements that collects its totals in `found`. `known` has the variables' values."""
 
     def __init__(self, loop: ast.For, known: Mapping[str, Any]) -> None:
         self.found: dict[_Path, tuple[int, bool]] = {}  # a total -> its line, and whether it is a metric
@@ -78,7 +79,11 @@ class _Search:
         self._walk(loop.body, {(name,) for name in _stored([loop.target])}, is_conditional=False)
 
     def _walk(self, body: Iterable[ast.stmt], fresh: set[_Path], *, is_conditional: bool) -> None:
-        """`fresh`: what this trip has certainly set. `is_conditional`: the samples decide whether the body runs."""
+        """Search a block of statements for totals.
+
+        `fresh` has the names that this iteration has certainly assigned. `is_conditional` means that the samples decide
+        whether the block runs.
+        """
         for statement in body:
             match statement:
                 case ast.If(test, inner, other) | ast.While(test, inner, other):
@@ -122,7 +127,7 @@ class _Search:
             self.found.setdefault(total, (line, _is_metric(values[-1])))
 
     def _note_metrics(self, statement: ast.stmt, fresh: Collection[_Path]) -> None:
-        """Add the metrics that a call with samples updates: directly, or in the function that it calls."""
+        """Record the torchmetrics objects that a call with samples updates, directly or inside the called function."""
         if "torchmetrics" not in sys.modules:
             return
         for call in ast.walk(statement):
@@ -158,14 +163,14 @@ class _Search:
 
 
 class _Merging:
-    """The calls of `run.sum` and `run.gather` in a function, and in the rest of its script."""
+    """An analysis of whether a function's totals reach `run.sum` or `run.gather`, there or elsewhere in the script."""
 
     def __init__(self, scope: Scope, frame: FrameType) -> None:
         self._scope, self._frame = scope, frame
         self._nodes = [*ast.walk(scope)]
 
     def may_merge(self, total: _Path) -> bool:
-        """Return whether the total, or something computed from it, may be given to one of these calls."""
+        """Return whether the total, or a value computed from it, may be passed to `run.sum` or `run.gather`."""
         derived = self._derived(total)
         uses = [node for node in self._nodes if isinstance(node, ast.Call | ast.Return | ast.Yield)]
         uses = [node for node in uses if any(_reads(part, derived) for part in _given(node))]
@@ -192,7 +197,7 @@ class _Merging:
         return derived
 
     def _merges_elsewhere(self) -> bool:
-        """Return whether another function of the script has such a call."""
+        """Return whether the script calls `run.sum` or `run.gather` outside of this function."""
         here = {(node.lineno, node.col_offset) for node in _own(self._scope.body) if isinstance(node, ast.Call)}
         for file in _script_files(self._frame):
             text = "".join(linecache.getlines(file))
@@ -206,7 +211,7 @@ class _Merging:
 
 
 def _script_files(frame: FrameType) -> set[str]:
-    """Return the files of the frame, of its caller, and of the loaded modules that lie beside or below the first."""
+    """Return the script's source files: that of `frame`, that of its caller, and loaded modules under its folder."""
     own = frame.f_code.co_filename
     folder = f"{Path(own).parent}/"
     loaded = [vars(module).get("__file__") for module in [*sys.modules.values()] if type(module) is ModuleType]
@@ -216,7 +221,7 @@ def _script_files(frame: FrameType) -> set[str]:
 
 
 def _merges(node: ast.AST) -> bool:
-    """Return whether this looks like `run.sum(x)` or `run.gather(x)`, and not like `x.sum(1)` or `torch.sum(x)`."""
+    """Return whether `node` looks like `run.sum(x)` or `run.gather(x)`, and not like `x.sum(1)` or `torch.sum(x)`."""
     match node:
         case ast.Call(ast.Attribute(owner, "sum" | "gather"), [argument], []):
             is_dimension = isinstance(argument, ast.Constant | ast.UnaryOp) or (
@@ -266,7 +271,7 @@ def _starts(path: _Path) -> list[_Path]:
 
 
 def _is_metric(value: Any) -> bool:
-    """Return whether this is an object of torchmetrics, or a container of such."""
+    """Return whether `value` is a torchmetrics object or a container of such objects."""
     if isinstance(value, dict | nn.ModuleDict) and not _is_of_torchmetrics(value):
         value = [*value.values()]
     return any(map(_is_of_torchmetrics, value[:1] if isinstance(value, list | tuple | nn.ModuleList) else [value]))

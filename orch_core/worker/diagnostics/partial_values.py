@@ -1,7 +1,7 @@
-"""Warnings about values that cover one shard or one worker's samples, where the script means the whole batch.
+"""Warnings about values that cover one shard or one worker's samples where the script means the whole batch.
 
-They change no result. `reductions.py` examines the loss of a watched pass, and `own_totals.py` the source of a loop.
-Every worker looks, and the view's first member prints.
+The checks change no result. `loss_reductions.py` examines the loss of a watched pass, and `own_totals.py` the source of
+a loop. Every worker runs the checks, and the view's first member prints the warnings.
 """
 
 import sys
@@ -46,11 +46,11 @@ METRIC_REMEDY = (
 
 
 class PartialValues:
-    """The checks of one worker. Each finding is reported once."""
+    """One worker's checks for losses and totals that cover only part of a batch. Each finding is reported once."""
 
     def __init__(self, loops: "Loops") -> None:
         self._loops = loops
-        self._checked: set[Hashable] = set()  # places of loops
+        self._checked: set[Hashable] = set()  # code positions of the loops checked so far
         self._reported: set[Hashable] = set()
         self._watched: tuple[Reductions, PassReport] | None = None
 
@@ -67,7 +67,7 @@ class PartialValues:
         return self._watched[0].observe
 
     def end_pass(self) -> None:
-        """Report what the loss of a watched pass has shown. With run.weigh() the script has chosen the weights."""
+        """Warn about the loss of a watched pass. If the pass called run.weigh(), warn only if it couples samples."""
         if self._watched is None:
             return
         (reductions, said), self._watched = self._watched, None
@@ -77,13 +77,13 @@ class PartialValues:
                 self._report(flaw, f"{text}. {LOSSES}")
 
     def check_loop(self, call: str) -> None:
-        """Report the totals of the script's loop over `call`, which is asking for samples."""
+        """Warn about per-worker totals in the loop that is now fetching samples. `call` is its API, for the message."""
         if not self._is_on:
             return
         path = []
         for frame in script_frames():
             path.append(frame)
-            if not frame.f_code.co_flags & CO_GENERATOR:  # as those of progress bars are
+            if not frame.f_code.co_flags & CO_GENERATOR:  # skip generators, such as progress bars
                 break
         place = tuple((id(frame.f_code), frame.f_lasti) for frame in path)
         if place in self._checked:

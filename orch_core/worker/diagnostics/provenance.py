@@ -1,12 +1,12 @@
-"""Follows what the tensors of a pass are computed from, to find out whether its gradients depend on an earlier pass.
+"""Data-flow tracking of a pass's tensors, to detect gradients that depend on an earlier pass.
 
-What a pass computes from its data, from trained parameters or from random numbers is its own: a worker that has not run
-this pass does not have it. What is still there of it when the next pass begins is *left behind*. Constants are not: a
-mask or a table that the first pass makes for all later ones is the same everywhere.
+A tensor that a pass computes from its data, from trained parameters or from random numbers is the pass's *own*: a
+worker that has not run the pass does not have it. Own tensors that still exist when the next pass begins are *left
+behind*. Constants are not: a mask or table that the first pass builds for all later ones is the same on every worker.
 
-The script's operations run as they are, with the same bits. A dispatch mode sees each of them below autograd, so those
-of backward, too. Notes are kept on memory, not on tensors, so views and `detach` need no rules of their own. They keep
-nothing alive.
+The script's operations run unchanged, with the same results. A dispatch mode sees each of them below autograd, so it
+also sees those of the backward pass. Notes are attached to storages rather than tensors, so views and `detach` need no
+rules. The notes keep nothing alive.
 """
 
 import logging
@@ -28,10 +28,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from orch_core.worker.internals.frames import callers
 from orch_core.worker.state.packing import tensors_in
 
-OWN = 1  # the bit of what the pass has computed; each other one stands for something that was left behind
-LARGE_BYTES = 64 << 20  # where a pass overwrites parts of more memory than this, all of it counts as overwritten
-MOST_ITEMS = 100  # of a list, in which a name is looked for
-REPLACING = ("copy_", "zero_", "fill_")  # they write without reading what was there
+OWN = 1  # the bit for the pass's own values; each higher bit stands for one leftover
+LARGE_BYTES = 64 << 20  # in larger storages a partial overwrite counts as a complete one
+MOST_ITEMS = 100  # items of a container that are searched for a tensor's name
+REPLACING = ("copy_", "zero_", "fill_")  # operations that overwrite without reading
 
 Observer: TypeAlias = Callable[[Any, Sequence[Any], Mapping[str, Any], Any], None]
 
@@ -42,7 +42,7 @@ _LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parents[2]}/"
 
 @dataclass(frozen=True, slots=True)
 class Leftover:
-    """What an earlier pass has left behind and a later one has used, for people."""
+    """A description, for warnings, of a tensor that an earlier pass left behind and a later pass used."""
 
     name: str  # of the variable or attribute; "" if none was found
     kind: str  # "float32 tensor of shape (10, 16)"
@@ -53,28 +53,31 @@ class Leftover:
 
 
 class Note(NamedTuple):
-    """On some memory that a pass has written."""
+    """A record of a storage that a pass has written, and of what its contents were computed from."""
 
     storage: StorageWeakRef
-    tensor: "weakref.ref[Tensor]"  # one of those that use it
-    bits: int  # what it was computed from
+    tensor: "weakref.ref[Tensor]"  # one of the tensors that use the storage
+    bits: int  # the sources of the contents: OWN and the bits of leftovers
 
 
 @dataclass(slots=True)
 class Left:
-    """Memory that an earlier pass has written."""
+    """A storage that an earlier pass wrote and left behind."""
 
     note: Note
-    version: int | None  # of the note's tensor, when that pass had ended: nobody has written there since
-    replaced: Tensor | None = None  # by the present pass: a flag for each byte
-    bit: int = 0  # once the present pass has read it
+    version: int | None  # the tensor's version at the end of that pass, to detect later writes
+    replaced: Tensor | None = None  # for each byte, whether the current pass has overwritten it
+    bit: int = 0  # assigned when the current pass first reads the storage
 
 
 class Provenance(TorchDispatchMode):
-    """Watches one pass. `left`: by the pass before, as :meth:`end` returned it.
+    """A dispatch mode that tracks which tensors each value of one pass is computed from.
 
-    `own`: the pass's data and the parameters that are trained. `restored`: what every worker has when a pass begins:
-    parameters and buffers. `observe` is called with each operation, its arguments, its keywords and its result.
+    Args:
+        left: The storages that the previous pass left behind, as returned by its :meth:`end`.
+        own: The pass's data and the trained parameters.
+        restored: The tensors that every worker has when a pass begins: parameters and buffers.
+        observe: Called with each operation that is not a view, its arguments, its keywords and its result.
     """
 
     supports_higher_order_operators = True
@@ -84,13 +87,13 @@ class Provenance(TorchDispatchMode):
     ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._observe = observe
-        self._lost = False  # something was computed that could not be followed
+        self._lost = False  # an operation could not be tracked
         self._notes: dict[int, Note] = {}  # by address
         self._used: list[Leftover] = []
         self._left = {at: one for at, one in left.items() if _version(one.note) in (None, one.version)}
         for tensor in restored:
             self._left.pop(_address(tensor), None)
-        self._borrowed: set[int] = set()  # memory of which the pass's data are only a part: a data set's
+        self._borrowed: set[int] = set()  # storages that the pass's data only view, such as a data set's
         for tensor in own:
             self._left.pop(_address(tensor), None)
             self._note(tensor, OWN)
@@ -99,13 +102,13 @@ class Provenance(TorchDispatchMode):
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
-        """What `torch.compile` has made runs as it is."""
+        """Let code generated by `torch.compile` run without this dispatch mode."""
         return True
 
     def end(
         self, gradients: Iterable[Tensor | None], restored: Iterable[Tensor]
     ) -> tuple[dict[int, Left], list[Leftover]]:
-        """What the pass leaves behind, and what of an earlier one its gradients were computed from."""
+        """Return the storages that this pass leaves behind, and the earlier leftovers that `gradients` depend on."""
         if self._lost:
             return {}, []
         bits = 0
@@ -125,7 +128,7 @@ class Provenance(TorchDispatchMode):
         if operation.computes and not self._lost:
             try:
                 self._follow(operation, args, kwargs, result)
-            except Exception as error:  # noqa: BLE001 - there are many kinds of tensors, and watching ends no script
+            except Exception as error:  # noqa: BLE001 - tensors vary widely, and a diagnostic must not end the script
                 logger.warning("event=not-followed operation=%s why=%r", func, str(error) or type(error).__name__)
                 self._lost = True
         if self._observe is not None and not operation.is_view:
@@ -147,7 +150,7 @@ class Provenance(TorchDispatchMode):
     # ---------------------------------------------------------------- notes
 
     def _bits(self, tensor: Tensor) -> int:
-        """What the tensor was computed from."""
+        """Return the bit mask of the sources that `tensor` was computed from."""
         at = _address(tensor)
         note, left = self._notes.get(at), self._left.get(at)
         bits = 0 if note is None or note.storage.expired() else note.bits
@@ -166,7 +169,7 @@ class Provenance(TorchDispatchMode):
             self._notes.pop(at, None)
 
     def _write(self, tensor: Tensor, bits: int, *, replaces: bool) -> None:
-        """The operation has written into memory that was there before."""
+        """Record an in-place write to `tensor` of values that were computed from the sources in `bits`."""
         at = _address(tensor)
         if replaces and _fills_its_memory(tensor):
             self._left.pop(at, None)
@@ -192,7 +195,7 @@ class _Operation:
 
 @cache
 def _operation(func: Any) -> _Operation:
-    """As its schema has it."""
+    """Classify a dispatched operator by its schema."""
     schema = getattr(func, "_schema", None)
     if schema is None:
         return _Operation(computes=True)  # an operator of higher order, such as flex_attention
@@ -224,7 +227,7 @@ def _is_among(tensor: Tensor, others: Sequence[Tensor]) -> bool:
 
 
 def _address(tensor: Tensor) -> int:
-    """Of the memory in which it is, with all its views. 0: it has none of its own."""
+    """Return the address of the tensor's storage, which all its views share, or 0 if it has no storage."""
     try:
         return tensor.untyped_storage().data_ptr()
     except (NotImplementedError, RuntimeError):  # a sparse tensor, or a wrapper around others
@@ -236,13 +239,13 @@ def _fills_its_memory(tensor: Tensor) -> bool:
 
 
 def _version(note: Note) -> int | None:
-    """It grows when somebody writes into the memory in place. None: only other tensors use it now."""
+    """Return the version counter of the note's tensor, or None if the tensor is gone or is an inference tensor."""
     tensor = note.tensor()
     return None if tensor is None or tensor.is_inference() else tensor._version
 
 
 def _part(flags: Tensor, tensor: Tensor) -> Tensor:
-    """Of the flags of its whole memory those of a tensor's bytes."""
+    """Return the view of `flags`, which has one flag per byte of a storage, that covers the bytes of `tensor`."""
     width = tensor.itemsize
     strides = (*(stride * width for stride in tensor.stride()), 1)
     return flags.as_strided((*tensor.shape, width), strides, tensor.storage_offset() * width)
@@ -260,11 +263,14 @@ def _is_replaced(left: Left, tensor: Tensor) -> bool:
     return left.replaced is not None and (not len(left.replaced) or bool(_part(left.replaced, tensor).all()))
 
 
-# ---------------------------------------------------------------- for people
+# ---------------------------------------------------------------- descriptions for warnings
 
 
 def _describe(tensor: Tensor, address: int) -> Leftover:
-    """Call it where the tensor is read: the script's frames are below."""
+    """Describe a leftover tensor.
+
+    Call this while the tensor is being read, when the script's frames are on the stack.
+    """
     name = next((found for frame in script_frames() if (found := _name_of(address, frame.f_locals))), "")
     kind = f"{str(tensor.dtype).removeprefix('torch.')} tensor of shape {tuple(tensor.shape)}"
     return Leftover(name, kind, script_line())
@@ -281,7 +287,7 @@ def script_frames() -> Iterator[FrameType]:
 
 
 def _name_of(address: int, variables: Mapping[str, Any]) -> str:
-    """The variable that has this memory, or an attribute of one: `hidden`, `model.state`."""
+    """Return the variable or attribute (`hidden`, `model.state`) that holds the storage at `address`, or ""."""
     named = list(variables.items())
     objects = [(name, vars(value)) for name, value in named if hasattr(value, "__dict__")]
     attributes = [(f"{name}.{key}", value) for name, inner in objects for key, value in list(inner.items())]

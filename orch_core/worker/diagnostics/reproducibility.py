@@ -1,13 +1,14 @@
-"""Finds out whether the weights depend on which worker computes what. Then `bit_exact` is false, and a line says why.
+"""Detection of weights that depend on which worker computes what. The summary then has `bit_exact: false` and a reason.
 
-They do if a pass uses something that is no part of State(s): a worker that replaces a dead one does not have it.
+This happens if a pass uses something that is not part of the training state, which a replacement worker lacks. There
+are two checks:
 
-* **What an earlier pass has left behind**, such as a hidden state in a variable. Pairs of steps are watched, ever more
-  rarely: 1 and 2, 10 and 11, 100 and 101, the same ones on every worker.
-* **Anything else**: a joining worker rehearses a shard that a member computes, too. If their gradients differ it lacks
-  something, whatever that is.
+* **Tensors left behind by an earlier pass**, such as a hidden state in a variable. Pairs of steps are watched, ever
+  more rarely and the same on every worker: 1 and 2, 10 and 11, 100 and 101, and so on.
+* **Anything else**: a joiner computes a shard that a member also computes. If their gradients differ, the joiner lacks
+  something.
 
-What one member finds travels in the barrier, so all of them know.
+A member sends its finding in the step's barrier, so all members learn of it.
 """
 
 import sys
@@ -52,27 +53,27 @@ ADVICE = {
         "--resume-from goes on from another checkpoint, such as one from between two epochs"
     ),
 }
-TASTED = 256  # numbers of a gradient
+TASTED = 256  # elements of a gradient that its checksum covers
 _WATCHED = frozenset(10**power + later for power in range(19) for later in (0, 1))
 
 
 class Reproducibility:
-    """One per worker."""
+    """One worker's checks of whether the weights are independent of which worker computes which shard."""
 
     def __init__(self, prepared: Prepared, news: Callable[[], News]) -> None:
-        self.why = ""  # the weights depend on the workers, as all members know; "" if they do not
-        self.found = ""  # the same, as this worker has found out: the barrier tells the others
-        self.learnt = 0  # a checksum of some of shard 0's gradient in the open step, if a worker is to compare it
+        self.why = ""  # the reason, known to all members, why the weights are not reproducible, or ""
+        self.found = ""  # such a reason found by this worker, to be sent in the next barrier
+        self.learnt = 0  # gradient checksum of shard 0 in the open step, if a joiner will compare it
         self._prepared, self._news = prepared, news
         self._passes = 0
         self._watch: Provenance | None = None
-        self._left: dict[int, Left] = {}  # by the pass before, if that was watched, too
+        self._left: dict[int, Left] = {}  # left by the previous pass, if it was watched
 
     def begin_step(self) -> None:
         self.learnt = 0
 
     def watch(self, step: int, data: Any, observe: Observer | None = None) -> AbstractContextManager[object]:
-        """Return the context in which the script runs a pass over `data`. `observe` sees it, if it is watched."""
+        """Return the context in which to run a pass over `data`. In a watched step, `observe` sees its operations."""
         self._passes += 1
         if not is_watched(step) or self._knows_of_leftovers or self._passes == 1 or _compiles():
             self._left = {}
@@ -91,12 +92,12 @@ class Reproducibility:
             self.learnt = taste(gradients)
 
     def compare(self, results: Decision) -> None:
-        """The members' results of a step that this worker has rehearsed."""
+        """Compare this joiner's gradient checksum with the one in the members' `results`, and record a mismatch."""
         if self.learnt and results.learnt not in (0, self.learnt):
             self.found = self.found or DIFFERENT
 
     def apply(self, results: Decision, *, aloud: bool) -> None:
-        """A step is applied. `aloud`: this worker prints for all."""
+        """Adopt the finding in an applied step's `results`, if any. With `aloud`, print it as a warning."""
         if not results.inexact or self.why not in ("", STATE_LOST):
             return
         self.why, self.found = results.inexact, ""
@@ -112,19 +113,24 @@ class Reproducibility:
 
 
 def is_watched(step: int) -> bool:
-    """1, 10, 100 and so on, and the step after each."""
+    """Return whether the passes of `step` are analyzed: steps 1, 10, 100 and so on, and the step after each."""
     return step in _WATCHED
 
 
 def taste(gradients: Sequence[Tensor | None]) -> int:
-    """A checksum of a little of the last parameter's, never 0: all layers before it have a part in that."""
+    """Return a checksum of the first elements of the last dense gradient, or 0 only if there is none.
+
+    The last parameter's gradient is used because all earlier layers affect it.
+    """
     last = next((g for g in reversed(gradients) if g is not None and g.layout == torch.strided and g.numel()), None)
     return 0 if last is None else zlib.crc32(bytes_of(last.detach().reshape(-1)[:TASTED].cpu())) or 1
 
 
 def _compiles() -> bool:
-    """Whether `torch.compile` is at work in this process. Nobody sees what its kernels compute. And some releases of
-    PyTorch never compile a function that is first called while it is watched, which is why a process's first pass never
-    is."""
+    """Return whether `torch.compile` has been used in this process, in which case no pass is watched.
+
+    Compiled kernels are invisible to a dispatch mode. Also, some PyTorch releases never compile a function that is
+    first called under one, which is why a process's first pass is never watched.
+    """
     dynamo = sys.modules.get("torch._dynamo.convert_frame")
     return dynamo is not None and bool(dynamo.input_codes.seen)

@@ -1,10 +1,10 @@
-"""Reads and changes what a running function knows: its variables, and the count of an `enumerate` around its data.
+"""Access to the variables of running functions, and to the counter of an `enumerate` around a data loader.
 
-Python lets debuggers do the former. It has no way to do the latter, so that is done in memory, where it is certain that
-the number lies there.
+Variables are changed through the interface that Python offers to debuggers. The counter has no such interface, so it is
+changed in memory, after a check that the expected number is at that address.
 
-Objects are looked for by what they refer to. A list of all objects would have tuples in it that another thread is just
-making, and Python gives that thread a SystemError if anybody else holds them.
+Objects are found with `gc.get_referrers`, never `gc.get_objects`. A list of all objects would include tuples that
+another thread is still building, and Python raises SystemError in that thread if anything else refers to them.
 """
 
 import ctypes
@@ -26,23 +26,23 @@ _WITHOUT_FRAMES = {
     if isinstance(kind, type) and kind is not itertools.repeat
 }
 _BAR = ("n", "last_print_n")
-_COUNT_AT = object.__basicsize__  # in an enumerate, where its count has been since Python 2.3
+_COUNT_AT = object.__basicsize__  # offset of an enumerate's counter, unchanged since Python 2.3
 
 
-KEEPS_COPY = sys.version_info < (3, 13)  # `f_locals` of a function is one: each look at it begins it anew
+KEEPS_COPY = sys.version_info < (3, 13)  # a function's `f_locals` is a copy, refreshed on each access
 
 
 def variables(frame: FrameType) -> dict[str, Any]:
-    """A copy of those that have a value."""
+    """Return a copy of the frame's local variables that have a value."""
     known = frame.f_locals
     found = dict(known)
     if KEEPS_COPY and frame.f_code.co_flags & CO_OPTIMIZED:
-        known.clear()  # it would keep alive what the function lets go of
+        known.clear()  # the copy would keep objects alive that the function has released
     return found
 
 
 def seen(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
-    """Those of them that the function's code can name: its own variables and the module's. Quicker than all."""
+    """Return the values that `names` have in the frame's locals or globals. This is faster than :func:`variables`."""
     known, others = frame.f_locals, frame.f_globals
     found = {name: known[name] if name in known else others[name] for name in names if name in known or name in others}
     if KEEPS_COPY and frame.f_code.co_flags & CO_OPTIMIZED:
@@ -51,7 +51,7 @@ def seen(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
 
 
 def check(frame: FrameType, names: Iterable[str]) -> None:
-    """Raise ConfigurationError for a name that the function, its callers and their module have nothing to do with."""
+    """Raise ConfigurationError for a name that is unknown to the frame's function, its callers and its module."""
     codes = [one.f_code for one in callers(frame)]
     known = {name for code in codes for name in (*_own_variables(code), *code.co_names)}
     for name in names:
@@ -62,7 +62,7 @@ def check(frame: FrameType, names: Iterable[str]) -> None:
 
 
 def find(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
-    """Variables of the function, or of one that has called it: that with the loop over epochs, say."""
+    """Return the values of the named variables, searching `frame` and then its callers. Unset names are omitted."""
     found = {}
     for name in names:
         home = _home(frame, name)
@@ -73,7 +73,7 @@ def find(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
 
 
 def assign(frame: FrameType, values: Mapping[str, Any]) -> None:
-    """To the variables that :func:`find` finds."""
+    """Set variables in `frame` or its callers, wherever :func:`find` would look them up."""
     for name, value in values.items():
         home = _home(frame, name)
         if isinstance(home, FrameType):
@@ -91,7 +91,7 @@ def _set(frame: FrameType, values: Mapping[str, Any]) -> None:
 
 
 def _home(frame: FrameType, name: str) -> FrameType | dict[str, Any]:
-    """The function or the module of the script that has this variable, as seen from here. Else this module."""
+    """Return the nearest calling frame or globals dict that has the variable `name`, or else `frame`'s globals."""
     for one in callers(frame):
         code = one.f_code
         if name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars) and name in _own_variables(code):
@@ -99,7 +99,7 @@ def _home(frame: FrameType, name: str) -> FrameType | dict[str, Any]:
         if name in one.f_globals:
             return one.f_globals
         if code.co_name == "<module>":
-            break  # what comes further out is orch
+            break  # the frames further out are orch's
     return frame.f_globals
 
 
@@ -129,30 +129,33 @@ def _own_variables(code: CodeType) -> frozenset[str]:
 
 
 def callers(frame: FrameType | None) -> Iterator[FrameType]:
-    """It, and those that have called it, from the inside out."""
+    """Yield `frame` and then its callers, innermost first."""
     while frame is not None:
         yield frame
         frame = frame.f_back
 
 
 def readers(iterator: object) -> Iterator[object]:
-    """Iterators that Python runs without a frame, such as a `map`: those around this one, from the inside out."""
+    """Yield the built-in iterators, such as `map` or `zip`, that wrap `iterator`, innermost first.
+
+    Such iterators have no Python frame, so they are found through the garbage collector.
+    """
     found: object | None = iterator
     while found is not None:
         holders = gc.get_referrers(found)
-        holders += [holder for one in holders if type(one) is tuple for holder in gc.get_referrers(one)]  # a zip's
+        holders += [holder for one in holders if type(one) is tuple for holder in gc.get_referrers(one)]  # as in zip
         found = next((holder for holder in holders if type(holder) in _WITHOUT_FRAMES), None)
         if found is not None:
             yield found
 
 
 def generator(frame: FrameType) -> object:
-    """Whose frame it is."""
+    """Return the generator that owns `frame`."""
     return next(one for one in gc.get_referrers(frame) if type(one) is GeneratorType and one.gi_frame is frame)
 
 
 def _shift_bar(frame: FrameType, by: int) -> None:
-    """Of tqdm, which counts in a variable of its generator and in an attribute."""
+    """Advance a tqdm progress bar by `by`, if `frame` is its generator. tqdm counts in both locals and attributes."""
     known = seen(frame, ("self", *_BAR))
     if known.keys() < {"self", *_BAR} or not hasattr(known["self"], "initial"):
         return
@@ -162,8 +165,10 @@ def _shift_bar(frame: FrameType, by: int) -> None:
 
 
 def shift_count(iterator: object, frame: FrameType, by: int) -> None:
-    """Of the `enumerate` that now takes an item from this iterator, or from a generator around it, such as tqdm's.
-    `frame`: from where the iterator was called."""
+    """Add `by` to the counters of any `enumerate` and tqdm bar that are now reading from `iterator`.
+
+    `frame` is the frame that called the iterator. An `enumerate` may also read through generators, such as tqdm's.
+    """
     generators = [caller for caller in callers(frame) if caller.f_code.co_flags & CO_GENERATOR]
     around = [generator(one) for one in generators]
     for one in generators:

@@ -1,8 +1,8 @@
-"""Plugins that fit a framework to orch: each is named after the module that it waits for.
+"""Import hooks that activate an integration plugin when the script imports the framework that it is named after.
 
-When a script imports that module, the plugin's hook is called, before the script goes on. So a job whose script does
-not use the framework loads nothing of the plugin, and one that does need not be changed. A worker that was forked may
-have the module already: then the hook is called before the script begins.
+The plugin's hook runs before the import statement returns. So a script that does not use the framework loads nothing of
+the plugin, and one that does needs no change. A forked worker may have the module already; then the hook runs before
+the script starts.
 """
 
 import functools
@@ -21,11 +21,11 @@ Act = Callable[[], object]
 
 
 class Imports:
-    """A finder that finds nothing by itself, and knows when modules have been imported."""
+    """A `sys.meta_path` finder that runs callbacks after given modules have been imported."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, list[Act]] = {}
-        self._executed: set[str] = set()  # Python marks these as initializing until the waiting acts have returned
+        self._executed: set[str] = set()  # Python marks these as initializing until their callbacks have returned
 
     def after(self, name: str, act: Act) -> None:
         """Call `act` once module `name` and its packages are completely imported, or now if they already are.
@@ -36,7 +36,7 @@ class Imports:
         for length in range(len(parts), 0, -1):
             if not self._is_complete(module := ".".join(parts[:length])):
                 self._waiting.setdefault(module, []).append(functools.partial(self.after, name, act))
-                for outer in range(1, length):  # only a module that is found here reports the end of its import
+                for outer in range(1, length):  # only modules found by this finder report their import
                     self._waiting.setdefault(".".join(parts[:outer]), [])
                 return
         act()
@@ -48,12 +48,12 @@ class Imports:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """As the import system calls it. The other finders find the module; its loader then tells when it is done."""
+        """Find an awaited module with the other finders, and wrap its loader to run the callbacks after the import."""
         acts = self._waiting.pop(name, None)
         if acts is None:
             return None
         try:
-            spec = importlib.util.find_spec(name)  # comes back to this method, which has forgotten the name
+            spec = importlib.util.find_spec(name)  # re-enters this method, which now ignores the name
         finally:
             self._waiting[name] = acts  # the import may fail, or a library only asks whether the module is installed
         if spec is None or spec.loader is None:

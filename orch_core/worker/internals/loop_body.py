@@ -1,11 +1,12 @@
-"""The body of a script's own loop, run once more for other samples.
+"""Replay of the body of the script's training loop with other samples.
 
-A worker may have to compute several shards of a batch, but the script's loop has one trip for each batch. The code that
-makes a loss of samples is in that loop. So it is compiled again from the script's source, as a function of the samples,
-and run with the values that the trip began with. It ends with the backward pass, and its side effects are undone
-(`attributes.py`). The rest of the body belongs to the trip, which continues when all shards are computed.
+A worker may have to compute several shards of a batch, but the script's loop has one iteration per batch, and the code
+that computes the loss is inside that loop. So the loop body is recompiled from the script's source as a function of the
+samples, and run with the values that the iteration began with. The replay ends with the backward pass, and its side
+effects are undone (`object_snapshots.py`). The rest of the body runs in the real iteration, which continues once all
+shards are computed.
 
-Before the first step it is certain that this will work, or a LoopError says why it cannot.
+The loop is checked before the first step: if it cannot be replayed, a LoopError explains why.
 """
 
 import __future__
@@ -26,7 +27,7 @@ from orch_core.contracts.errors import LoopError
 from orch_core.worker.internals import frames
 from orch_core.worker.internals.object_snapshots import Attributes, Reached
 
-_PARSING = threading.Lock()  # Python 3.11 does not always parse in two threads at once
+_PARSING = threading.Lock()  # in Python 3.11, parsing in two threads at once can fail
 
 Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 Scope: TypeAlias = ast.Module | Function
@@ -37,25 +38,28 @@ OTHER_LOOP = "or write `for batch in run.batches(...):`, and in it `for x, y in 
 
 
 class Done(BaseException):
-    """The backward pass is over. No exception of the script's: it must not be caught there."""
+    """The signal that ends a replay after its backward pass. It is a BaseException so that scripts do not catch it."""
 
 
 @dataclass
 class Body:
-    """Of the loop that is running in a function."""
+    """A replayable copy of the body of the user's running training loop."""
 
     frame: FrameType
     loop: ast.For
     scope: Scope
-    within: str  # the class in which the function is defined, if it is in one
+    within: str  # the name of the class that defines the function, or empty
     counted: bool  # there is an enumerate() around the samples
-    _before: Mapping[str, Any] = field(default_factory=dict)  # values when the present trip began
+    _before: Mapping[str, Any] = field(default_factory=dict)  # variables at the start of the current iteration
     _attributes: Attributes = field(default_factory=Attributes)  # the contents of objects at that time
     _compiled: dict[tuple[str, ...], Any] = field(default_factory=dict)
 
     @classmethod
     def of(cls, samples: object, frame: FrameType) -> "Body":
-        """`frame`: from where `samples`, their iterator, is called. Raises LoopError."""
+        """Find the training loop that reads the iterator `samples`, which was called from `frame`.
+
+        Raises LoopError if the loop cannot be replayed.
+        """
         path = [frame]
         while path[-1].f_code.co_flags & inspect.CO_GENERATOR and path[-1].f_back is not None:
             path.append(path[-1].f_back)
@@ -67,11 +71,11 @@ class Body:
 
     @property
     def variables(self) -> dict[str, Any]:
-        """Of the function, outside of :meth:`run`."""
+        """The local variables of the function that contains the loop, not those of a replay."""
         return frames.variables(self.frame)
 
     def begin(self, values: Mapping[str, Any]) -> None:
-        """Another trip begins, with these new values of variables."""
+        """Start an iteration: assign `values` to the loop's variables, and save the state that a replay starts from."""
         if values:
             frames.assign(self.frame, values)
         known = frames.seen(self.frame, self._needed)
@@ -81,27 +85,27 @@ class Body:
 
     @cached_property
     def _first_part(self) -> list[ast.stmt]:
-        """What runs again: up to the backward pass, if that is to be seen."""
+        """The statements that a replay runs: up to the `backward` call, or the whole body if it has no such call."""
         return _until_backward(self.loop.body)
 
     @cached_property
     def _changed_inside(self) -> set[str]:
-        """Variables whose values the body changes, as in `seen.append(x)`."""
+        """The variables whose values the replayed statements mutate, as in `seen.append(x)`."""
         return _changed_inside(self._first_part)
 
     @cached_property
     def _handed_on(self) -> set[str]:
-        """Variables that a trip may take over from the one before."""
+        """The variables whose values may carry over from one iteration to the next."""
         return _handed_on(self.loop) | self._changed_inside - _stored([self.loop.target])
 
     @cached_property
     def _needed(self) -> set[str]:
-        """Variables of which the body's first part begins with a value."""
+        """The variables that are read for a snapshot: those that carry over, and those that the replayed code names."""
         return {*self._handed_on, *(path[0] for path in self._named)}
 
     @cached_property
     def _named(self) -> set[tuple[str, ...]]:
-        """`a.b.c`, wherever the body has that. `a` is none of the samples."""
+        """The dotted names in the replayed statements, such as `a.b.c`, except those that start at a loop variable."""
         paths = {path for statement in self._first_part for node in ast.walk(statement) if (path := _path(node))}
         return {path for path in paths if path[0] not in _stored([self.loop.target])}
 
@@ -112,7 +116,7 @@ class Body:
 
     @property
     def is_under_way(self) -> bool:
-        """The script is in the loop's body, and not in what gets the samples."""
+        """Whether the script is executing the loop's body, rather than fetching the next samples."""
         return self.frame.f_lineno in self._lines
 
     @cached_property
@@ -121,8 +125,10 @@ class Body:
         return range(first.lineno, (last.end_lineno or last.lineno) + 1)
 
     def run(self, data: Any, values: Mapping[str, Any]) -> None:
-        """For these samples, and with these values of variables. Raises Done when the backward pass has run, if there
-        is one."""
+        """Replay the loop body with the samples `data` and the variables `values`, then undo its side effects.
+
+        Raises Done after the backward pass, if the body runs one.
+        """
         known = frames.variables(self.frame)
         item = data
         if self.counted and not _pair(self.loop.target):
@@ -132,7 +138,7 @@ class Body:
         before = {name: shared[name] for name in changed if name in shared}
         attributes = self._reached.before_replay(frames.seen(self.frame, self._needed))
         begins_with = {**self._before, **values}
-        for name in self._handed_on - begins_with.keys():  # it had no value
+        for name in self._handed_on - begins_with.keys():  # unset when the iteration began
             known.pop(name, None)
             if name in changed:
                 shared.pop(name, None)
@@ -150,7 +156,7 @@ class Body:
             shared.update(before)
 
     def _run_in_module(self, item: Any) -> None:
-        """Its functions look for its variables, so the body has to set these."""
+        """Replay a module-level loop in the module's own globals, because the script's functions read them there."""
         if () not in self._compiled:
             self._compiled[()] = self._code([self._again()])
         variables = self.frame.f_globals
@@ -168,7 +174,7 @@ class Body:
 
     @cached_property
     def _declared_global(self) -> set[str]:
-        """In the function."""
+        """The names that the loop's function declares `global`."""
         return {name for node in _own(self.scope.body) if isinstance(node, ast.Global) for name in node.names}
 
     @cached_property
@@ -188,11 +194,14 @@ class Body:
         return ast.copy_location(ast.For(target, ast.Name(ITEMS, ast.Load()), self.loop.body, []), self.loop)
 
     def _function(self, names: Sequence[str]) -> Any:
-        """`lambda __class__: function(*names, items)`, so that super() works in it. The body can see the function's own
-        name, which must be none of the script's."""
+        """Compile the loop as a function of the variables `names` and the items, and return a factory for it.
+
+        The factory takes `__class__`, so that super() works in the body. The body can see the function's own name, so
+        that name must not clash with any of the script's.
+        """
         made: dict[str, Any] = {}
         text = f"def outer(__class__):\n def {AGAIN}({', '.join([*names, ITEMS])}): pass\n return {AGAIN}"
-        if self.within:  # names that begin with two underscores have its name in them
+        if self.within:  # private names must be mangled with the class's name
             text = f"class {self.within}:\n" + "\n".join(f" {line}" for line in text.split("\n"))
         with _PARSING:
             tree = ast.parse(text)
@@ -210,28 +219,31 @@ class Body:
 
 
 def variables_again(frame: FrameType) -> dict[str, Any]:
-    """Of the body that :meth:`Body.run` runs, and that has called this frame."""
+    """Return the variables of the replay (see :meth:`Body.run`) from which `frame` was called."""
     return next(frames.variables(one) for one in frames.callers(frame) if ITEMS in one.f_locals)
 
 
-# ---------------------------------------------------------------- who reads the samples
+# ---------------------------------------------------------------- finding the loop
 
 
 @dataclass(frozen=True)
 class _Reading:
-    """A loop in the script's source, or in that of a progress bar."""
+    """A `for` loop that reads the samples, in the source of the script or of a wrapper such as a progress bar."""
 
     loop: ast.For
     scope: Scope
     within: str
 
 
-_READ: dict[tuple[tuple[CodeType, int], ...], tuple[int, _Reading, bool]] = {}  # what :func:`_find` has found
+_READ: dict[tuple[tuple[CodeType, int], ...], tuple[int, _Reading, bool]] = {}  # cached results of `_find`
 
 
 def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bool]:
-    """The loop that trains: how far out on the `path` it is, and whether it gets pairs of an enumerate(). Raises
-    LoopError if it gets anything else than the samples, because that could not be made of others."""
+    """Find the training loop among the frames in `path`, which is ordered innermost first.
+
+    Returns the index of its frame, the loop, and whether the loop gets pairs from an enumerate(). Raises LoopError if
+    something between the loader and the loop may change the samples, because a replay could not repeat that change.
+    """
     counted = False
     for depth, frame in enumerate(path):
         for reader in frames.readers(samples):
@@ -276,7 +288,7 @@ def _line(frame: FrameType) -> str:
 
 
 def _reading(frame: FrameType) -> _Reading:
-    """The loop that the frame is in. Raises LoopError."""
+    """Return the `for` loop for which `frame` is fetching the next item. Raises LoopError."""
     tree = _parsed(frame.f_code, frame.f_globals)
     if tree is None:
         raise LoopError(
@@ -296,7 +308,7 @@ def _reading(frame: FrameType) -> _Reading:
 
 
 def _parsed(code: CodeType, variables: Mapping[str, Any]) -> ast.Module | None:
-    """Of the file that this code comes from; None if it is not there, or has other code by now."""
+    """Return the syntax tree of the file that `code` comes from, or None if the file is missing or has changed."""
     text = "".join(linecache.getlines(code.co_filename, dict(variables)))
     try:
         with _PARSING:
@@ -314,7 +326,7 @@ def _codes(code: CodeType) -> Iterator[CodeType]:
 
 
 def _scopes(tree: ast.AST, within: str = "") -> Iterator[tuple[Scope, str]]:
-    """The module and all functions, each with the class that it is in."""
+    """Yield the module and every function in `tree`, each with the name of its enclosing class."""
     if isinstance(tree, ast.Module | ast.FunctionDef | ast.AsyncFunctionDef):
         yield tree, within
     for node in ast.iter_child_nodes(tree):
@@ -329,12 +341,15 @@ def _is_of(scope: Scope, code: CodeType) -> bool:
 
 
 def _position(frame: FrameType) -> tuple[int | None, ...]:
-    """Of what the frame is executing: first line, last line, first column, last column."""
+    """Return the source position of the frame's current instruction: first and last line, first and last column."""
     return next(islice(frame.f_code.co_positions(), frame.f_lasti // 2, None))
 
 
 def _loop_at(scope: Scope, position: tuple[int | None, ...]) -> ast.For | None:
-    """The loop that asks for its next item there. Which part of its first line that is depends on the Python."""
+    """Return the `for` loop that fetches its next item at `position`, or None.
+
+    Depending on the Python version, that position is the whole statement or its iterable.
+    """
     for node in _own(scope.body):
         if isinstance(node, ast.For) and (_is_at(node, position) or _is_at(node.iter, position)):
             return node
@@ -347,7 +362,7 @@ def _is_at(node: ast.stmt | ast.expr, position: tuple[int | None, ...]) -> bool:
 
 
 def _own(body: Iterable[ast.AST]) -> Iterator[ast.AST]:
-    """What is in these statements, without what functions and classes have for themselves."""
+    """Yield all nodes in `body`, without descending into nested functions, lambdas and classes."""
     for node in body:
         yield node
         if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda | ast.ClassDef):
@@ -355,7 +370,7 @@ def _own(body: Iterable[ast.AST]) -> Iterator[ast.AST]:
 
 
 def _why_not(reading: _Reading, item: ast.expr, code: CodeType) -> str:
-    """What its body cannot have. `item`: what it calls the samples."""
+    """Return why the loop cannot be replayed, or an empty string. `item` is the loop target that gets the samples."""
     loop = reading.loop
     body, first_part = [*_own(loop.body)], [*_own(_until_backward(loop.body))]
     if isinstance(reading.scope, ast.AsyncFunctionDef) or any(isinstance(node, ast.Await) for node in body):
@@ -380,8 +395,10 @@ def _why_not(reading: _Reading, item: ast.expr, code: CodeType) -> str:
 
 
 def _changed_data(first_part: Sequence[ast.AST]) -> str:
-    """A tensor's `data`, if it is changed before the backward pass. PyTorch does not count such changes, so nobody
-    would notice that they were made twice."""
+    """Return the source of a tensor's `.data` that is modified before the backward pass, or an empty string.
+
+    PyTorch's version counter misses such changes, so a replay would repeat them undetected.
+    """
     ends = [node.lineno for node in first_part if isinstance(node, ast.Attribute) and node.attr == "backward"]
     for node in first_part:
         match node:
@@ -407,14 +424,14 @@ def _catches_all(handler: ast.ExceptHandler) -> bool:
 
 
 def _set_anew(item: ast.expr, body: Sequence[ast.stmt]) -> set[str]:
-    """Variables that may depend on the samples. What only counts does not."""
+    """Return the variables that the loop assigns and that may depend on the samples, excluding counters (`n += 1`)."""
     return _stored([item, *body]) - {
         name for node in _own(body) if isinstance(node, ast.AugAssign) for name in _path(node.target)
     }
 
 
 def _until_backward(body: Sequence[ast.stmt]) -> list[ast.stmt]:
-    """The statements before the one that calls it, and that one. All of them, if it is called elsewhere."""
+    """Return the statements up to and including the first that mentions `.backward`, or all if none does."""
     for number, statement in enumerate(body, 1):
         if any(isinstance(node, ast.Attribute) and node.attr == "backward" for node in ast.walk(statement)):
             return [*body[:number]]
@@ -422,7 +439,7 @@ def _until_backward(body: Sequence[ast.stmt]) -> list[ast.stmt]:
 
 
 def _path(node: ast.AST) -> tuple[str, ...]:
-    """`a.b.c`; empty if it is something else."""
+    """Return the parts of a dotted name such as `a.b.c`, or an empty tuple if `node` is not one."""
     match node:
         case ast.Name(name):
             return (name,)
@@ -435,7 +452,7 @@ _CHANGING = {"add", "append", "appendleft", "clear", "extend", "insert", "pop", 
 
 
 def _changed_inside(body: Iterable[ast.AST]) -> set[str]:
-    """Variables whose values these statements change, and do not replace."""
+    """Return the variables whose values the statements in `body` appear to mutate in place."""
     found = set()
     for node in _own(body):
         match node:
@@ -447,12 +464,12 @@ def _changed_inside(body: Iterable[ast.AST]) -> set[str]:
 
 
 def _pair(target: ast.expr) -> list[ast.expr] | None:
-    """`i, (x, y)`"""
+    """Return the two elements of a loop target such as `i, (x, y)`, or None if it is not a pair."""
     return target.elts if isinstance(target, ast.Tuple | ast.List) and len(target.elts) == 2 else None
 
 
 def _stored(body: Iterable[ast.AST]) -> set[str]:
-    """Variables that these statements may set."""
+    """Return the variables that the statements in `body` may bind or delete."""
     found = set()
     nodes = [*_own(body)]
     inner = {id(name) for node in nodes if isinstance(node, ast.comprehension) for name in ast.walk(node.target)}
@@ -474,7 +491,7 @@ def _stored(body: Iterable[ast.AST]) -> set[str]:
 
 
 def _handed_on(loop: ast.For) -> set[str]:
-    """Variables that its body sets, and may read before that in the same trip."""
+    """Return the variables that the loop's body sets, but may read earlier in the same iteration."""
     certain = _stored([loop.target])
     read: set[str] = set()
     _read_first(loop.body, certain, read)
@@ -482,7 +499,7 @@ def _handed_on(loop: ast.For) -> set[str]:
 
 
 def _read_first(body: Sequence[ast.stmt], certain: set[str], read: set[str]) -> None:
-    """Add to `read` what these statements read before it is `certain` to be set, and to `certain` what they set."""
+    """Add to `read` the variables that `body` may read before they are set, and to `certain` those it always sets."""
     for statement in body:
         if isinstance(statement, ast.With):
             for item in statement.items:
@@ -495,7 +512,10 @@ def _read_first(body: Sequence[ast.stmt], certain: set[str], read: set[str]) -> 
 
 
 def _note(node: ast.AST, certain: set[str], read: set[str]) -> None:
-    """Also what functions and lambdas in it read, and a name that a part of it sets first: that is no harm."""
+    """Add to `read` the names that `node` reads and that are not in `certain`.
+
+    This overestimates, harmlessly: it includes reads in nested functions and of names that `node` itself sets first.
+    """
     for part in ast.walk(node):
         match part:
             case ast.Name(name, ast.Load()) if name not in certain:

@@ -1,8 +1,8 @@
-"""The check that stops a script which trains without orch, before every worker trains a full copy of its own.
+"""A check that stops a script that trains without orch, in which every worker would train its own full copy.
 
-An optimizer step before ``orch.init()`` is no proof: a script may fit something small first. So at that step the
-script's source and its own modules are searched for a way into orch. If there is none, the step is refused. If there
-may be one, the script continues, and gets the same message only if it ends without having taken it.
+An optimizer step before ``orch.init()`` is not proof, because a script may fit something small first. So at that step
+the source of the script and its own modules is searched for a possible call into orch. If there is none, the step is
+refused. Otherwise the script continues, and fails only if it ends without having used orch.
 """
 
 import ast
@@ -76,7 +76,10 @@ def _is_in_unadapted_framework() -> bool:
 
 
 def _is_from_framework_without_adapter(error: ValueError, *, has_adapters: bool) -> bool:
-    """Return whether such a framework took RANK for a sign of torchrun, and failed before any optimizer step."""
+    """Return whether `error` comes from a framework that has no active adapter and mistook RANK for torchrun.
+
+    Such a framework fails in `init_process_group`, before any optimizer step.
+    """
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if not any(frame.f_code.co_name == "init_process_group" for frame in frames):
         return False

@@ -1,15 +1,15 @@
-"""Snapshots of the objects that a loop's body uses, which undo the side effects of running the body again.
+"""Snapshots of the objects that a loop's body uses, for undoing the side effects of replaying the body.
 
 A replay needs two snapshots:
 
-* The first is taken when a trip begins, and restored before the replay, so that the replay sees the counters that the
-  trip saw. Every trip pays for it. So it reuses what has not changed since the last trip, and leaves out large values.
-* The second is taken just before the replay, and restored after it. It alone decides what the script finds in its
-  objects afterwards, and only a replay pays for it. So it is thorough.
+* The first is taken when an iteration begins and restored before the replay, so that the replay sees the counters that
+  the iteration saw. Every iteration pays for it, so it reuses unchanged parts and omits large values.
+* The second is taken just before the replay and restored after it. It alone determines what the script finds in its
+  objects afterwards, and only a replay pays for it, so it is thorough.
 
-Contents are restored in place, which keeps aliases intact. A snapshot follows attributes, containers and submodules.
-It leaves out parameters and the buffers of prepared models, which orch restores elsewhere, and everything that cannot
-be undone, such as files, queues and iterators.
+Contents are restored in place, which keeps aliases intact. A snapshot follows attributes, containers and submodules. It
+omits parameters and the buffers of prepared models, which orch restores elsewhere, and everything that cannot be
+undone, such as files, queues and iterators.
 """
 
 import functools
@@ -33,7 +33,7 @@ from orch_core.worker.step.gradients import prepared_buffers
 
 T = TypeVar("T")
 
-SMALL_BYTES = 4096  # a tensor or array of this size is always copied
+SMALL_BYTES = 4096  # a tensor or array up to this size is always copied
 MOST_PARTS = 10_000  # objects, containers and tensors in one snapshot
 
 _CONTAINERS = (dict, list, set, deque, tuple)
@@ -46,7 +46,7 @@ _MISSING: Any = object()
 
 @dataclass(frozen=True, slots=True)
 class _Limits:
-    """The sizes above which a snapshot takes a value for constant data."""
+    """The size limits above which a snapshot treats a value as constant data and does not copy it."""
 
     copied: int  # items of one container
     followed: int  # items of one container whose own contents are saved, too
@@ -88,7 +88,7 @@ class Reached:
         self._latest = Attributes()
 
     def now(self, known: Mapping[str, Any]) -> Attributes:
-        """Take the snapshot with which a trip begins. `known`: the variables with which the paths begin."""
+        """Take the snapshot for the start of an iteration. `known` has the variables at which the paths start."""
         self._latest = self._take(known, _EACH_ITERATION)
         return self._latest
 
@@ -100,11 +100,11 @@ class Reached:
         snapshot, earlier = Attributes(), self._latest.parts
         parts, room, is_thorough = snapshot.parts, limits.total_bytes, limits is _REPLAY
         waiting = self._named(known)
-        if is_thorough:  # all that the first snapshot is about to overwrite, even if the trip has dropped it
+        if is_thorough:  # everything that restoring the first snapshot overwrites, even if no longer reachable
             waiting += [part.value for part in earlier.values()]
         named = {*map(id, waiting)}
         changed = [id(known.get(name)) for name in self._changed]
-        for value in waiting:  # grows meanwhile: what is near the loop comes first
+        for value in waiting:  # the list grows: breadth first, so objects near the loop come first
             key = id(value)
             if key in parts:
                 continue
@@ -220,12 +220,12 @@ def _put_items(home: dict[Any, Any], saved: Mapping[Any, Any]) -> None:
 
 # ---------------------------------------------------------------- the parts of a snapshot
 #
-# `inner`: the values in a part that need parts of their own. `is_current`: the next trip can reuse the part.
-# `has_changed`: the value has certainly changed, also if it was too large to be copied.
+# In each part, `inner` has the nested values that need parts of their own. `is_current` returns whether the next
+# iteration can reuse the part. `has_changed` returns whether the value has certainly changed, even if it was not copied.
 
 
 class _Object:
-    """The attributes of an object."""
+    """A snapshot of an object's attributes."""
 
     def __init__(self, value: Any) -> None:
         self.value = value
@@ -274,7 +274,7 @@ class _Object:
 
 
 def _is_torch_module(value: Any) -> bool:
-    """Return whether this is one of torch's own layers, in which a script counts nothing."""
+    """Return whether `value` is one of torch's own layers, in which a script keeps no counters."""
     return isinstance(value, nn.Module) and type(value).__module__.startswith("torch.")
 
 
@@ -286,7 +286,7 @@ def _submodules(module: nn.Module) -> Iterator[nn.Module]:
 
 
 class _Container:
-    """The items of a dict, list, set, deque or tuple."""
+    """A snapshot of the items of a dict, list, set, deque or tuple."""
 
     def __init__(self, value: Any, limits: _Limits, *, whole: bool) -> None:
         self.value, self._length = value, len(value)
@@ -321,7 +321,7 @@ class _Container:
 
 
 class _Tensor:
-    """The numbers in a tensor. They are copied unseen by dispatch modes, which watch the script's own operations."""
+    """A snapshot of a tensor's values. The copy is hidden from dispatch modes, which watch the script's operations."""
 
     inner = ()
 
@@ -334,7 +334,10 @@ class _Tensor:
                 self._saved = value.detach().clone()
 
     def is_current(self) -> bool:
-        """Never reuse a copy: a change through `.data` or through numpy leaves the version as it is."""
+        """Return whether this snapshot can be reused, which requires an unchanged tensor that was not copied.
+
+        A copy is never reused, because a change through `.data` or numpy does not increase the version.
+        """
         return self._saved is None and not self.has_changed()
 
     def has_changed(self) -> bool:
@@ -360,7 +363,7 @@ def _is_in_buffer(tensor: Tensor) -> bool:
 
 
 class _Array:
-    """The numbers in a numpy array, which has no version that would show a change."""
+    """A snapshot of a numpy array's values. Unlike a tensor, an array has no version counter that reveals changes."""
 
     inner = ()
 

@@ -1,4 +1,4 @@
-"""Makes code that splits data by rank behave as in process 0 of 1.
+"""Patches that make code which splits data by rank behave as in process 0 of 1.
 
 A worker reports rank r in a world of size 1, because scripts choose the process that writes files by its rank. Code
 that splits data by these two numbers would lose samples or fail, while orch needs the same data set on every worker.

@@ -1,1 +1,1 @@
-"""Data sets without numbered samples: reading their lanes, and finding a place in one again (docs/streams.md)."""
+"""Loading of iterable data sets (streams), which are partitioned into resumable *lanes*. See docs/streams.md."""

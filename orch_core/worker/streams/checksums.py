@@ -1,4 +1,4 @@
-"""Checksums of a stream's samples. They show whether a worker that takes a lane over finds the same samples in it."""
+"""Checksums of a stream's samples, which show whether a worker that takes over a lane reads the same samples."""
 
 import zlib
 from collections.abc import Mapping
@@ -9,13 +9,13 @@ import torch
 
 from orch_core.dataplane.wire.tcp import bytes_of
 
-TASTED = 256  # numbers or characters of each value, evenly apart
+TASTED = 256  # about this many evenly spaced elements of each value are checksummed
 DEEPEST = 6
-OF_THE_HOST = ("__url__", "__local_path__")  # WebDataset says in each sample where its file is
+OF_THE_HOST = ("__url__", "__local_path__")  # WebDataset's keys for a sample's file, which vary by host
 
 
 def checksum(value: Any, before: int, depth: int = 0) -> int:
-    """Of a little of each part of a sample. `before`: that of the samples before it."""
+    """Return a CRC-32 over a few elements of each part of a sample, continuing from the checksum `before`."""
     if isinstance(value, torch.Tensor):
         return zlib.crc32(_of_tensor(value), before)
     if isinstance(value, str | bytes):
@@ -39,7 +39,7 @@ def _parts(value: Any) -> Any:
         return [value[key] for key in sorted(value, key=str) if key not in OF_THE_HOST]
     if isinstance(value, np.ndarray):
         return _few(value.ravel())
-    if hasattr(type(value), "__array_interface__"):  # a picture
+    if hasattr(type(value), "__array_interface__"):  # an image
         return [np.asarray(value)]
     return getattr(value, "__dict__", {}).values()
 

@@ -11,8 +11,8 @@ from orch_core.worker.streams.readers import Readers
 from orch_core.worker.streams.source import Stream
 from orch_core.worker.streams.splitting import has_own_code
 
-COUNT_FOR_S = 3.0  # the job waits for the count
-COUNT_AT_ONCE = 16  # samples between two looks at the clock
+COUNT_FOR_S = 3.0  # time limit for counting, during which the job waits
+COUNT_AT_ONCE = 16  # samples between two checks of the time limit
 
 DEPENDS_ON_WORKER = (
     "{name} gives other samples on each worker, so some would be lost or repeated: do not split or seed it by the "
@@ -37,12 +37,16 @@ def read_opening(stream: Stream) -> int:
 
 
 def repeats_itself(stream: Stream) -> bool:
-    """Return whether two readers on this worker find the same first samples. In a message queue they do not."""
+    """Return whether two readers on this worker get the same first samples, which a message queue would not give."""
     return read_opening(stream) == read_opening(stream)
 
 
 def compare_count(stream: Stream, seen: int) -> str:
-    """Return a warning unless a DataLoader reads as many samples as the stream's lanes had together, `seen`."""
+    """Compare `seen`, the total of the lanes' samples, with the number that a DataLoader reads.
+
+    Returns a warning if the numbers differ, or if a stream with the user's own code cannot be counted. Otherwise
+    returns an empty string.
+    """
     is_own = has_own_code(parts_of(stream.dataset))
     try:  # counting would use up the samples of a stream that does not repeat itself
         plain = None if is_own and not repeats_itself(stream) else _count(replace(stream, lanes=stream.plain_lanes))

@@ -1,4 +1,4 @@
-"""Each lane reads a copy of the data set, as each process of a DataLoader does: a stream keeps its place in itself."""
+"""Copying of a stream for each of its lanes, as for each DataLoader process, because a stream holds its position."""
 
 import copy
 import io
@@ -11,16 +11,20 @@ import torch
 
 from orch_core.contracts.errors import ConfigurationError
 
-MANY = 1000  # items: a container with more holds samples, which reading does not change
-LARGE = 64 << 20  # bytes: the same for a tensor
+MANY = 1000  # a container with more items is assumed to hold samples, which reading does not change
+LARGE = 64 << 20  # likewise for a tensor or array with more bytes
 SHARED = ("pyarrow", "tokenizers", "queue", "threading", "multiprocessing")  # modules whose objects are not copied
 CONTAINERS = (list, tuple, set, dict, deque)
 
 
 def copy_of(dataset: Any) -> Any:
-    """Data, models, and what cannot be copied are shared. Raises ConfigurationError."""
+    """Return a deep copy of a data set that shares large data, models and uncopyable objects with the original.
+
+    Raises ConfigurationError if copying fails.
+    """
     instead = {id(part): part for part in parts_of(dataset)[1:] if _is_shared(part)}
-    instead |= {key: copy.copy(part) for key, part in instead.items() if isinstance(part, CONTAINERS)}  # for a shuffle
+    # may be shuffled
+    instead |= {key: copy.copy(part) for key, part in instead.items() if isinstance(part, CONTAINERS)}
     try:
         return copy.deepcopy(dataset, instead)
     except Exception as error:  # whatever the script's objects raise
@@ -30,7 +34,7 @@ def copy_of(dataset: Any) -> Any:
 
 
 def parts_of(dataset: Any) -> list[Any]:
-    """It, and all objects in it, but for the inside of what copies share."""
+    """Return `dataset` and all objects reachable from it, without descending into objects that copies share."""
     found, seen = [dataset], {id(dataset)}
     for value in found:
         if value is dataset or not _is_shared(value):
@@ -42,7 +46,10 @@ def parts_of(dataset: Any) -> list[Any]:
 
 
 def check_apart(dataset: Any, copied: Any) -> None:
-    """The copy has begun to read. Raises ConfigurationError if all lanes would move one position."""
+    """Raise ConfigurationError if `copied` shares an open iterator with `dataset`, which all lanes would advance.
+
+    Call this after the copy has begun to read.
+    """
     theirs = {id(part): part for part in parts_of(dataset) if isinstance(part, Iterator)}
     for part in parts_of(copied) if theirs else ():
         if id(part) in theirs and not (isinstance(part, io.IOBase) and (part.closed or not part.readable())):
@@ -66,5 +73,5 @@ def _is_shared(value: Any) -> bool:
         return True
     try:
         return copy.copy(value) is value
-    except Exception:  # noqa: BLE001 - a lock, a connection: each refuses in its own way
+    except Exception:  # noqa: BLE001 - locks, connections and the like each raise their own error
         return True

@@ -1,4 +1,4 @@
-"""What streams of well-known libraries need, so that a lane can be read again. None of them is imported for it."""
+"""Adjustments that make lanes of WebDataset and `datasets` streams repeatable, without importing these libraries."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -9,9 +9,10 @@ FORGETS_BUFFER = "state_dict() lacks what is in the buffer of its shuffle(), unl
 
 
 def make_repeatable(parts: Iterable[Any], seed: int, epoch: int) -> None:
-    """WebDataset shuffles by the clock, and counts epochs by itself.
+    """Seed a WebDataset's shuffles and set its epoch, because by default it uses the clock and counts epochs itself.
 
-    `parts`: of one lane's copy. `seed`: equal in all lanes, as files may be shuffled before the split.
+    `parts` are the objects in one lane's copy. `seed` must be equal in all lanes, because files may be shuffled before
+    they are split.
     """
     for number, part in enumerate(one for one in parts if is_webdataset(one)):
         own, known = seed_of("webdataset", seed, number) >> 32, getattr(part, "__dict__", {})
@@ -24,7 +25,10 @@ def make_repeatable(parts: Iterable[Any], seed: int, epoch: int) -> None:
 
 
 def fit_to_lane(parts: Iterable[Any], lane: int, lanes: int, processes: int) -> None:
-    """WebDataset takes a lane without a file for a mistake, and `with_epoch` counts for each of `processes`."""
+    """Adapt a WebDataset that was set up for `processes` loader processes to being read in `lanes` lanes.
+
+    This removes the check that rejects a lane without files, and redistributes the per-process count of `with_epoch`.
+    """
     for part in parts:
         if is_webdataset(part) and hasattr(part, "pipeline") and lanes != processes:
             part.pipeline = [stage for stage in part.pipeline if name_of(stage) != "check_empty"]
@@ -34,13 +38,13 @@ def fit_to_lane(parts: Iterable[Any], lane: int, lanes: int, processes: int) -> 
 
 
 def why_one_lane(parts: Iterable[Any]) -> str:
-    """Why the stream must not be split; "" if nothing is known against it."""
+    """Return the reason why the stream must not be split into lanes, or "" if none is known."""
     cuts = any(type(part).__name__ in ("SkipExamplesIterable", "TakeExamplesIterable") for part in parts)
     return "its skip() and take() would mean other samples in several: choose files instead" if cuts else ""
 
 
 def why_no_state(parts: Iterable[Any]) -> str:
-    """Why the data set's own state must not be used; "" if nothing is known against it."""
+    """Return the reason why the stream's own `state_dict` must not be used, or "" if none is known."""
     return FORGETS_BUFFER if any(type(part).__name__ == "BufferShuffledExamplesIterable" for part in parts) else ""
 
 

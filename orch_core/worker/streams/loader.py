@@ -1,7 +1,8 @@
-"""One loop over a stream: loads the samples that :mod:`orch_core.protocol.sharding.stream_lanes` gives to this worker's shards.
+"""Loading of the stream samples that :mod:`orch_core.protocol.sharding.stream_lanes` assigns to this worker's shards.
 
-What readers find travels in the step's barrier, and counts when the step is applied. So every member has the position
-of every lane, and a step that is computed again reads the same samples.
+The readers' reports are sent in the step's barrier, and take effect when the step is applied. So every member knows the
+position of every lane, and a step that is recomputed reads the same samples. If too little is known about the lanes to
+plan the next batch, the members first hold a *survey*: an exchange in which they only look ahead in the lanes.
 """
 
 import sys
@@ -44,13 +45,13 @@ IRREGULAR = (
     "new workers and a resumed job can only begin where an epoch does, because epochs have loops over different data "
     "or are left by `break`: if this stream is long, read it in the only loop, and end that with run.epochs(steps=N)"
 )
-UNEVEN = 1.05  # batches for each one that a single process would have
+UNEVEN = 1.05  # warn if an epoch has this many times the batches of a single process
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """What a worker adds to its readers' reports in the first survey of a loop."""
+    """A worker's observations about a stream, sent with its readers' reports in the first survey of a loop."""
 
-    opening: int  # the checksum of the first samples that this worker finds in lane 0; 0 if it has not looked
+    opening: int  # the checksum of lane 0's first samples on this worker; 0 if not read
     why_plain_lanes: str
 
 
@@ -59,12 +60,15 @@ Line = TypeVar("Line", Report, Finding)
 
 
 class StreamLoader:
-    """As :class:`Loader`, for an IterableDataset. `has_batch_norm`: whether a prepared model has."""
+    """The loader for one loop over an IterableDataset: the counterpart of the map-style :class:`Loader`.
 
-    ahead = 0  # readers know by themselves what comes next
-    taste = 0  # and compare what they read
+    `has_batch_norm` returns whether a prepared model has a BatchNorm layer.
+    """
+
+    ahead = 0  # readers prefetch by themselves
+    taste = 0  # readers verify their own checksums
     is_foreseeable = True
-    order: StreamOrder  # once a loop has begun
+    order: StreamOrder  # set by begin()
 
     def __init__(
         self,
@@ -98,19 +102,19 @@ class StreamLoader:
         )
         self._moved = partial(moved, device=device, pin=pin_memory and torch.cuda.is_available())
         self._readers = Readers(self._stream)
-        self._spare: list[Any] = []  # samples for trips that do not count
+        self._spare: list[Any] = []  # samples for iterations whose gradient does not count
         self._said: set[str] = set()
         self._counted: set[str] = set()  # the names of streams whose number of samples has been checked
-        self._is_compared = False  # this worker has sent the others its opening of the data set
+        self._is_compared = False  # this worker has sent the checksum of the stream's first samples
 
     def __len__(self) -> int:
-        """Raises TypeError if the data set does not know its length."""
+        """Return the number of batches in an epoch. Raises TypeError if the data set has no length."""
         with rank_patches.as_zero():
             return batches_in(len(self.dataset), self._batching.size, drop_last=self._batching.drop_last)
 
     @property
     def length(self) -> int:
-        """In samples. 0: not known."""
+        """The number of samples in the data set, or 0 if it is unknown."""
         try:
             with rank_patches.as_zero():
                 return len(self.dataset)
@@ -118,7 +122,7 @@ class StreamLoader:
             return 0
 
     def begin(self, epoch: int, turn: int, before: "Loader | StreamLoader | None") -> None:
-        """The epoch's loop number `turn` begins. `before`: the loader of the last one."""
+        """Start loop number `turn` of an epoch, and close `before`, the loader of the previous loop."""
         if before is not None:
             before.close()
         if isinstance(before, StreamLoader):
@@ -137,7 +141,7 @@ class StreamLoader:
         return isinstance(other, StreamLoader) and (self.dataset is other.dataset and self._batching == other._batching)
 
     def whole_batches(self, epoch: int) -> Iterator[Any]:
-        """All of the stream, for a script that only computes something of it. It is read as one lane."""
+        """Yield all batches of the stream, read as one lane on this worker, for a loop that does not train."""
         size, readers = self._batching.size, Readers(replace(self._stream, seed=seed_of("whole", self._seed, epoch)))
         progress, batching = stream_lanes.beginning(epoch, 0, 1, self._batching), self._batching
         try:
@@ -159,8 +163,11 @@ class StreamLoader:
     # ---------------------------------------------------------------- between two batches
 
     def prepare(self, start: int) -> int | None:
-        """None if the batch that begins there is known. Otherwise all members get nearer to it together, and this
-        returns where it begins now. A job may have been told to begin in the middle."""
+        """Open the batch that begins at `start` and return None, or else return the position to try next.
+
+        Batches before `start` are skipped, because a job may be configured to begin in the middle of an epoch. If the
+        next batch is not known yet, all members first survey the lanes together.
+        """
         order = self.order
         while not order.next.unseen and order.next.size and order.next.start < start:
             order.open()
@@ -178,7 +185,7 @@ class StreamLoader:
         return None
 
     def _explain_lanes(self, count: int) -> None:
-        """Print why the loop has only `count` lanes, if shards share them because of what the stream is."""
+        """Print why the loop has only `count` lanes, if the kind of stream forces shards to share lanes."""
         stream, batching = self._stream, self.order.batching
         if self._why_one_lane and batching.shards > 1:
             self._say(f"every worker reads all of {stream.name} as one lane, because {self._why_one_lane}")
@@ -206,7 +213,11 @@ class StreamLoader:
             )
 
     def _compare_openings(self, count: int, findings: Sequence[Finding]) -> None:
-        """Raise ConfigurationError if the first of `count` lanes has other samples on each worker."""
+        """Check that all workers found the same first samples in lane 0 of `count`.
+
+        A difference raises ConfigurationError if the stream is repeatable on this worker. Otherwise it only marks the
+        job as not reproducible.
+        """
         if len({finding.opening for finding in findings if finding.opening}) > 1:
             if comparisons.repeats_itself(replace(self._stream, lanes=count)):
                 raise ConfigurationError(comparisons.DEPENDS_ON_WORKER.format(name=self._stream.name))
@@ -243,7 +254,9 @@ class StreamLoader:
             self._steps.work.found.append(msgspec.json.encode(finding).decode())
 
     def go_past(self, said: Sequence[str] = ()) -> None:
-        """The batch is applied, and the members have `said` this in its barrier. Or the script has skipped it."""
+        """Advance past the open batch after it was applied or skipped. `said` has the members' reports from the
+        barrier.
+        """
         reports = _decoded(said, Report)
         if stream_lanes.disagree(reports):
             self._steps.exactness.found = OTHER_SAMPLES
@@ -252,7 +265,7 @@ class StreamLoader:
             self._judge(self.order.progress)
 
     def _judge(self, progress: Progress) -> None:
-        """All lanes have ended."""
+        """Warn about lost or repeated samples and uneven lanes, once all lanes have ended."""
         name, size, count = self._stream.name, self._batching.size, len(progress.lanes)
         if (seen := sum(lane.seen for lane in progress.lanes)) != self.length and self.length:
             self._say(
@@ -272,18 +285,21 @@ class StreamLoader:
     # ---------------------------------------------------------------- passes
 
     def cuts(self, start: int, shards: int) -> tuple[int, ...]:
-        """Where the shards of that batch begin and end. There may be others than in the last trip through it."""
+        """Return the `shards` + 1 shard boundaries, as offsets within the batch that begins at `start`.
+
+        The shard count may differ from that of the previous step over the same batch.
+        """
         batch = self.order.draw(start)
         return batch.cuts if len(batch.takes) == shards else cut(batch.size, shards, self.order.usual)
 
     def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
-        """Its samples are numbered as the loop reads them."""
+        """Return the samples of one shard of the batch at `start`, numbered in the order in which the loop reads them."""
         cuts = self.cuts(start, shards)
         samples = range(start + cuts[shard], start + cuts[shard + 1])
         return ShardSamples(self._stream.epoch, self.order.number(start), shard, samples, start)
 
     def load(self, task: ShardSamples) -> Any:
-        """What the collate function makes of a shard's samples, on the device."""
+        """Return a shard's collated samples on the device."""
         batch = self.order.draw(task.start)
         takes = batch.within(task.samples[0] - task.start, task.samples[-1] + 1 - task.start)
         if batch.takes[task.shard : task.shard + 1] == tuple(takes):
@@ -293,12 +309,15 @@ class StreamLoader:
 
     @property
     def is_far(self) -> bool:
-        """It would take long to find the place in a lane."""
+        """Whether seeking to the current position of some lane would take long, because the lane has no saved state."""
         return any(lane.read > stream_lanes.SOON_FOUND and not lane.mark.state for lane in self.order.progress.lanes)
 
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
-        """As many samples as the task has, for a trip whose gradient does not count. They are from the beginning of a
-        lane, where nobody has to look for a place. `other`: the script did not like the last ones."""
+        """Load placeholder samples for an iteration whose gradient does not count.
+
+        The samples come from the start of a lane, which needs no seeking. With `other`, use different ones than last
+        time.
+        """
         count = FEW if task.shard == NO_SHARD else len(task.samples)
         if not self._spare:
             known = self.order.progress.lanes
@@ -314,7 +333,7 @@ class StreamLoader:
         return self._moved(collate(self._stream, (self._spare * count)[:count], 0, 0))
 
     def _read(self, batch: Draw, take: Take, shard: Shard | None) -> Any:
-        """`shard`: whose whole pass it is. Otherwise the samples are not collated."""
+        """Read the samples of `take` from its lane, collated if they are all of shard `shard`, or as a list if None."""
         readers = self._opened(batch.before, [take.lane] if shard is None else batch.spread[shard])
         moves_to, sight = batch.after.lanes[take.lane].read, batch.sights[take.lane]
         request, then = Request(take.start, take.stop, moves_to, moves_to + sight, shard is not None), None

@@ -1,4 +1,4 @@
-"""``orch.mixed``: one stream of several, by weight. Its position is made of theirs."""
+"""``orch.mixed``: a weighted mix of several streams, whose state is composed of theirs."""
 
 import math
 import random
@@ -16,7 +16,22 @@ _ENDED = object()
 
 
 def mixed(streams: Sequence[Any], weights: Sequence[float] | None = None) -> "Mixed":
-    """Each sample comes from one of the streams, chosen by their `weights`. When one has ended the others go on."""
+    """Return a stream that draws each sample from one of several streams, chosen at random by weight.
+
+    When a stream ends, the others continue, so every sample is read once per epoch::
+
+        data = orch.mixed([web, books], weights=[3, 1])
+
+    Args:
+        streams: The iterable data sets to mix.
+        weights: One positive weight per stream. They need not add up to 1. By default all are equal.
+
+    Returns:
+        An IterableDataset with `state_dict` and `load_state_dict`.
+
+    Raises:
+        ConfigurationError: `streams` is empty, or there is not exactly one positive, finite weight per stream.
+    """
     weights = [1.0] * len(streams) if weights is None else list(weights)
     if not streams or len(weights) != len(streams) or not all(0 < weight < math.inf for weight in weights):
         raise ConfigurationError(f"orch.mixed(): give each of the {len(streams)} streams one weight above 0")
@@ -24,7 +39,10 @@ def mixed(streams: Sequence[Any], weights: Sequence[float] | None = None) -> "Mi
 
 
 class Mixed(ChainDataset):
-    """As a chain, it splits itself only if all of its streams do."""
+    """The weighted mix that :func:`mixed` returns.
+
+    It is a ChainDataset so that it counts as splitting itself into lanes only if all of its streams do.
+    """
 
     def __init__(self, streams: Sequence[Any], weights: Sequence[float]) -> None:
         self.streams, self._weights = list(streams), weights
@@ -33,7 +51,7 @@ class Mixed(ChainDataset):
         self._seed = 0
         self._read = [0] * len(streams)
         self._living = list(range(len(streams)))
-        self._unopened: dict[int, Any] = {}  # with the states from which they begin
+        self._unopened: dict[int, Any] = {}  # streams not yet started, with their saved states
 
     def __len__(self) -> int:
         return sum(map(len, self.streams))

@@ -1,4 +1,4 @@
-"""Where a loop over a stream stands, and what its next batch is. It takes the place of a map-style data set's order."""
+"""The position and next batch of a loop over a stream: the counterpart of a map-style data set's `ReadingOrder`."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -12,14 +12,16 @@ if TYPE_CHECKING:
 
 
 class StreamOrder:
-    """A batch is named by its `start`: how many samples the loop has read before it. Two of them are known: the next
-    one, and the open one, which the script may go through several times.
+    """The sequence of batches in one loop over a stream.
 
-    The loop's progress is in the job's history, and so changes when a state arrives. `lanes_each`: for a shard;
-    0: the stream has `fixed_lanes` lanes, whatever the number of shards.
+    A batch is identified by its `start`: the number of samples that the loop has read before it. Only two batches are
+    known: the next one, and the open one, which the script may loop over several times. The loop's progress is stored
+    in the job's history, so it changes when this worker receives a state.
+
+    `lanes_each` is the number of lanes per shard. If it is 0, the stream has `fixed_lanes` lanes at any shard count.
     """
 
-    span = PLENTY  # what the loop takes up of its epoch: a joining worker finds a later loop without reading this one
+    span = PLENTY  # a fixed share of the epoch's positions, so a joiner finds a later loop without reading this one
     checksum = 0
 
     def __init__(
@@ -30,7 +32,7 @@ class StreamOrder:
         self.usual, self.drop_last = batching.size, batching.drop_last
         self._next: Draw | None = None
         self._open: Draw | None = None
-        self._is_past = False  # the open one
+        self._is_past = False  # the open batch has been applied or skipped
 
     @property
     def batching(self) -> Batching:
@@ -40,7 +42,11 @@ class StreamOrder:
 
     @property
     def progress(self) -> Progress:
-        """Lanes follow the shards until the first batch is done, so that `--shards` repeats a scaled job."""
+        """The positions of this loop's lanes.
+
+        Until the first batch is done, the number of lanes follows the shard count, so that `--shards` can reproduce a
+        scaled job.
+        """
         known, batching = self._steps.history.stream, self.batching
         if (
             known
@@ -61,7 +67,10 @@ class StreamOrder:
         return self._open if self._open is not None and self._open.start == start else self.next
 
     def batch(self, start: int) -> range:
-        """Empty: there is none. Before a survey it is a guess."""
+        """Return the sample positions of the batch at `start`, or an empty range if there is no such batch.
+
+        Until the lanes have been surveyed, the size is an estimate.
+        """
         return range(start, start if start >= self.span else start + self.draw(start).size)
 
     def number(self, start: int) -> int:
@@ -71,11 +80,11 @@ class StreamOrder:
         return stream_lanes.is_last(self.draw(start), self.batching)
 
     def open(self) -> None:
-        """The script gets the next batch. It stays as it is, also if the number of shards changes meanwhile."""
+        """Make the next batch the open one. Its samples are then fixed, even if the shard count changes."""
         self._open, self._is_past = self.next, False
 
     def go_past(self, reports: Sequence[Report] = ()) -> None:
-        """The open batch is applied, or the script has skipped it. Only the first time counts."""
+        """Advance the lanes past the open batch after it was applied or skipped. Repeated calls do nothing."""
         assert self._open is not None
         if not self._is_past:
             self._is_past, self._steps.history.stream = True, stream_lanes.informed(self._open.after, reports)

@@ -1,8 +1,9 @@
-"""Reads one lane: finds its place, keeps what no applied step has used, and looks ahead.
+"""The reader of one lane, which seeks to its position, buffers samples until their step is applied, and reads ahead.
 
-A data set's own state is never taken on trust. A mark is published only when many samples lie between it and the lane's
-position. Whoever begins there reads these again, and must arrive at the lane's checksum. If it does not, it reads the
-lane from the beginning. If that gives another checksum, too, the stream does not repeat itself, and the job says so.
+A data set's own state is never trusted unverified. A *mark* (a saved state) is published only when many samples lie
+between it and the lane's position. A reader that starts from a mark rereads those samples and must arrive at the lane's
+checksum. If it does not, it reads the lane from the beginning. If that also gives a different checksum, the stream is
+not repeatable, and the job reports this.
 """
 
 import copy
@@ -21,16 +22,19 @@ from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.streams.checksums import checksum
 from orch_core.worker.streams.source import Source, Stream
 
-PROOF = 256  # samples between a published mark and the position, at least
-MARK_EVERY = 512  # samples, at least
-MARK_BYTES = 16  # for each sample, at most: large states are taken less often
-AT_ONCE = 64  # samples that are read and dropped
-OPENING = 4  # samples by which lanes are told apart
+PROOF = 256  # minimum number of samples between a published mark and the position
+MARK_EVERY = 512  # minimum number of samples between marks
+MARK_BYTES = 16  # maximum bytes of state per sample: large states are saved less often
+AT_ONCE = 64  # samples read and dropped at a time while seeking
+OPENING = 4  # number of first samples whose checksum distinguishes lanes
 FIRST_WORD_S, NEXT_WORD_S = 1.0, 10.0
 
 
 class Request(NamedTuple):
-    """All in samples from the beginning of the lane."""
+    """A request to a lane's reader for the samples from `start` to `stop`, reading ahead up to `looks_to`.
+
+    All positions count samples from the beginning of the lane.
+    """
 
     start: int
     stop: int
@@ -40,16 +44,18 @@ class Request(NamedTuple):
 
 
 class Answer(NamedTuple):
+    """A reader's reply to a :class:`Request`: the samples, and what the reader has learned about its lane."""
+
     data: Any
     report: Report
-    strayed: bool  # this reader has found other samples than the one before it
-    remarks: tuple[str, ...]  # for people
+    strayed: bool  # this reader got different samples than the lane's previous reader
+    remarks: tuple[str, ...]  # warnings for the user
     opening: int  # the checksum of the lane's first samples; 0 once the reader has dropped them
     why_plain_lanes: str
 
 
 class Reader:
-    """Goes forward only."""
+    """A forward-only reader of one lane of a stream."""
 
     def __init__(self, stream: Stream, number: int, lane: Lane) -> None:
         self._stream, self._number = stream, number
@@ -62,14 +68,14 @@ class Reader:
         self.move_to(lane)
 
     def move_to(self, lane: Lane) -> None:
-        """Forget what applied steps have used."""
+        """Advance to the lane's position, verifying its checksum and dropping the samples that applied steps have used."""
         if lane.checked >= self._first:
             self._drop_until(lane.checked)
             self._strayed = self._strayed or self._checksums[0] != lane.checksum
         self._drop_until(lane.read)
 
     def answer(self, request: Request) -> Answer:
-        """Raises what the data set raises."""
+        """Read and return the requested samples with a report on the lane. The data set's exceptions propagate."""
         self._read_until(request.looks_to)
         self._expect(request.moves_to)
         first, marks = self._first, self._marks
@@ -89,10 +95,10 @@ class Reader:
 
     def _open(self, mark: Mark) -> None:
         self._source = Source(self._stream, self._number)
-        self._first = mark.at  # samples before those that are kept
+        self._first = mark.at  # the position of the first buffered sample
         self._samples: list[Any] = []
-        self._checksums = [mark.checksum]  # before each of them, and after the last one
-        self._marks: deque[Mark] = deque()  # that are not published yet
+        self._checksums = [mark.checksum]  # before each buffered sample, and after the last
+        self._marks: deque[Mark] = deque()  # not published yet
         self._next_mark = mark.at + MARK_EVERY
         self._ended = False
         with self._source.surroundings():
@@ -102,7 +108,7 @@ class Reader:
         try:
             self._open(lane.mark)
             self._drop_until(lane.checked)
-        except Exception:  # noqa: BLE001 - if the state is not to blame, reading from the beginning raises it again
+        except Exception:  # noqa: BLE001 - if the state is not the cause, reading from the start raises it again
             return False
         return self._checksums[0] == lane.checksum
 
@@ -175,7 +181,11 @@ class Reader:
 
 
 def collate(stream: Stream, samples: list[Any], lane: int, start: int) -> Any:
-    """Samples that begin there. They may be needed again, and functions of the script's own take things out of them."""
+    """Collate the samples that begin at position `start` of a lane.
+
+    The script's collate function gets a seed of its own and shallow copies, because it may modify samples that are
+    needed again.
+    """
     if stream.collate is None:
         return default_collate(samples)
     generators = Generators.now()

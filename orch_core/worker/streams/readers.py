@@ -1,4 +1,4 @@
-"""The lanes that this worker has open: in the script's process, or each in a loader process that works ahead."""
+"""This worker's open lanes, read either in the script's process or each in a prefetching loader process."""
 
 import socket
 import time
@@ -11,19 +11,22 @@ from orch_core.worker.data.loader_process import ENDS_WITHIN_S, Failed
 from orch_core.worker.streams.reader import Answer, Reader, Request
 from orch_core.worker.streams.source import Stream
 
-KEPT_OPEN = 1000  # batches without a use: a shard that comes back soon has less to read again
+KEPT_OPEN = 1000  # batches for which an unused lane stays open, so a shard that returns soon rereads less
 
 
 class Readers:
-    """Of one loop."""
+    """The lane readers that this worker has open for one loop over a stream."""
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self._open: dict[int, _Here | _Apart] = {}
-        self._used: dict[int, tuple[int, int]] = {}  # last in this batch, at this position
+        self._used: dict[int, tuple[int, int]] = {}  # batch number and lane position at the last use
 
     def open(self, progress: Progress, numbers: Iterable[int]) -> None:
-        """Processes look for their places side by side."""
+        """Open the lanes `numbers` at their positions, and close long-unused ones.
+
+        Loader processes seek in parallel.
+        """
         for number in numbers:
             lane = progress.lanes[number]
             if number in self._open and self._used[number][1] > lane.read:
@@ -35,11 +38,11 @@ class Readers:
             self._close(number)
 
     def ask(self, progress: Progress, number: int, request: Request, then: Request | None = None) -> None:
-        """Of a lane that is open. `then`: what will probably be asked of it next."""
+        """Send a request to the open lane `number`. `then` is the likely next request, which may be prefetched."""
         self._open[number].ask(progress.lanes[number], request, then)
 
     def take(self, number: int) -> Answer:
-        """Waits for it. Raises what the data set has raised, or LoaderDied."""
+        """Wait for the answer from lane `number` and return it. Raises the data set's exception, or LoaderDied."""
         return self._open[number].take()
 
     def close(self) -> None:

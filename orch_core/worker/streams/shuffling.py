@@ -1,7 +1,7 @@
-"""``orch.shuffled``: a shuffle buffer whose content need not be saved.
+"""``orch.shuffled``: a shuffle buffer whose contents need not be saved.
 
-Each sample is held back for a random number of others, below twice the buffer's size. So all that the buffer holds has
-come in lately, and is found again from a state of the stream that is that old.
+Each sample is delayed by a random number of samples, less than twice the buffer size. So everything in the buffer has
+arrived recently, and can be read again from a slightly older state of the stream.
 """
 
 import copy
@@ -20,19 +20,36 @@ from orch_core.worker.streams.source import has_state
 
 
 def shuffled(stream: Any, buffer_size: int = 1000) -> "Shuffled":
-    """The stream's samples in a random order, another one in each epoch. About `buffer_size` of them are in memory."""
+    """Return a stream with the samples of `stream`, shuffled through a buffer, differently in each epoch.
+
+    The shuffle can be resumed without saving the buffer's contents::
+
+        data = orch.shuffled(Documents(files), buffer_size=10_000)
+
+    Args:
+        stream: The iterable data set to shuffle.
+        buffer_size: The approximate number of samples that each lane holds in memory.
+
+    Returns:
+        An IterableDataset with `state_dict` and `load_state_dict`.
+
+    Raises:
+        ConfigurationError: `buffer_size` is not a positive integer.
+    """
     if type(buffer_size) is not int or buffer_size < 1:
         raise ConfigurationError(f"orch.shuffled(): buffer_size is {buffer_size!r}; give it a number of samples")
     return Shuffled(stream, buffer_size)
 
 
 class Shuffled(IterableDataset[Any]):
+    """The shuffled stream that :func:`shuffled` returns."""
+
     def __init__(self, stream: Any, buffer_size: int) -> None:
         self.stream, self._size = stream, buffer_size
         self._loaded: Mapping[str, Any] | None = None
         self._seed = 0
-        self._given = (-1, -1)  # the newest sample: when it was due, and its number
-        self._states: deque[tuple[int, Any]] = deque([(0, None)], maxlen=4)  # of the stream, after so many samples
+        self._given = (-1, -1)  # the last sample yielded: its due position and its number
+        self._states: deque[tuple[int, Any]] = deque([(0, None)], maxlen=4)  # (samples read, the stream's state)
 
     def __len__(self) -> int:
         return len(self.stream)
@@ -80,6 +97,6 @@ class Shuffled(IterableDataset[Any]):
 
 
 def drawn_seed(before: int) -> int:
-    """Another one for each lane and epoch, and each time that a stream begins anew. `before`: its last one."""
+    """Return a new seed, different for each lane, epoch and restart of a stream. `before` is the previous seed."""
     info = get_worker_info()
     return int(torch.randint(2**62, (), device="cpu")) if info is None else seed_of("drawn", info.seed, before)

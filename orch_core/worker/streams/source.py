@@ -1,5 +1,8 @@
-"""One lane's copy of a data set, in the surroundings that a process of a DataLoader gives it: `get_worker_info()`, and
-global random generators of its own. So what it yields depends neither on the process nor on what else that reads."""
+"""One lane's copy of a stream, run in the environment that a DataLoader process would give it.
+
+The copy gets its own `get_worker_info()` and its own state of the global random generators. So its samples depend
+neither on the process that reads it nor on what else that process reads.
+"""
 
 import base64
 import pickle
@@ -25,19 +28,19 @@ from orch_core.worker.state.carried import decode, encode
 from orch_core.worker.streams import libraries, splitting
 from orch_core.worker.streams.copies import check_apart, copy_of, parts_of
 
-STATES_LIMIT = 16 << 20  # characters, of all lanes together: they travel in a barrier
+STATES_LIMIT = 16 << 20  # characters for all lanes together, because states are sent in a barrier
 
-_SURROUNDINGS = threading.RLock()  # a process has them once
+_SURROUNDINGS = threading.RLock()  # the worker info and the generators are global to the process
 
 
 @dataclass(frozen=True, slots=True)
 class Stream:
-    """A data set, and how one loop reads it."""
+    """An iterable data set together with the settings with which one loop reads it."""
 
     dataset: Any
     collate: Callable[[list[Any]], Any] | None
     begin_lane: Callable[[int], None] | None  # the script's `worker_init_fn`
-    processes: int  # for each shard
+    processes: int  # the script's `num_workers`: loader processes per shard
     seed: int = 0  # of this loop
     epoch: int = 0
     lanes: int = 1
@@ -53,7 +56,7 @@ class Stream:
 
 
 class LaneInfo:
-    """What `get_worker_info()` returns. It notes whether it is asked something by which a stream can be split."""
+    """The object that `get_worker_info()` returns in a lane. It records reads of attributes that can split a stream."""
 
     def __init__(self, info: torch_worker.WorkerInfo) -> None:
         self._info = info
@@ -70,9 +73,9 @@ class LaneInfo:
 
 
 class Source:
-    """Its methods are called within :meth:`surroundings`."""
+    """One lane's private copy of a stream. Call its methods only within :meth:`surroundings`."""
 
-    samples: Iterator[Any]  # once it is opened
+    samples: Iterator[Any]  # set by open()
 
     def __init__(self, stream: Stream, lane: int) -> None:
         self._stream, self._lane = stream, lane
@@ -89,6 +92,7 @@ class Source:
 
     @contextmanager
     def surroundings(self) -> Iterator[None]:
+        """Install this lane's worker info and generator states for the duration of the context."""
         with _SURROUNDINGS, rank_patches.as_zero():
             generators, info = Generators.now(), torch_worker._worker_info
             torch_worker._worker_info = self._info  # type: ignore[assignment]  # it has the same attributes
@@ -105,7 +109,7 @@ class Source:
                 generators.put_back()
 
     def open(self, state: str) -> None:
-        """Where :meth:`state` has returned this, or at the beginning."""
+        """Start iterating from a `state` that :meth:`state` returned, or from the beginning if `state` is empty."""
         if self._stream.begin_lane is not None and self._stream.processes:
             self._stream.begin_lane(self._lane)
         saved = decode(torch.frombuffer(bytearray(base64.b64decode(state)), dtype=torch.uint8)) if state else {}
@@ -119,7 +123,7 @@ class Source:
             Generators(own.clone(), *others).put_back()
 
     def state(self) -> str:
-        """After the newest sample, as text; "" if it has none that can be used."""
+        """Return the stream's state after the last sample read, as text, or "" if it has no usable state."""
         holders = {"dataset": self._dataset, "iterator": self.samples}
         if self.why_no_state or not any(map(has_state, holders.values())):
             return ""
@@ -138,14 +142,17 @@ class Source:
 
     @property
     def why_plain_lanes(self) -> str:
-        """What reading has shown against giving the stream more lanes than a DataLoader does, or ""."""
+        """The reason, found while reading, why the stream must not have more lanes than in a DataLoader, or ""."""
         if self._maps.change_rows:
             return splitting.REGROUPS
         return splitting.SPLIT_TWICE if self._info and splitting.is_split_twice(self._info.splitters) else ""
 
     @cached_property
     def knows_its_lane(self) -> bool:
-        """After its first sample. Streams that it is made of may not have begun, so each of them is tried."""
+        """Whether the stream appears to split itself by `get_worker_info()`. Read this only after the first sample.
+
+        The streams in a chain or mix may not have started yet, so each of them is tried separately.
+        """
         if self._info is None or self._stream.lanes == 1 or not self._info.asked:
             return False
         parts = parts_of(self._stream.dataset)
@@ -159,8 +166,11 @@ class Source:
             return not list(islice(source.samples, 1)) or source.knows_its_lane
 
     def doubts(self, after_first: Generators) -> Iterator[str]:
-        """Where the data set may do something else than in plain PyTorch, when it has given a few samples.
-        `after_first`: of these. Raises ConfigurationError."""
+        """Yield warnings about ways in which the stream may behave differently than in plain PyTorch.
+
+        Call this after the first few samples. `after_first` has the generators' states after the first one. Raises
+        ConfigurationError if the lanes share an open iterator.
+        """
         stream = self._stream
         check_apart(stream.dataset, self._dataset)
         if not (stream.processes or has_state(self._dataset) or libraries.is_webdataset(self._dataset)):
@@ -179,7 +189,7 @@ class Source:
 
 
 def _has_moved(was: Any, now: Any) -> bool:
-    """A counter or a random generator."""
+    """Return whether `was` is an integer or a random generator whose state differs from `now`."""
     if isinstance(was, torch.Generator) and isinstance(now, torch.Generator):
         return not torch.equal(was.get_state(), now.get_state())
     is_watched = type(was) in (int, random.Random, np.random.Generator, np.random.RandomState)

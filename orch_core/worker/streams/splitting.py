@@ -1,7 +1,7 @@
-"""Finds the streams of `datasets` and WebDataset whose samples depend on the number of lanes.
+"""Detection of `datasets` and WebDataset streams whose samples depend on the number of lanes.
 
-Such a stream gets the lanes that it has in a DataLoader, whatever the number of shards. Some are known by their parts,
-and others only once their first samples are read.
+Such a stream gets as many lanes as it would have in a DataLoader, at any shard count. Some are recognized by their
+components, and others only after their first samples have been read.
 """
 
 import inspect
@@ -20,13 +20,13 @@ EMPTY = "it gives no samples in more lanes"
 
 
 def why_plain_lanes(parts: Iterable[Any]) -> str:
-    """Return why the stream with these parts would give other samples in more lanes, or "" if nothing shows that."""
+    """Return why a stream made of `parts` would give different samples in more lanes, or "" if no reason is known."""
     reasons = (_of_webdataset(part) if is_webdataset(part) else _of_datasets(part) for part in parts)
     return next(filter(None, reasons), "")
 
 
 def has_own_code(parts: Iterable[Any]) -> bool:
-    """Return whether one of the parts is a stream that :func:`why_plain_lanes` cannot judge."""
+    """Return whether `parts` include a stream of a class that is not from torch, orch or a known library."""
     known = LIBRARIES | {"torch", "orch_core"}
     return any(isinstance(part, IterableDataset) and _package(part) not in known for part in parts)
 
@@ -37,7 +37,7 @@ def is_split_twice(packages: set[str]) -> bool:
 
 
 class BatchedMaps:
-    """A watch on the batched `map()` functions in one lane's copy of a stream. Packing shows only in their results."""
+    """A monitor that detects whether a stream's batched `map()` functions change the number of rows, as packing does."""
 
     def __init__(self, parts: Iterable[Any]) -> None:
         self.change_rows = False

@@ -1,1 +1,1 @@
-"""The plain mean of all gradients, as a gradient sync strategy for orch."""
+"""A gradient sync strategy for orch that computes the plain mean of all gradients."""

@@ -1,4 +1,4 @@
-"""The entry point ``orch.sync:allreduce``. Light on purpose: torch is imported when a strategy is made."""
+"""The entry point ``orch.sync:allreduce``. It loads quickly, because torch is imported only to create the strategy."""
 
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
@@ -17,7 +17,7 @@ def orch_add_options() -> Sequence[Option]:
 
 @hookimpl
 def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
-    """The mean over all shards."""
+    """Create the all-reduce strategy, which adds in the dtype that the option `dtype` selects."""
     from orch_sync_allreduce.strategy import AllReduce
 
     strategy = AllReduce()

@@ -1,10 +1,10 @@
-"""One round per bucket: the mean over all shards."""
+"""The all-reduce strategy: one round per bucket, which takes the mean over all shards."""
 
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 
 
 class AllReduce(GradientSync):
-    """What DistributedDataParallel does, in the canonical order."""
+    """A strategy that averages gradients as DistributedDataParallel does, but in a fixed order of additions."""
 
     reads_grad_later = False
     is_mean = True

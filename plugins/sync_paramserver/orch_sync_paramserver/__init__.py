@@ -1,1 +1,1 @@
-"""All-reduce in which each parameter has owners, as a gradient sync strategy for orch."""
+"""A gradient sync strategy for orch in which only a parameter's owners hold its optimizer state and update it."""

@@ -1,19 +1,29 @@
-"""Who owns which parameter: the same number of bytes for each member, and as little as possible changes hands."""
+"""The assignment of parameters to owners, which balances bytes between members and moves as little as possible."""
 
 from collections.abc import Collection, Sequence
 
 from orch_core.contracts.sync import Keeper
 
-SLACK = 1.1  # of an even share: up to there a member keeps what it has
+SLACK = 1.1  # a member keeps its parameters up to this multiple of an even share
 
 
 def place(
     sizes: Sequence[int], members: Sequence[Keeper], held: Sequence[Collection[int]], copies: int
 ) -> list[tuple[int, ...]]:
-    """The owners of each parameter: on different hosts, if there are several. Servers own everything; workers have the
-    copies for which there are too few servers. Who leaves owns nothing, if others can.
+    """Choose the owners of each parameter, on different hosts where possible.
 
-    The largest parameters come first, so that small ones even out what they leave.
+    Dedicated servers own everything, and workers hold only the copies for which there are too few servers. Members that
+    are leaving own nothing, unless all are leaving. The largest parameters are assigned first, so that small ones even
+    out the load.
+
+    Args:
+        sizes: The size of each parameter in bytes.
+        members: The members of the view.
+        held: For each parameter, the indices of the members that hold its optimizer state now.
+        copies: The number of owners that each parameter should have.
+
+    Returns:
+        For each parameter, the sorted indices of its owners.
     """
     load = [0] * len(members)
     staying = [member for member, keeper in enumerate(members) if not keeper.leaves] or range(len(members))

@@ -1,4 +1,7 @@
-"""The entry point ``orch.sync:paramserver``. Light on purpose: torch is imported when a strategy is made."""
+"""The entry point ``orch.sync:paramserver``.
+
+It loads quickly, because torch is imported only to create the strategy.
+"""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
@@ -21,13 +24,13 @@ def orch_add_options() -> list[Option]:
 
 @hookimpl
 def orch_count_servers(options: Mapping[str, OptionValue]) -> int:
-    """Raises ConfigurationError."""
+    """Return the number of dedicated servers. Raises ConfigurationError if the option `servers` is negative."""
     return _at_least("servers", options, 0, "0 shares the parameters out among the workers")
 
 
 @hookimpl
 def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
-    """Raises ConfigurationError."""
+    """Create the parameter-server strategy. Raises ConfigurationError if the option `copies` is less than 1."""
     from orch_sync_paramserver.strategy import ParameterServer
 
     return ParameterServer(_at_least("copies", options, 1, "with 2 a parameter's state survives a death"))

@@ -1,4 +1,4 @@
-"""The mean over all shards, as with all-reduce; but each parameter has owners, who keep its optimizer state."""
+"""The parameter-server strategy: gradients are averaged as in all-reduce, but only owners hold optimizer state."""
 
 from collections.abc import Collection, Sequence
 
@@ -8,8 +8,11 @@ from orch_sync_paramserver.placement import place
 
 
 class ParameterServer(GradientSync):
-    """Every worker gets the whole gradient, so the script clips, scales and logs as always. Only a parameter's owners
-    update it, all of them in the same way, and the others receive its new value."""
+    """A strategy that shards the optimizer state, giving each parameter `copies` owners.
+
+    Every worker gets the whole gradient, so the script clips, scales and logs as usual. Only a parameter's owners
+    update it, all in the same way, and the other members receive its new value.
+    """
 
     reads_grad_later = False
     is_mean = True

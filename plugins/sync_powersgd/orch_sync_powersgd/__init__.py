@@ -1,1 +1,1 @@
-"""Gradients as products of two thin matrices, as a gradient sync strategy for orch."""
+"""A gradient sync strategy for orch that compresses each gradient matrix into two low-rank factors."""

@@ -1,4 +1,4 @@
-"""The entry point ``orch.sync:powersgd``. Light on purpose: torch is imported when a strategy is made."""
+"""The entry point ``orch.sync:powersgd``. It loads quickly, because torch is imported only to create the strategy."""
 
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
@@ -21,7 +21,7 @@ def orch_add_options() -> Sequence[Option]:
 
 @hookimpl
 def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
-    """Raises PluginError for numbers below what makes sense."""
+    """Create the PowerSGD strategy. Raises PluginError if `rank` is less than 1 or `warm-up` is negative."""
     for name, least in (("rank", 1), ("warm-up", 0)):
         if int(options[name]) < least:
             raise PluginError(

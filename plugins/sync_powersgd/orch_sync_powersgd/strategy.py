@@ -1,19 +1,19 @@
-"""Each matrix of a gradient as the product of two thin ones, in two rounds for all matrices of a bucket.
+"""PowerSGD: each gradient matrix is sent as two thin factors, in two rounds per bucket.
 
-After Vogels, Karimireddy and Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression for Distributed Optimization"
-(2019). With M a shard's gradient of a matrix and Q of the last step::
+The algorithm is from Vogels, Karimireddy and Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression for Distributed
+Optimization" (2019). With M a shard's gradient matrix and Q from the previous step::
 
-    P = mean(M Q), made orthonormal         the first round; it also carries all that is no large matrix, as it is
-    Q = mean(Mᵀ P)                          the second round
+    P = mean(M Q), made orthonormal         round 1, which also carries vectors and small matrices uncompressed
+    Q = mean(Mᵀ P)                          round 2
     P Qᵀ                                    the gradient that is applied
 
-That is one step of a power iteration per training step: as gradients change slowly, Q gets better from step to step.
+This is one step of power iteration per training step. Gradients change slowly, so Q improves from step to step.
 
-**What stays in a shard is what its own part of the product lacks**, M - P (Mᵀ P)ᵀ. The paper's code keeps M - P Qᵀ.
-Both have the same mean over the shards, but the latter also holds how this shard differs from the others. That grows
-with the number of steps, and cancels out only as long as all shards' residuals are there: here a death may lose one.
+**A shard's residual is the error of its own approximation**, M - P (Mᵀ P)ᵀ, whereas the paper's code keeps M - P Qᵀ.
+Both have the same mean over the shards, but the latter also includes the shard's difference from the others. That
+difference grows with the number of steps and cancels only while all residuals exist, and here a death may lose one.
 
-A gradient that is not finite changes no state: a GradScaler skips such a step, and it must not get into the next ones.
+A non-finite gradient changes no state: a GradScaler skips such a step, and it must not affect later ones.
 """
 
 from collections.abc import Sequence
@@ -24,7 +24,12 @@ from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 
 
 class PowerSGD(GradientSync):
-    """`rank`: columns of P and Q. The first `warm_up` steps send whole gradients."""
+    """A strategy that compresses gradient matrices to low rank, with error feedback.
+
+    Args:
+        rank: The number of columns of the factors P and Q.
+        warm_up: The number of initial steps that send uncompressed gradients.
+    """
 
     lossy = True  # a death loses the residuals of its shards
     reads_grad_later = False
@@ -66,7 +71,10 @@ class PowerSGD(GradientSync):
         return mean
 
     def begin(self, matrices: Sequence[Tensor], comm: Comm) -> list[Tensor]:
-        """Q of the last step; random where it has nothing, because zeros would stay zeros."""
+        """Return each matrix's factor Q from the previous step, rescaled, with random values in place of zero columns.
+
+        A column of zeros would otherwise stay zero forever.
+        """
         like = [matrix.new_empty(matrix.shape[1], self.rank) for matrix in matrices]
         last = cut(comm.state("right", like=joined(like), scope="job"), like)
         dice = comm.rng("step")
@@ -74,7 +82,10 @@ class PowerSGD(GradientSync):
         return [right / right.abs().amax(0) for right in rights]  # or tiny gradients would vanish in the product
 
     def split(self, flat: Tensor, shapes: Sequence[torch.Size]) -> tuple[list[Tensor], list[Tensor]]:
-        """Views: the matrices that are more than twice as large as their two factors, and everything else."""
+        """Split a flat bucket into views: the matrices worth compressing, and all other parameters.
+
+        A matrix is worth compressing if it is more than twice as large as its two factors together.
+        """
         matrices, others = [], []
         for piece, shape in zip(flat.split([shape.numel() for shape in shapes]), shapes, strict=True):
             rows = shape[0] if shape else 1
@@ -91,6 +102,6 @@ def joined(tensors: Sequence[Tensor]) -> Tensor:
 
 
 def cut(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
-    """The inverse of :func:`joined`: views."""
+    """Split `flat` into views with the shapes of the tensors in `like`, undoing :func:`joined`."""
     pieces = flat.split([tensor.numel() for tensor in like])
     return [piece.view(tensor.shape) for piece, tensor in zip(pieces, like, strict=True)]

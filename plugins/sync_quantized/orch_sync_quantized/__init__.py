@@ -1,1 +1,1 @@
-"""Gradients in 8 bits per value, as a gradient sync strategy for orch."""
+"""A gradient sync strategy for orch that quantizes gradients to 8 bits per value."""

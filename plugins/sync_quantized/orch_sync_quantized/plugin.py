@@ -1,4 +1,4 @@
-"""The entry point ``orch.sync:quantized``. Light on purpose: torch is imported when a strategy is made."""
+"""The entry point ``orch.sync:quantized``. It loads quickly, because torch is imported only to create the strategy."""
 
 from typing import TYPE_CHECKING
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 @hookimpl
 def orch_make_sync() -> "GradientSync":
-    """8 bits per value. It has no options."""
+    """Create the 8-bit quantization strategy, which has no options."""
     from orch_sync_quantized.strategy import Quantized
 
     return Quantized()

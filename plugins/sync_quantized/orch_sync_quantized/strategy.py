@@ -1,16 +1,16 @@
-"""8 bits per value and one scale for each block of values, rounded at random such that the mean is right on average.
+"""Gradient quantization to 8 bits per value, with one scale per block and unbiased stochastic rounding.
 
-Rounding is that of Alistarh, Grubic, Li, Tomioka and Vojnovic, "QSGD: Communication-Efficient SGD via Gradient
-Quantization and Encoding" (2017): a value between two steps of the scale becomes the upper one with the probability
-that makes its expectation the value itself. Nothing has to be remembered for the next step, so a death loses nothing.
+The rounding is from Alistarh, Grubic, Li, Tomioka and Vojnovic, "QSGD: Communication-Efficient SGD via Gradient
+Quantization and Encoding" (2017): a value between two levels is rounded up with the probability that makes its
+expectation exact. No state is kept between steps, so a death loses nothing.
 
-**Whole numbers are added up on the way**, as other strategies' floats are. So the bytes do not grow with the number of
-shards, as they would if each worker had to get each shard's values. For this all shards use one scale, and their sum
-has to fit into 8 bits. The scale is the sum of all shards' largest magnitudes in the block: however these differ, the
-sum cannot leave the range.
+**The integers are summed in transit**, like the floats of other strategies. So the traffic does not grow with the
+number of shards, as it would if every worker received every shard's values. For this all shards use one scale, and
+their sum must fit into 8 bits. The scale is the sum of all shards' largest magnitudes in the block, so the sum cannot
+overflow.
 
-The price is that steps get coarser with each shard. Their error grows no faster than that, though, and is averaged over
-the shards; up to MOST_SHARDS_IN_A_BYTE it stays below what the samples themselves bring in.
+The price is that the levels get coarser with each shard. The error grows no faster than that, and is averaged over the
+shards. Up to MOST_SHARDS_IN_A_BYTE shards it stays below the sampling noise of the gradient.
 """
 
 import torch
@@ -19,10 +19,12 @@ import torch.nn.functional as F
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 
 BLOCK = 256  # values with one scale
-MOST_SHARDS_IN_A_BYTE = 32  # more of them send 16 bits per value
+MOST_SHARDS_IN_A_BYTE = 32  # with more shards, values have 16 bits
 
 
 class Quantized(GradientSync):
+    """A strategy that sums gradients as stochastically rounded integers of 8 bits, or 16 bits with many shards."""
+
     async def reduce(self, bucket: Bucket, comm: Comm) -> Tensor:
         size = bucket.grad.numel()
         if size < BLOCK:
@@ -36,6 +38,6 @@ class Quantized(GradientSync):
 
 
 def rounded(values: Tensor, step: Tensor, dice: torch.Generator) -> Tensor:
-    """`values` in whole steps; on average exactly."""
-    per_step = torch.where(step > torch.finfo(step.dtype).tiny, 1 / step, 0)  # where all is zero, it stays so
+    """Return `values` divided by `step` and stochastically rounded to whole numbers, without bias."""
+    per_step = torch.where(step > torch.finfo(step.dtype).tiny, 1 / step, 0)  # an all-zero block stays zero
     return torch.rand(values.shape, generator=dice, dtype=values.dtype).addcmul_(values, per_step).floor_()

@@ -1,1 +1,1 @@
-"""The largest entries of each gradient, with error feedback, as a gradient sync strategy for orch."""
+"""A gradient sync strategy for orch that sends only the largest entries of each gradient, with error feedback."""

@@ -1,7 +1,7 @@
-"""Some entries of a long tensor as one tensor of int16.
+"""A compact encoding of selected entries of a long tensor as one int16 tensor.
 
-First how many entries lie in each block of 32,767, then their places within their blocks, then their values. Neither
-number is larger than an int16 can be, so a place takes 2 bytes instead of 4.
+The encoding has the number of entries in each block of 32,767, then the entries' offsets within their blocks, then
+their values. Counts and offsets both fit into an int16, so an index takes 2 bytes instead of 4.
 """
 
 import torch
@@ -11,13 +11,13 @@ BLOCK = torch.iinfo(torch.int16).max
 
 
 def pack(places: Tensor, values: Tensor, size: int) -> Tensor:
-    """`places`: in order, in a tensor of `size` entries. `values`: as bfloat16."""
+    """Encode the bfloat16 `values` at the ascending indices `places` of a tensor with `size` entries."""
     counts = torch.bincount(places // BLOCK, minlength=_blocks(size))
     return torch.cat([counts.to(torch.int16), (places % BLOCK).to(torch.int16), values.view(torch.int16)])
 
 
 def unpack(packed: Tensor, size: int) -> tuple[Tensor, Tensor]:
-    """Places and values."""
+    """Decode the result of :func:`pack` into indices and bfloat16 values."""
     counts, entries = packed.tensor_split([_blocks(size)])
     within, values = entries.tensor_split(2)
     starts = torch.arange(0, size, BLOCK).repeat_interleave(counts.long())

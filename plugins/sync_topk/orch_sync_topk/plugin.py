@@ -1,4 +1,4 @@
-"""The entry point ``orch.sync:topk``. Light on purpose: torch is imported when a strategy is made."""
+"""The entry point ``orch.sync:topk``. It loads quickly, because torch is imported only to create the strategy."""
 
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
@@ -21,7 +21,7 @@ def orch_add_options() -> Sequence[Option]:
 
 @hookimpl
 def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
-    """Raises PluginError for a ratio that is no share, and for fewer steps than none."""
+    """Create the top-k strategy. Raises PluginError if `ratio` is not in (0, 1] or `warm-up` is negative."""
     ratio, warm_up = float(options["ratio"]), int(options["warm-up"])
     if not 0 < ratio <= 1:
         raise PluginError(f"option ratio of the sync plugin 'topk' should be above 0 and at most 1, not {ratio:g}")

@@ -1,14 +1,14 @@
-"""The largest entries of each shard's gradient, in one round. What is left out is added to the next step's gradient.
+"""Top-k sparsification: each shard sends its largest gradient entries, and adds the rest to its next gradient.
 
-This is error feedback, after Stich, Cordonnier and Jaggi, "Sparsified SGD with Memory" (2018). From Lin, Han, Mao, Wang
-and Dally, "Deep Gradient Compression" (2017), comes the threshold that is read off a sample: sorting millions of values
-would take longer than sending them.
+This is error feedback, from Stich, Cordonnier and Jaggi, "Sparsified SGD with Memory" (2018). The threshold is
+estimated from a sample, as in Lin, Han, Mao, Wang and Dally, "Deep Gradient Compression" (2017), because sorting
+millions of values would take longer than sending them.
 
-An entry costs 4 bytes: 2 for its place (:mod:`orch_sync_topk.packing`) and 2 for its value as bfloat16. What rounding
-takes away is left for the next step, too.
+An entry costs 4 bytes: 2 for its index (:mod:`orch_sync_topk.packing`) and 2 for its value as bfloat16. The rounding
+error is also carried over to the next step.
 
-A gradient that is not finite comes out so and changes no residual: a GradScaler skips such a step, and it must not get
-into the next ones.
+A non-finite gradient gives a non-finite result and changes no residual: a GradScaler skips such a step, and it must not
+affect later ones.
 """
 
 import math
@@ -18,13 +18,18 @@ import torch
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 from orch_sync_topk.packing import pack, packed_bytes, unpack
 
-SMALL = 1000  # values: they are sent as fast as a few of them
-SEEN_ABOVE = 1000  # entries of the sample that are above the threshold: their number is 3 % off
-SMALLEST = torch.finfo(torch.float32).tiny  # zeros are not worth a place
+SMALL = 1000  # a bucket with at most this many values is sent as fast uncompressed
+SEEN_ABOVE = 1000  # sampled entries above the threshold, which gives an error of about 3 %
+SMALLEST = torch.finfo(torch.float32).tiny  # zeros are never sent
 
 
 class TopK(GradientSync):
-    """Each shard sends about `ratio` of its entries. The first `warm_up` steps send whole gradients."""
+    """A strategy that sends only the largest entries of each shard's gradient, with error feedback.
+
+    Args:
+        ratio: The approximate fraction of its entries that each shard sends.
+        warm_up: The number of initial steps that send uncompressed gradients.
+    """
 
     lossy = True  # a death loses the residuals of its shards
     reads_grad_later = False
@@ -51,16 +56,16 @@ class TopK(GradientSync):
         return total.div_(comm.shards)
 
     def pays(self, grad: Tensor, shards: int) -> bool:
-        """Whether it sends less than all-reduce, if each worker has one shard.
+        """Return whether sparsifying `grad` sends fewer bytes than all-reduce, assuming one shard per worker.
 
-        What is gathered goes to all other workers, and a sum costs each of them 2 (n - 1) / n of its size.
+        Gathered entries go to all other workers, while a sum costs each of n workers 2 (n - 1) / n times its size.
         """
         size = grad.numel()
         return size > SMALL and packed_bytes(math.ceil(self.ratio * size), size) * shards < 2 * grad.nbytes
 
 
 def largest(grad: Tensor, ratio: float, dice: torch.Generator) -> Tensor:
-    """Where the largest entries are, in order: about `ratio` of all, and whatever is not finite."""
+    """Return the ascending indices of about the largest `ratio` of the entries by magnitude, and of non-finite ones."""
     magnitudes = grad.abs()
     sample, wanted = magnitudes, math.ceil(SEEN_ABOVE / ratio)
     if wanted < len(grad):
