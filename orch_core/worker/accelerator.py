@@ -15,17 +15,21 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from orch_core.worker.internals import torch_private
+
 SLOT = "ORCH_SLOT"
 
 #: Whether `torch.accelerator` can report the kind. Before PyTorch 2.7 it raises if there is no accelerator.
-_TELLS = hasattr(torch, "accelerator") and bool(inspect.signature(torch.accelerator.current_accelerator).parameters)
+_HAS_ACCELERATOR_API = hasattr(torch, "accelerator") and bool(
+    inspect.signature(torch.accelerator.current_accelerator).parameters
+)
 
 #: GPU errors that the script causes, not the device: any other worker would get them too.
-_OF_THE_SCRIPT = re.compile(r"device-side assert|invalid (argument|configuration|device ordinal)|no kernel image")
+_SCRIPT_ERRORS = re.compile(r"device-side assert|invalid (argument|configuration|device ordinal)|no kernel image")
 _FAILED = re.compile(r"(CUDA|HIP|XPU) error: ")
 
 
-def show_one(environment: MutableMapping[str, str]) -> None:
+def hide_other_gpus(environment: MutableMapping[str, str]) -> None:
     """Hide all GPUs except this worker's. Call this before anything initializes the driver."""
     if SLOT not in environment or not (torch.version.cuda or torch.version.hip):
         return
@@ -96,7 +100,7 @@ class Streams:
         """Record the caller's streams when the running backward pass ends. Call this from an autograd hook."""
         if self._devices and not self._follows:
             self._follows = True
-            torch.autograd.Variable._execution_engine.queue_callback(self._remember)
+            torch_private.call_after_backward(self._remember)
 
     def _remember(self) -> None:
         """Record the current streams. Autograd calls this in the streams in which the script called backward()."""
@@ -120,7 +124,7 @@ def has_failed(error: BaseException) -> bool:
     Such an error is not the script's fault: this process must exit, and a replacement can continue.
     """
     kind, text = getattr(torch, "AcceleratorError", None), str(error)
-    if _OF_THE_SCRIPT.search(text) or isinstance(error, torch.cuda.OutOfMemoryError):
+    if _SCRIPT_ERRORS.search(text) or isinstance(error, torch.cuda.OutOfMemoryError):
         return False
     return (kind is not None and isinstance(error, kind)) or (
         isinstance(error, RuntimeError) and _FAILED.match(text) is not None
@@ -157,7 +161,7 @@ def _precision() -> str:
 
 def _kind() -> str | None:
     """Return the accelerator type that PyTorch was built for, even if this machine has no such device."""
-    if not _TELLS:
+    if not _HAS_ACCELERATOR_API:
         return "cuda" if torch.version.cuda or torch.version.hip else None
     found = torch.accelerator.current_accelerator()
     return None if found is None else found.type

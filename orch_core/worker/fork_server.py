@@ -46,7 +46,6 @@ import site
 import socket
 import sys
 import sysconfig
-import threading
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -63,24 +62,21 @@ from orch_core.contracts.job import JobFile
 from orch_core.local import proc
 from orch_core.network.hosts import leaves_host
 from orch_core.network.tls import prepare
+from orch_core.worker.internals.clone_parent import can_clone, refresh_native_id
+from orch_core.worker.internals.clone_parent import clone as clone
 
 BARE = "--bare"
-PLACE_HOLDER = b"ORCH_WORKER=nursery"  # followed by padding, so that any worker's id fits
+PLACEHOLDER = b"ORCH_WORKER=nursery"  # followed by padding, so that any worker's id fits
 UNFIT = 3  # exit code: workers cannot be forked here, and retrying does not help
 
-_PR_SET_PDEATHSIG, _PR_GET_TID_ADDRESS = 1, 40
-_CLONE_PARENT, _CLONE_CHILD_CLEARTID, _CLONE_CHILD_SETTID = 0x00008000, 0x00200000, 0x01000000
-#: System call numbers of clone, get_robust_list and set_robust_list, and whether clone takes its TLS argument before
-#: the address of the thread id.
-_CALLS = {"x86_64": (56, 274, 273, False), "aarch64": (220, 100, 99, True)}
+_PR_SET_PDEATHSIG = 1
 _DEVICES = ("/dev/nvidia", "/dev/kfd", "/dev/dri")
 
 _libc = ctypes.PyDLL(None, use_errno=True)  # PyDLL keeps the GIL: there is only this one thread
-_libc.syscall.restype = ctypes.c_long
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class WorkerRequest:
     """The agent's request for one worker: its command line and environment."""
 
     program: tuple[str, ...]  # the command line that would start the worker without a fork server
@@ -92,7 +88,7 @@ class Order:
         return list(self.program[self.program.index(worker_main.__name__) + 1 :])
 
 
-def main(argv: Sequence[str]) -> Order:
+def main(argv: Sequence[str]) -> WorkerRequest:
     """Run the fork server. Returns only in a forked worker, with that worker's request."""
     bare = argv[0] == BARE
     agent, number, *target = argv[bare:]
@@ -102,7 +98,7 @@ def main(argv: Sequence[str]) -> Order:
     with _finding_modules_beside(found):
         load()
         if found is not None and not bare:
-            load_beginning(*found)
+            run_leading_imports(*found)
     if not bare and (why := unfit()):
         control.send(f"without: {why}".encode())
         control.set_inheritable(True)
@@ -117,16 +113,16 @@ def main(argv: Sequence[str]) -> Order:
     return serve(control, int(agent))
 
 
-def serve(control: socket.socket, agent: int) -> Order:
+def serve(control: socket.socket, agent: int) -> WorkerRequest:
     """Fork a worker for each request until the agent is gone, then exit. Returns only in a forked worker."""
     while True:
         data, fds, _, _ = socket.recv_fds(control, 16, 4, socket.MSG_CMSG_CLOEXEC)
         if not data:
             os._exit(0)
         if len(fds) == 4:
-            order = _bear(control, agent, fds)
-            if order is not None:
-                return order
+            request = _fork_worker(control, agent, fds)
+            if request is not None:
+                return request
         for fd in fds:
             os.close(fd)
 
@@ -152,18 +148,18 @@ def import_optimizers() -> None:
     torch.optim.SGD([torch.zeros(1, requires_grad=True)])
 
 
-def load_beginning(path: str, folder: str) -> None:
+def run_leading_imports(path: str, folder: str) -> None:
     """Run the script's leading imports. An import that fails here fails again in the script, which reports it."""
     try:
         with io.open_code(path) as file:
             source = file.read()
-        for statement in beginning(ast.parse(source), folder):
+        for statement in leading_imports(ast.parse(source), folder):
             exec(compile(ast.Module([statement], []), path, "exec", dont_inherit=True), {})
     except BaseException as error:  # noqa: BLE001 - third-party code, which may even call sys.exit()
         print(f"orch: stopped at {type(error).__name__}: {error}", file=sys.stderr)
 
 
-def beginning(module: ast.Module, folder: str) -> Iterator[ast.stmt]:
+def leading_imports(module: ast.Module, folder: str) -> Iterator[ast.stmt]:
     """Yield the leading import statements of a script in `folder`, up to the first import of the user's own code."""
     for statement in module.body:
         match statement:
@@ -227,7 +223,7 @@ def _script_of(target: Sequence[str]) -> tuple[str, str] | None:
 
 def unfit() -> str:
     """Return the reason why workers cannot safely be forked from this process, or an empty string if they can."""
-    if platform.machine() not in _CALLS:
+    if not can_clone():
         return f"it is not known how to clone on {platform.machine()}"
     if (threads := len(os.listdir("/proc/self/task"))) != 1:
         return f"there are {threads} threads"
@@ -240,71 +236,49 @@ def unfit() -> str:
 # ---------------------------------------------------------------- starting a worker
 
 
-def _bear(control: socket.socket, agent: int, fds: Sequence[int]) -> Order | None:
+def _fork_worker(control: socket.socket, agent: int, fds: Sequence[int]) -> WorkerRequest | None:
     """Fork one worker. Return its request in the new process, and None in the fork server."""
-    cradle = socket.socket(fileno=os.dup(fds[3]))
-    if _given_up(cradle):
-        cradle.close()
+    handshake = socket.socket(fileno=os.dup(fds[3]))
+    if _given_up(handshake):
+        handshake.close()
         return None
     if why := unfit():
-        cradle.send(f"no {why}".encode())
+        handshake.send(f"no {why}".encode())
         os._exit(UNFIT)
     try:
         pid = clone()
     except OSError as error:
-        cradle.send(f"no process: {error.strerror}".encode())
-        cradle.close()
+        handshake.send(f"no process: {error.strerror}".encode())
+        handshake.close()
         return None
     if pid:
         try:
-            cradle.send(f"pid {pid}".encode())
+            handshake.send(f"pid {pid}".encode())
         except OSError:
             pass  # the agent has given up, which the new process also detects
-        cradle.close()
+        handshake.close()
         return None
     try:
-        return _become(control, cradle, agent, fds)
+        return _initialize_worker(control, handshake, agent, fds)
     except BaseException:  # noqa: BLE001 - a failed start must not return into the server's loop
         traceback.print_exc()
         os._exit(1)
 
 
-def _given_up(cradle: socket.socket) -> bool:
+def _given_up(handshake: socket.socket) -> bool:
     poll = select.poll()
-    poll.register(cradle, select.POLLRDHUP)
+    poll.register(handshake, select.POLLRDHUP)
     return bool(poll.poll(0))
 
 
-def clone() -> int:
-    """Fork like ``os.fork()``, but make the new process a child of this process's parent. Raises OSError."""
-    number, get_robust, set_robust, area_first = _CALLS[platform.machine()]
-    thread_id, robust, size = ctypes.c_void_p(), ctypes.c_void_p(), ctypes.c_size_t()
-    if _libc.prctl(_PR_GET_TID_ADDRESS, ctypes.byref(thread_id), 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "the address of the thread's id is unknown")
-    _libc.syscall(ctypes.c_long(get_robust), ctypes.c_long(0), ctypes.byref(robust), ctypes.byref(size))
-    flags = ctypes.c_ulong(_CLONE_PARENT | _CLONE_CHILD_SETTID | _CLONE_CHILD_CLEARTID | signal.SIGCHLD)
-    none = ctypes.c_void_p()
-    tail = (none, thread_id) if area_first else (thread_id, none)
-    ctypes.pythonapi.PyOS_BeforeFork()
-    pid = int(_libc.syscall(ctypes.c_long(number), flags, none, none, *tail))
-    error = ctypes.get_errno()
-    if pid == 0:
-        ctypes.pythonapi.PyOS_AfterFork_Child()
-        if robust.value:
-            _libc.syscall(ctypes.c_long(set_robust), robust, size)
-        return 0
-    ctypes.pythonapi.PyOS_AfterFork_Parent()
-    if pid < 0:
-        raise OSError(error, os.strerror(error))
-    return pid
-
-
-def _become(control: socket.socket, cradle: socket.socket, agent: int, fds: Sequence[int]) -> Order:
+def _initialize_worker(
+    control: socket.socket, handshake: socket.socket, agent: int, fds: Sequence[int]
+) -> WorkerRequest:
     """Set up a newly forked process as :mod:`orch_core.agent.spawn.exec_child` and a new interpreter would.
 
     Returns the request once the agent has sent ``go``.
     """
-    order_fd, output, folder, spare = fds
+    request_fd, output, folder, spare = fds
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != agent:
         os._exit(0)
@@ -315,27 +289,27 @@ def _become(control: socket.socket, cradle: socket.socket, agent: int, fds: Sequ
     control.close()
     for fd in (output, folder, spare):
         os.close(fd)
-    with open(order_fd, "rb") as file:
+    with open(request_fd, "rb") as file:
         file.seek(0)
-        told = json.load(file)
-    order = Order(tuple(told["program"]), told["environment"])
-    adapt(order.environment)
-    _show(order)
+        fields = json.load(file)
+    request = WorkerRequest(tuple(fields["program"]), fields["environment"])
+    adapt(request.environment)
+    _set_process_identity(request)
     renew()
-    sys.orig_argv = list(order.program)
-    sys.argv = [worker_main.__file__, *order.arguments]
-    cradle.send(f"ready {os.getpid()}".encode())
-    if cradle.recv(16) != b"go":
+    sys.orig_argv = list(request.program)
+    sys.argv = [worker_main.__file__, *request.arguments]
+    handshake.send(f"ready {os.getpid()}".encode())
+    if handshake.recv(16) != b"go":
         os._exit(0)
-    cradle.close()
-    return order
+    handshake.close()
+    return request
 
 
 def renew() -> None:
     """Reset what a fork inherits but must not share: random seeds, the native thread id and the authentication key."""
     torch.default_generator.seed()  # Python reseeds its own generator after every fork
     np.random.seed()
-    threading.main_thread()._set_native_id()  # type: ignore[attr-defined]  # Python 3.11 does not update it
+    refresh_native_id()
     multiprocessing.process.current_process().authkey = os.urandom(32)
 
 
@@ -348,7 +322,7 @@ def adapt(wanted: Mapping[str, str]) -> None:
     os.environ.update({name: value for name, value in wanted.items() if had.get(name) != value})
 
 
-def _show(order: Order) -> None:
+def _set_process_identity(request: WorkerRequest) -> None:
     """Overwrite the memory behind /proc/PID/environ and /proc/PID/cmdline with the worker's id and command line.
 
     The environment identifies the worker that a process belongs to, including processes that the worker forks. The
@@ -357,14 +331,14 @@ def _show(order: Order) -> None:
     numbers = proc.fields(Path("/proc/self/stat").read_bytes())[proc.ARGUMENTS]
     arguments, arguments_end, environment, environment_end = map(int, numbers)
     names = ctypes.string_at(environment, environment_end - environment)
-    at = names.find(PLACE_HOLDER)
+    at = names.find(PLACEHOLDER)
     if at >= 0 and (at == 0 or names[at - 1] == 0):
         room = names.index(b"\0", at) - at
-        name = f"ORCH_WORKER={order.environment['ORCH_WORKER']}".encode()
+        name = f"ORCH_WORKER={request.environment['ORCH_WORKER']}".encode()
         if len(name) > room:
             raise ConfigurationError(f"the id {name.decode()} is too long")
         ctypes.memmove(environment + at, name.ljust(room, b"\0"), room)
-    write_words(arguments, arguments_end, order.program)
+    write_words(arguments, arguments_end, request.program)
 
 
 def write_words(begin: int, end: int, words: Sequence[str]) -> None:

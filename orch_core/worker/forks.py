@@ -38,7 +38,7 @@ def follow_parent(parent: int) -> None:
         os._exit(0)
 
 
-def _let_go() -> None:
+def _close_inherited_connections() -> None:
     ours = {sock.fileno() for sock in [*_sockets, *links.opened()]} - {-1}
     null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     for fd in ours | (_connected_to(_ports) if _ports else set()):
@@ -65,4 +65,4 @@ def _connected_to(ports: set[int]) -> set[int]:
     return found
 
 
-os.register_at_fork(after_in_child=_let_go)
+os.register_at_fork(after_in_child=_close_inherited_connections)

@@ -55,27 +55,27 @@ def main(argv: Sequence[str]) -> int:
     except ConfigurationError as error:
         print(f"orch: {error}", file=sys.stderr, flush=True)
         return 2
-    accelerator.show_one(os.environ)
-    _log_apart()
+    accelerator.hide_other_gpus(os.environ)
+    _configure_logging()
     _hold_lifeline()
     _share_journal()
     _show_stacks_on_signal(setting)
     environ.make_safe()
     with plugins.exporting_if_possible(setting.spec, setting.worker, "worker") as flush:
         bridge = ControlBridge.of(setting.spec)
-        keeper = ControlThread(setting, bridge, lambda code, reason: leave(setting, code, reason, flush))
-        keeper.start(_signals())
+        control = ControlThread(setting, bridge, lambda code, reason: leave(setting, code, reason, flush))
+        control.start(_signals())
         session = Session(setting, bridge)
-        _name_its_rank(setting)
+        _set_rank_variables(setting)
         attach_run(session)
         if setting.spec.integrations:
             import_hooks.watch(session.seed_all)
-        code = _execute(setting, keeper, session, argv)
+        code = _execute(setting, control, session, argv)
         _end_soon(code)
     return code
 
 
-def _log_apart() -> None:
+def _configure_logging() -> None:
     """Give the loggers of orch and its plugins their own handler.
 
     The root logger is left to the script, because `logging.basicConfig` does nothing once it has been configured.
@@ -89,7 +89,7 @@ def _log_apart() -> None:
         ours.setLevel(level)
 
 
-def _name_its_rank(setting: WorkerSettings) -> None:
+def _set_rank_variables(setting: WorkerSettings) -> None:
     """Set RANK and LOCAL_RANK, by which some scripts decide which process writes files and which device to use.
     WORLD_SIZE is not set, because the script does not split any work, and libraries that find it would look for a
     process group."""
@@ -147,7 +147,7 @@ def leave(setting: WorkerSettings, code: int, reason: str, flush: Callable[[], N
     os._exit(code)
 
 
-def _execute(setting: WorkerSettings, keeper: ControlThread, session: Session, argv: Sequence[str]) -> int:
+def _execute(setting: WorkerSettings, control: ControlThread, session: Session, argv: Sequence[str]) -> int:
     try:
         run = program(argv)
         with missing_init.refused(session):
@@ -162,11 +162,11 @@ def _execute(setting: WorkerSettings, keeper: ControlThread, session: Session, a
         return 130
     except BaseException as error:  # noqa: BLE001 - whatever the script raises ends here
         session.failed = True
-        return _fail(setting, keeper, session, error)
+        return _fail(setting, control, session, error)
     return 0
 
 
-def _fail(setting: WorkerSettings, keeper: ControlThread, session: Session, error: BaseException) -> int:
+def _fail(setting: WorkerSettings, control: ControlThread, session: Session, error: BaseException) -> int:
     if accelerator.has_failed(error):
         _die(error)
     at = time.time()
@@ -177,7 +177,7 @@ def _fail(setting: WorkerSettings, keeper: ControlThread, session: Session, erro
     if isinstance(error, SystemExit) and isinstance(error.code, str):
         print(error.code, file=sys.stderr)
     print(script_errors.shown(failure), file=sys.stderr, flush=True)
-    session.save_before_failing(lambda: keeper.fail(failure))
+    session.save_before_failing(lambda: control.fail(failure))
     time.sleep(FLUSH_S)
     return failure.exit_code
 

@@ -38,7 +38,7 @@ def add_hints(error: BaseException, session: "Session | None") -> None:
         _note(
             error,
             "orch: in a loop over run.loader() each batch has a loss.backward() of its own: to accumulate gradients, "
-            "call it in every trip, and optimizer.step() in every n-th one",
+            "call it in every iteration, and optimizer.step() in every n-th one",
         )
     if isinstance(error, RuntimeError) and _OF_SIZES.search(text) and session and session.steps.cursor.shards > 1:
         _note(
@@ -67,7 +67,7 @@ def add_hints(error: BaseException, session: "Session | None") -> None:
         _note(
             error,
             f"orch: this worker had no shard of step {session.step}, so the inner loop's body did not run here: "
-            f"set the name before the loop, or use batch.means in the outer body",
+            f"set the name before the loop, or use batch.means after it",
         )
 
 
@@ -78,7 +78,7 @@ def report(error: BaseException, session: "Session | None", worker: str, at: flo
         worker=worker,  # type: ignore[arg-type]
         kind=_kind(error),
         message=_sentence(error),
-        traceback=_place(error) if isinstance(error, ConfigurationError) else user_traceback(error),
+        traceback=_script_line(error) if isinstance(error, ConfigurationError) else user_traceback(error),
         step=step,
         shard=shard,
         samples=samples,
@@ -109,7 +109,7 @@ def shown(failure: Failure) -> str:
     return failure.traceback or failure.message
 
 
-def _place(error: BaseException) -> str:
+def _script_line(error: BaseException) -> str:
     """Format only the script's line that raised the error: a configuration error needs no full traceback."""
     frames = [
         f for f in traceback.extract_tb(error.__traceback__) if not _ours(f.filename) and f.filename.endswith(".py")

@@ -68,12 +68,12 @@ def read_setting(environment: Mapping[str, str] = os.environ) -> WorkerSettings:
             f"ORCH_WORKER is set, but this worker cannot find its job ({error}): workers are started by `orch run`; "
             f"for plain Python unset ORCH_WORKER"
         ) from error
-    told = [address for address in environment.get("ORCH_COORDINATORS", "").split(",") if address]
+    given = [address for address in environment.get("ORCH_COORDINATORS", "").split(",") if address]
     return WorkerSettings(
         spec=job.spec,
         worker=worker,
         folder=folder,
-        coordinators=tuple(told or [coordinator.address for coordinator in job.coordinators]),
+        coordinators=tuple(given or [coordinator.address for coordinator in job.coordinators]),
         whereabouts=job.whereabouts,
         token=job.token,
         host=environment.get("ORCH_WORKER_HOST", LOOPBACK),
@@ -85,7 +85,7 @@ def read_setting(environment: Mapping[str, str] = os.environ) -> WorkerSettings:
 
 def _alone(environment: Mapping[str, str]) -> WorkerSettings:
     summary = environment.get("ORCH_SUMMARY")
-    cuts = _cuts(environment)
+    cuts = _reshardings(environment)
     place = environment.get("ORCH_CHECKPOINT", "")
     resumes = [name for name in ("ORCH_RESUME", "ORCH_AUTO_RESUME") if environment.get(name, "") not in ("", "0")]
     if resumes and not place:
@@ -117,7 +117,7 @@ def _interval(text: str) -> tuple[int, float]:
         raise ConfigurationError(f"ORCH_CHECKPOINT_EVERY is {text!r}: {error}") from error
 
 
-def _cuts(environment: Mapping[str, str]) -> Reshardings:
+def _reshardings(environment: Mapping[str, str]) -> Reshardings:
     text = environment.get("ORCH_SHARDS") or "1"
     try:
         return read_cuts(text)

@@ -28,7 +28,7 @@ def standalone_bridge(setting: WorkerSettings) -> ControlBridge:
     view, me, spec = _view(setting), setting.worker, setting.spec
     bridge = ControlBridge.of(spec)
     resuming = bool(spec.resume)
-    said: tuple[str, ...] = ()
+    printed: tuple[str, ...] = ()
 
     def begin(position: Position) -> None:
         plan = make_plan(view, me, {me: position}, spec.shards)
@@ -36,12 +36,12 @@ def standalone_bridge(setting: WorkerSettings) -> ControlBridge:
         bridge.offer(plan)
 
     def decide() -> None:
-        nonlocal resuming, said
+        nonlocal resuming, printed
         reading = bridge.read()
         for warning in reading.told.warnings:
-            if warning not in said:
+            if warning not in printed:
                 print(f"orch: {warning}", file=sys.stderr, flush=True)
-        said = reading.told.warnings
+        printed = reading.told.warnings
         if reading.told.done is not None:
             bridge.end()
         elif reading.told.stops is not None:
@@ -52,7 +52,7 @@ def standalone_bridge(setting: WorkerSettings) -> ControlBridge:
                 raise ConfigurationError(f"no checkpoint in {spec.checkpoint} can be read: {why}")
             if not spec.auto_resume:
                 raise ConfigurationError(
-                    f"there is no complete checkpoint in {spec.checkpoint} that this job can go on with: start without"
+                    f"there is no complete checkpoint in {spec.checkpoint} that this job can resume from: start without"
                     f" ORCH_RESUME, or set ORCH_AUTO_RESUME=1 instead"
                 )
             begin(Position())

@@ -1,4 +1,4 @@
-"""A bucket's rounds, without an engine."""
+"""Tests of a bucket's rounds, without a gradient reducer."""
 
 from collections.abc import Callable, Coroutine
 from typing import Any

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import torch
 
-from orch_core.dataplane.tensors.buffer_pool import Shelf, empty_once
+from orch_core.dataplane.tensors.buffer_pool import BufferPool, empty_once
 
 
 def test_memory_comes_back_when_its_last_tensor_is_gone() -> None:
-    shelf = Shelf()
+    shelf = BufferPool()
     tensor = shelf.empty(1 << 20, torch.float32)
     address, view = tensor.data_ptr(), tensor[5:10]
     del tensor
@@ -22,7 +22,7 @@ def test_memory_comes_back_when_its_last_tensor_is_gone() -> None:
 
 
 def test_tensors_are_aligned_shaped_and_separate() -> None:
-    shelf = Shelf()
+    shelf = BufferPool()
     tensors = [shelf.empty(shape, torch.float64) for shape in ((), (0, 3), (5,), (700, 300), (700, 300))]
     assert [tuple(tensor.shape) for tensor in tensors] == [(), (0, 3), (5,), (700, 300), (700, 300)]
     assert all(tensor.data_ptr() % 64 == 0 and tensor.is_contiguous() for tensor in tensors)
@@ -32,7 +32,7 @@ def test_tensors_are_aligned_shaped_and_separate() -> None:
 
 
 def test_a_shelf_keeps_a_bounded_number() -> None:
-    shelf = Shelf(kept_per_size=2)
+    shelf = BufferPool(kept_per_size=2)
     held = [shelf.empty(1 << 20, torch.float32) for _ in range(5)]
     del held
     gc.collect()
@@ -52,5 +52,5 @@ def test_what_is_seldom_needed_gives_its_memory_back_to_the_kernel() -> None:
 
 
 def resident() -> int:
-    """Bytes."""
+    """Return this process's resident memory in bytes."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")

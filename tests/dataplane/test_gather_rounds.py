@@ -158,7 +158,7 @@ class TestBreakingTheRules:
 
 
 def test_who_is_fed_computes_the_gradient_from_the_rounds() -> None:
-    """So a compressed gradient travels compressed to whoever joins."""
+    """A joiner therefore receives a compressed gradient in compressed form."""
 
     async def reduce(bucket: Bucket, comm: Comm) -> Tensor:
         gathered = await comm.gather(bucket.grad[:1])

@@ -1,4 +1,4 @@
-"""What the kernel tells about a peer that does not answer, and about one that only takes its time."""
+"""Tests that the kernel's TCP statistics distinguish an unreachable peer from a slow one."""
 
 import contextlib
 import shutil

@@ -10,7 +10,7 @@ LOOKS = 10  # in one spin, by this clock
 
 
 class Peer:
-    """Answers at a given look of each wait."""
+    """A fake peer that answers at a given poll of each wait."""
 
     def __init__(self):
         self.spinning = Spinning(itertools.count(0, SPIN_NS // (LOOKS + 1) + 1).__next__)

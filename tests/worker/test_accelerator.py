@@ -24,7 +24,7 @@ def test_each_worker_of_a_host_sees_a_gpu_of_its_own(monkeypatch, slot, visible,
     monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
     given = {"ORCH_SLOT": slot, "CUDA_VISIBLE_DEVICES": visible}
     environment = {name: value for name, value in given.items() if value is not None}
-    accelerator.show_one(environment)
+    accelerator.hide_other_gpus(environment)
     assert environment.get("CUDA_VISIBLE_DEVICES") == expected
 
 

@@ -1,4 +1,4 @@
-"""Which of a script's imports the nursery makes. As a process it is tested in tests/agent, with its agent."""
+"""Tests of which imports the fork server preloads. The server as a process is tested in tests/agent."""
 
 import ast
 import os
@@ -15,15 +15,15 @@ from orch_core.worker import fork_server
 
 
 @pytest.fixture
-def beginning(tmp_path):
+def leading_imports(tmp_path):
     def read(source):
-        return [ast.unparse(s) for s in fork_server.beginning(ast.parse(textwrap.dedent(source)), str(tmp_path))]
+        return [ast.unparse(s) for s in fork_server.leading_imports(ast.parse(textwrap.dedent(source)), str(tmp_path))]
 
     return read
 
 
-def test_the_imports_that_a_script_begins_with_are_taken(beginning):
-    assert beginning(
+def test_the_imports_that_a_script_begins_with_are_taken(leading_imports):
+    assert leading_imports(
         '''
         """What it is."""
         from __future__ import annotations
@@ -55,32 +55,32 @@ def test_the_imports_that_a_script_begins_with_are_taken(beginning):
         "if True:\n    import json",
     ],
 )
-def test_nothing_behind_a_line_that_may_do_anything_is_taken(beginning, tmp_path, line):
+def test_nothing_behind_a_line_that_may_do_anything_is_taken(leading_imports, tmp_path, line):
     (tmp_path / "mine.py").write_text("")
-    assert beginning(f"import os\n{line}\nimport math") == ["import os"]
+    assert leading_imports(f"import os\n{line}\nimport math") == ["import os"]
 
 
-def test_a_file_beside_the_script_hides_the_installed_module(beginning, tmp_path):
+def test_a_file_beside_the_script_hides_the_installed_module(leading_imports, tmp_path):
     (tmp_path / "random.py").write_text("")
-    assert beginning("import math\nimport random\nimport json") == ["import math"]
+    assert leading_imports("import math\nimport random\nimport json") == ["import math"]
 
 
-def test_what_its_user_works_on_is_not_taken(beginning, tmp_path, monkeypatch):
+def test_what_its_user_works_on_is_not_taken(leading_imports, tmp_path, monkeypatch):
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     (elsewhere / "library_of_mine_qz.py").write_text("raise RuntimeError")
     monkeypatch.syspath_prepend(elsewhere)
-    assert beginning("import math\nimport library_of_mine_qz") == ["import math"]
+    assert leading_imports("import math\nimport library_of_mine_qz") == ["import math"]
 
 
 def test_an_import_that_fails_is_left_to_the_script(tmp_path, capsys):
     script = tmp_path / "train.py"
     script.write_text("import math\nfrom math import surely_absent_qz\nimport json")
-    fork_server.load_beginning(str(script), str(tmp_path))
+    fork_server.run_leading_imports(str(script), str(tmp_path))
     assert "surely_absent_qz" in capsys.readouterr().err
-    fork_server.load_beginning(str(tmp_path / "absent.py"), str(tmp_path))
+    fork_server.run_leading_imports(str(tmp_path / "absent.py"), str(tmp_path))
     script.write_text("x = = 1")
-    fork_server.load_beginning(str(script), str(tmp_path))
+    fork_server.run_leading_imports(str(script), str(tmp_path))
 
 
 def test_pyarrow_starts_no_thread_that_would_forbid_to_fork():

@@ -13,7 +13,7 @@ HANG_S = 120
 
 @pytest.fixture
 def imports(tmp_path, monkeypatch):
-    """It, and a package to import: `frame` with `frame.work`, which imports the former again while it is made."""
+    """Provide the import finder, and a package `frame` whose submodule `frame.work` imports it circularly."""
     (tmp_path / "frame").mkdir()
     (tmp_path / "frame" / "__init__.py").write_text("made = True")
     (tmp_path / "frame" / "work.py").write_text("import frame, frame.work\nfrom frame import made\nvalue = 3")

@@ -1,5 +1,4 @@
-"""The process entry of a worker: whatever ends a script becomes an exit code and a report. No coordinator answers here,
-which is no news for a worker."""
+"""Tests that every way in which a script ends becomes an exit code and a report. The workers have no coordinator."""
 
 import json
 import signal
@@ -218,7 +217,7 @@ ENDS = {
 
 @pytest.mark.parametrize("how", ENDS)
 def test_what_was_measured_is_sent_however_a_worker_ends(ended, how):
-    """Drained, evicted or left out: the keeper ends the process in each case as it does after SIGTERM."""
+    """The control thread ends a drained, evicted or excluded worker in the same way as after SIGTERM."""
     end, expected = ENDS[how]
     script = f"""
     import ctypes, os, signal

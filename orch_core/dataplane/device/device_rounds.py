@@ -52,19 +52,19 @@ class Island:
         self._order: deque[tuple[int, int]] = deque()
         self._ready: dict[tuple[int, int], Job] = {}
 
-    def begin(self, carriers: RoundContext, buckets: Sequence[int]) -> None:
-        group, lag = carriers.group, AHEAD if len(self.islands) > 1 else 0
+    def begin(self, context: RoundContext, buckets: Sequence[int]) -> None:
+        group, lag = context.group, AHEAD if len(self.islands) > 1 else 0
         assert group is not None
         turns = sorted((at + way * lag, way, bucket) for at, bucket in enumerate(buckets) for way in (OUT, BACK))
         self._order, self._absent = deque((way, bucket) for _, way, bucket in turns), len(self.members) - 1
         for member in self.members:
-            if member != carriers.me:
-                group.send(member, Header(Kind.ROLL_CALL, carriers.step, mark=carriers.mark))
-                group.expect(member, Key(Kind.ROLL_CALL, carriers.step), partial(self._answered, member, carriers.mark))
+            if member != context.me:
+                group.send(member, Header(Kind.ROLL_CALL, context.step, mark=context.mark))
+                group.expect(member, Key(Kind.ROLL_CALL, context.step), partial(self._answered, member, context.mark))
 
     def give(self, way: int, bucket: int, job: Job) -> None:
         self._ready[way, bucket] = job
-        self._go_on()
+        self._submit_ready()
 
     def close(self) -> None:
         self._ready.clear()
@@ -74,9 +74,9 @@ class Island:
             raise CursorMismatch(member)
         yield ()
         self._absent -= 1
-        self._go_on()
+        self._submit_ready()
 
-    def _go_on(self) -> None:
+    def _submit_ready(self) -> None:
         while not self._absent and self._order and self._order[0] in self._ready:
             self._wait_thread.give(self._ready.pop(self._order.popleft()))
 
@@ -87,17 +87,17 @@ class DeviceRound:
     def __init__(
         self,
         call: Call[Operation],
-        carriers: RoundContext,
+        context: RoundContext,
         ended: Callable[[Tensor], None],
         device: torch.device,
         by: Island | WaitThread,
     ) -> None:
-        self._call, self._carriers, self._ended, self._by = call, carriers, ended, by
+        self._call, self._context, self._ended, self._by = call, context, ended, by
         self._members, self._collective = (
-            (by.members, by.collective) if isinstance(by, Island) else ((carriers.me,), None)
+            (by.members, by.collective) if isinstance(by, Island) else ((context.me,), None)
         )
         self._stays = isinstance(by, Island) and len(by.islands) == 1
-        size, count, rank = call.operation.size, len(self._members), self._members.index(carriers.me)
+        size, count, rank = call.operation.size, len(self._members), self._members.index(context.me)
         self._sizes = [stop - start for start, stop in pairwise(routes.slices(size, count))]
         self._sum = torch.empty(count * routes.width(size, count), dtype=call.operation.added_in, device=device)
         self._padded = self._sum.view(count, -1)[rank]
@@ -118,11 +118,11 @@ class DeviceRound:
             self._by.give(job)
 
     def _over_links(self) -> None:
-        call, carriers, chunks = replace(self._call, partials=self._leaving), self._carriers, None
+        call, context, chunks = replace(self._call, partials=self._leaving), self._context, None
         if isinstance(self._by, Island):
             sizes = call.operation.size, rounds.CHUNK_BYTES // self._sum.itemsize
-            chunks = routes.by_islands(*sizes, carriers.subtrees, self._by.islands, carriers.me, carriers.shards)
-        Round(call, carriers, self._come_back, self._arriving, chunks).start()
+            chunks = routes.by_islands(*sizes, context.subtrees, self._by.islands, context.me, context.shards)
+        Round(call, context, self._come_back, self._arriving, chunks).start()
 
     def _come_back(self, *_: Tensor) -> None:
         self._give(BACK, Job(self._way_back, lambda: self._ended(self._sum[: self._call.operation.size])))
@@ -136,7 +136,7 @@ class DeviceRound:
         size, dtype, device = len(self._slice), self._sum.dtype, self._sum.device
         if self._stays:
             [total] = values.values()
-            rounds.conclude(total, self._call.operation, self._carriers.shards, self._slice)
+            rounds.conclude(total, self._call.operation, self._context.shards, self._slice)
         elif size:
             self._arriving = pinned(size, dtype, device)
             if parts := list(values.values()):
@@ -148,16 +148,16 @@ class DeviceRound:
 
         All members send their first partial, then their second, and so on.
         """
-        carriers = self._carriers
+        context = self._context
         values: dict[Subtree, Tensor] = {}
-        held, mine = [carriers.subtrees[member] for member in self._members], carriers.subtrees[carriers.me]
+        held, mine = [context.subtrees[member] for member in self._members], context.subtrees[context.me]
         for turn in range(max(map(len, held))):
             sent = (own[mine[turn]], self._sizes) if turn < len(mine) else (self._sum[:0], [0] * len(held))
             sizes = [len(self._slice) * (turn < len(theirs)) for theirs in held]
             with _ending_the_view():
                 parts = collective.scatter(*sent, sizes).split(sizes)
             values |= {theirs[turn]: part for theirs, part in zip(held, parts, strict=True) if turn < len(theirs)}
-        for left, right, subtree in joined(values, carriers.shards)[0]:
+        for left, right, subtree in joined(values, context.shards)[0]:
             values[subtree] = values.pop(left).add_(values.pop(right))
         return values
 

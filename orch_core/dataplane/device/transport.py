@@ -63,7 +63,7 @@ class Transport:
         self.hosts = routes.together(self._names)
         self.barriers = 0
         self._islands = (tuple(range(len(self._names))),) if options.insecure else self.hosts
-        self._mates = next(island for island in self._islands if (0 if group is None else group.me) in island)
+        self._island_members = next(island for island in self._islands if (0 if group is None else group.me) in island)
         self._wait_thread: WaitThread | None = None
         self._collective: Collective | None = None
         self._state = ""  # the collective's state, until all members have decided
@@ -84,27 +84,27 @@ class Transport:
 
     # ---------------------------------------------------------------- a step
 
-    def begin(self, carriers: RoundContext, buckets: Sequence[int]) -> None:
+    def begin(self, context: RoundContext, buckets: Sequence[int]) -> None:
         """Start a step in which each of `buckets` will have exactly one :meth:`round`."""
         if self._island is not None and buckets:
-            self._island.begin(carriers, buckets)
+            self._island.begin(context, buckets)
 
     def round(
-        self, call: Call[Operation], carriers: RoundContext, ended: Callable[[Tensor], None]
+        self, call: Call[Operation], context: RoundContext, ended: Callable[[Tensor], None]
     ) -> Round | DeviceRound:
         """Create the round for `call`. Call from the thread that made the partial sums; the I/O thread starts the
         round.
         """
         operation = call.operation
         if self._device.type == "cpu" and self._island is None:
-            return Round(call, carriers, ended)
+            return Round(call, context, ended)
         if self.group is None:
             return Round(
-                call, carriers, ended, torch.empty(operation.size, dtype=operation.added_in, device=self._device)
+                call, context, ended, torch.empty(operation.size, dtype=operation.added_in, device=self._device)
             )
-        return DeviceRound(call, carriers, ended, self._device, self._island or self._hired(self.group))
+        return DeviceRound(call, context, ended, self._device, self._island or self._wait_thread_for(self.group))
 
-    def _hired(self, group: Group) -> WaitThread:
+    def _wait_thread_for(self, group: Group) -> WaitThread:
         if self._wait_thread is None:
             self._wait_thread = WaitThread(self._device, group.callbacks)
             self._wait_thread.start()
@@ -126,7 +126,7 @@ class Transport:
         elif self._state:
             states, news = zip(*(json.loads(text or '["a member wants none", {}]') for text in said), strict=True)
             if self._collective is not None:
-                for member in self._mates:
+                for member in self._island_members:
                     self._collective.learn(news[member])
             if why := next((state for state in states if state not in (READY, FORMING)), ""):
                 self._do_without(why)
@@ -135,18 +135,18 @@ class Transport:
 
     @property
     def _is_wanted(self) -> bool:
-        wish = self._options.transport
-        is_wished = wish == "collective" or (wish == "auto" and self._device.type != "cpu")
-        return is_wished and any(len(island) > 1 for island in self._islands)
+        option = self._options.transport
+        is_requested = option == "collective" or (option == "auto" and self._device.type != "cpu")
+        return is_requested and any(len(island) > 1 for island in self._islands)
 
     def _begin_to_form(self) -> None:
         assert self.group is not None
-        me, mates = self.group.me, self._mates
+        me, members = self.group.me, self._island_members
         why = f"it has failed {FAILURES} times" if self._failures >= FAILURES else collective.why_not(self._device)
-        self._state = why or (READY if len(mates) == 1 else FORMING)
+        self._state = why or (READY if len(members) == 1 else FORMING)
         if self._state == FORMING:
             host = self._names[me] if self._options.insecure else ""
-            self._collective = Collective(mates.index(me), len(mates), self._device, host)
+            self._collective = Collective(members.index(me), len(members), self._device, host)
             self.group.at_abort(self.let_go)
             threading.Thread(target=self._form, args=[self._collective], name="orch-forms", daemon=True).start()
 
@@ -164,8 +164,11 @@ class Transport:
 
     def _switch(self) -> None:
         assert self.group is not None
-        self._state, self._island = "", Island(self._islands, self._mates, self._collective, self._hired(self.group))
-        logger.info("event=collective-in-use members=%d barriers=%d", len(self._mates), self.barriers)
+        self._state, self._island = (
+            "",
+            Island(self._islands, self._island_members, self._collective, self._wait_thread_for(self.group)),
+        )
+        logger.info("event=collective-in-use members=%d barriers=%d", len(self._island_members), self.barriers)
 
     def _do_without(self, why: str) -> None:
         assert self.group is not None

@@ -64,9 +64,9 @@ class Pieces(Partials):
 class GatherRound:
     """One gather in progress over the links: the counterpart of :class:`~orch_core.dataplane.reduce.rounds.Round`."""
 
-    def __init__(self, call: Call[Gather], carriers: RoundContext, ended: Callable[[tuple[Tensor, ...]], None]) -> None:
+    def __init__(self, call: Call[Gather], context: RoundContext, ended: Callable[[tuple[Tensor, ...]], None]) -> None:
         self._call = call
-        self._carriers = carriers
+        self._context = context
         self._ended = ended
         self._values: dict[Shard, Tensor] = {}
         self._waiting = 0  # members that have not sent their values yet
@@ -74,30 +74,30 @@ class GatherRound:
 
     def start(self) -> None:
         """Queue this member's frames, and register the frames that it expects."""
-        carriers = self._carriers
-        mine = carriers.deal[carriers.me]
+        context = self._context
+        mine = context.deal[context.me]
         self._values = {shard: _only(self._call.partials, shard) for shard in mine}
-        others = [member for member, carried in enumerate(carriers.deal) if carried and member != carriers.me]
+        others = [member for member, carried in enumerate(context.deal) if carried and member != context.me]
         self._waiting = len(others)
-        if carriers.group is not None and mine:
+        if context.group is not None and mine:
             self._rows = _row_counts([self._values[shard] for shard in mine])
             views = [bytes_of(self._rows), *(bytes_of(self._values[shard]) for shard in mine)]
             length = sum(len(view) for view in views)
             call = self._call
             signature = call.operation.signature
-            where = (carriers.step, call.bucket, call.round, 0, signature, length)
-            for member in carriers.peers:
-                carriers.group.send(member, Header(Kind.PARTIALS, *where, mark=carriers.mark), views)
+            where = (context.step, call.bucket, call.round, 0, signature, length)
+            for member in context.peers:
+                context.group.send(member, Header(Kind.PARTIALS, *where, mark=context.mark), views)
         for member in others:
-            assert carriers.group is not None
-            key = Key(Kind.PARTIALS, carriers.step, self._call.bucket, self._call.round)
-            carriers.group.expect(member, key, functools.partial(self._fill, member=member))
+            assert context.group is not None
+            key = Key(Kind.PARTIALS, context.step, self._call.bucket, self._call.round)
+            context.group.expect(member, key, functools.partial(self._fill, member=member))
         if not others:
             self._end()
 
     def _fill(self, header: Header, *, member: int) -> Fill:
-        operation, shards = self._call.operation, self._carriers.deal[member]
-        if header.mark != self._carriers.mark:
+        operation, shards = self._call.operation, self._context.deal[member]
+        if header.mark != self._context.mark:
             raise CursorMismatch(member)
         if header.signature != operation.signature:
             raise self._disagreement(member)
@@ -120,10 +120,10 @@ class GatherRound:
         self._ended(tuple(self._values[shard] for shard in sorted(self._values)))
 
     def _disagreement(self, member: int) -> StrategyError:
-        call, carriers = self._call, self._carriers
+        call, context = self._call, self._context
         return StrategyError(
-            f"strategy {call.strategy}: members {carriers.me} and {member} disagree in bucket {call.bucket}, round "
-            f"{call.round} of step {carriers.made}: here it is a {call.operation}, there something else; every shard "
+            f"strategy {call.strategy}: members {context.me} and {member} disagree in bucket {call.bucket}, round "
+            f"{call.round} of step {context.made}: here it is a {call.operation}, there something else; every shard "
             f"must issue the same rounds"
         )
 

@@ -143,14 +143,14 @@ class Round:
     def __init__(
         self,
         call: Call[Operation],
-        carriers: RoundContext,
+        context: RoundContext,
         ended: Callable[[Tensor], None],
         out: Tensor | None = None,
         chunks: Sequence[Chunk] | None = None,
     ) -> None:
         operation = call.operation
         self._call = call
-        self._carriers = carriers
+        self._context = context
         self._ended = ended
         self._dtype = operation.added_in
         self._signature = operation.signature
@@ -161,7 +161,7 @@ class Round:
         self._arrived: dict[int, dict[Subtree, Tensor]] = {}
 
     def _all_chunks(self) -> Sequence[Chunk]:
-        size, width, where = self._sum.numel(), self._dtype.itemsize, self._carriers
+        size, width, where = self._sum.numel(), self._dtype.itemsize, self._context
         if size * width * (len(where.subtrees) - 1) <= SMALL_BYTES:
             return routes.at_once(size, where.subtrees, where.me, where.shards)
         return routes.by_hosts(size, CHUNK_BYTES // width, where.subtrees, where.hosts, where.me, where.shards)
@@ -222,7 +222,7 @@ class Round:
         [[total, *rest]] = values.values()
         if rest:  # only this member has contributed
             total = torch.cat([total, *rest], out=out)
-        conclude(total, self._call.operation, self._carriers.shards, out)
+        conclude(total, self._call.operation, self._context.shards, out)
         self._end_chunk(chunk, out)
 
     def _fill_sum(self, member: int, chunk: Chunk, header: Header) -> Fill:
@@ -239,7 +239,7 @@ class Round:
             self._ended(self._sum)
 
     def _send(self, kind: Kind, chunk: Chunk, pieces: Sequence[Tensor], to: Sequence[int]) -> None:
-        call, where, views = self._call, self._carriers, [bytes_of(piece) for piece in pieces]
+        call, where, views = self._call, self._context, [bytes_of(piece) for piece in pieces]
         assert where.group is not None
         key = kind, where.step, call.bucket, call.round, chunk.number
         header = Header(*key, self._signature, sum(map(len, views)), mark=where.mark)
@@ -247,19 +247,19 @@ class Round:
             where.group.send(member, header, views)
 
     def _expect(self, member: int, kind: Kind, chunk: Chunk, fill: Callable[[Header], Fill]) -> None:
-        assert self._carriers.group is not None
-        key = Key(kind, self._carriers.step, self._call.bucket, self._call.round, chunk.number)
-        self._carriers.group.expect(member, key, fill)
+        assert self._context.group is not None
+        key = Key(kind, self._context.step, self._call.bucket, self._call.round, chunk.number)
+        self._context.group.expect(member, key, fill)
 
     def _check(self, member: int, header: Header, count: int) -> None:
         """Verify a frame's script position, operation and length before its payload is added."""
-        if header.mark != self._carriers.mark:
+        if header.mark != self._context.mark:
             raise CursorMismatch(member)
         if header.signature != self._signature or header.length != count * self._dtype.itemsize:
-            call, carriers = self._call, self._carriers
+            call, context = self._call, self._context
             raise StrategyError(
-                f"strategy {call.strategy}: members {carriers.me} and {member} disagree in bucket {call.bucket}, round "
-                f"{call.round} of step {carriers.made}: here it is a {call.operation}, there something else; every "
+                f"strategy {call.strategy}: members {context.me} and {member} disagree in bucket {call.bucket}, round "
+                f"{call.round} of step {context.made}: here it is a {call.operation}, there something else; every "
                 f"shard must issue the same rounds with the same shapes"
             )
 

@@ -105,13 +105,13 @@ class BucketRounds:
 
     # Rounds
 
-    def begin(self, carriers: RoundContext, ended: Callable[["BucketRounds"], object]) -> None:
+    def begin(self, context: RoundContext, ended: Callable[["BucketRounds"], object]) -> None:
         """Start the first round in a new view. Raises StrategyError.
 
         `ended(self)` is called whenever a round has a result, either immediately or from the group's run. The caller
         must then call `take_result` and `start_round`.
         """
-        self._carriers, self._ended, self._at, self._through = carriers, ended, 0, False
+        self._context, self._ended, self._at, self._through = context, ended, 0, False
         self._rounds.clear()
         self.start_round()
 
@@ -123,11 +123,11 @@ class BucketRounds:
         asked, where = self._asked[self._at], (self._strategy, self.index, self._at)
         if isinstance(asked.operation, Gather):
             gather = Call(*where, asked.operation, asked.partials.sums)
-            self._rounds.append(GatherRound(gather, self._carriers, self._end_round))
+            self._rounds.append(GatherRound(gather, self._context, self._end_round))
         else:
             call = Call(*where, asked.operation, asked.partials.sums)
             self._rounds.append(
-                Round(call, self._carriers, lambda flat: self._end_round(call.operation.shape_result(flat)))
+                Round(call, self._context, lambda flat: self._end_round(call.operation.shape_result(flat)))
             )
         self._rounds[-1].start()
 

@@ -133,7 +133,7 @@ class Run:
         for value in () if result is None else (result,) if isinstance(result, Tensor) else result:
             self.protect(value)
         alive = [(tensor, version) for ref, version in self._untouchable if (tensor := ref()) is not None]
-        request = self._go_on(result)
+        request = self._resume(result)
         if any(tensor._version != version for tensor, version in alive):
             raise StrategyError(
                 f"{self.where}: it changed its contribution or a round's result in place; both are needed again if a "
@@ -151,7 +151,7 @@ class Run:
         """Make :meth:`advance` raise StrategyError if the coroutine modifies `tensor` from now on."""
         self._untouchable.append((weakref.ref(tensor), tensor._version))
 
-    def _go_on(self, result: Result | None) -> Request | None:
+    def _resume(self, result: Result | None) -> Request | None:
         try:
             request = self._coroutine.send(result)
         except StopIteration as end:

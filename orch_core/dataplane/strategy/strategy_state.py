@@ -53,7 +53,7 @@ class StrategyState:
         raise StrategyError(f"there is no state {name!r} yet: pass like= to start from zeros")
 
     def apply(self, staged: Iterable[tuple[StateKey, Tensor]], carried: Collection[Shard]) -> None:
-        """Store the `staged` values, and drop the state of shards that are not in `carried`, keeping only its shapes."""
+        """Store `staged` values, and drop the state of shards that are not in `carried`, except for its shapes."""
         for key, value in staged:
             if key.shard is not None:
                 self._kinds[key.name, key.bucket] = (tuple(value.shape), value.dtype)

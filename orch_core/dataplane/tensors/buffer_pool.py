@@ -25,7 +25,7 @@ _ALIGNED = 64
 _HUGE = getattr(mmap, "MADV_HUGEPAGE", None)
 
 
-class Shelf:
+class BufferPool:
     """A pool of free memory blocks, grouped by size."""
 
     def __init__(self, kept_per_size: int = KEPT_PER_SIZE) -> None:
@@ -82,8 +82,8 @@ def _aligned(tensor: Tensor) -> int:
 
 
 @functools.cache
-def shelf() -> Shelf:
-    return Shelf()
+def shelf() -> BufferPool:
+    return BufferPool()
 
 
 def _bytes(shape: int | Sequence[int], dtype: torch.dtype) -> int:

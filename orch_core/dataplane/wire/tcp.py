@@ -292,7 +292,7 @@ class Receiver:
         elif self._offer is not None:
             return self._fetch(self._fill, self._offer)
         else:
-            self._go_on()
+            self._queue_next_buffers()
         return 0
 
     def _fetch(self, fill: Fill, offer: bytearray) -> int:
@@ -300,7 +300,7 @@ class Receiver:
             raise MalformedMessage("it offers memory that cannot be read from here")
         size = self.neighbour.take(offer, next(fill))
         self._offer = None
-        self._go_on()
+        self._queue_next_buffers()
         return size
 
     def _begin(self) -> None:
@@ -315,9 +315,9 @@ class Receiver:
                 self._offer = bytearray(size_of_offer(header.behind))
                 self._queue.append(memoryview(self._offer))
             else:
-                self._go_on()
+                self._queue_next_buffers()
 
-    def _go_on(self) -> None:
+    def _queue_next_buffers(self) -> None:
         assert self._fill is not None
         while not self._queue:
             wanted = next(self._fill, None)

@@ -28,7 +28,7 @@ from orch_core.worker.seeds import Generators, seed_of
 if TYPE_CHECKING:
     from orch_core.worker.streams.loader import StreamLoader
 
-TASTED = 256  # the most elements of each tensor that the data checksum covers
+CHECKSUM_ELEMENTS = 256  # the most elements of each tensor that the data checksum covers
 AHEAD = 2  # tasks per loader process that are in progress, or done and not yet used
 
 
@@ -229,7 +229,7 @@ def taste(loaded: Any) -> int:
     def add(tensor: torch.Tensor) -> torch.Tensor:
         nonlocal found
         if tensor.device.type == "cpu" and tensor.layout == torch.strided and tensor.numel():
-            few = tensor.detach().flatten()[:: -(-tensor.numel() // TASTED)].contiguous()
+            few = tensor.detach().flatten()[:: -(-tensor.numel() // CHECKSUM_ELEMENTS)].contiguous()
             found = zlib.crc32(bytes_of(few), found)
         return tensor
 

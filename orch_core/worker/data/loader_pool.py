@@ -13,11 +13,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from torch.utils.data import _utils as torch_data
-
 from orch_core.worker.data import loader_process
 from orch_core.worker.data.loader_process import ENDS_WITHIN_S, Failed, Process
 from orch_core.worker.data.samples import Key, Samples, ShardSamples
+from orch_core.worker.internals.worker_info import WorkerInfo, swap_worker_info
 
 
 class Pool:
@@ -110,10 +109,8 @@ class _Child:
 
 
 def _serve(samples: Samples, number: int, sock: socket.socket) -> None:
-    info = torch_data.worker.WorkerInfo(
-        id=number, num_workers=samples.num_workers, seed=samples.seed + number, dataset=samples.dataset
-    )
-    torch_data.worker._worker_info = info  # what torch.utils.data.get_worker_info() returns
+    info = WorkerInfo(id=number, num_workers=samples.num_workers, seed=samples.seed + number, dataset=samples.dataset)
+    swap_worker_info(info)
     if samples.begin_process is not None:
         samples.begin_process(number)
     for task in loader_process.requests(sock):

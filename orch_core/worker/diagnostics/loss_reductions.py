@@ -10,7 +10,6 @@ to storages, so views need no rules. The operations themselves run unchanged.
 
 import logging
 import math
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
@@ -21,7 +20,7 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from orch_core.worker.diagnostics.provenance import script_line
-from orch_core.worker.internals.frames import callers
+from orch_core.worker.internals import torch_private
 from orch_core.worker.state.packing import tensors_in
 
 _MEAN, _SUM = 1, 2  # values of the `reduction` argument of torch's losses
@@ -80,7 +79,7 @@ class Reductions:
 
     def observe(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> None:
         """Update the analysis with one tensor operation that has just run."""
-        if self._is_lost or not hasattr(func, "_schema") or torch._C._current_graph_task_id() != -1:
+        if self._is_lost or not hasattr(func, "_schema") or torch_private.is_in_backward():
             return
         try:
             while self._data:
@@ -100,7 +99,7 @@ class Reductions:
         if not inputs or not outputs or name == "_unsafe_view":
             return
         if name.endswith("_like") or name.startswith("new_"):
-            if name == "ones_like" and _begins_backward():
+            if name == "ones_like" and torch_private.is_starting_backward():
                 flaws = inputs[0][1].flaws
                 self.found |= {Flaw.COUPLED: flaws[Flaw.COUPLED]} if Flaw.COUPLED in flaws else flaws
             return
@@ -224,7 +223,7 @@ class Reductions:
         return _aggregate(note, is_sum=not is_mean, is_uneven=is_mean and is_uneven)
 
     def _picks(self, named: Mapping[str, Any], inputs: Sequence[_Input], output: Tensor) -> bool:
-        """Return whether a mask over the samples selects a number of elements that is no multiple of the sample count."""
+        """Return whether a mask over the samples selects a count of elements that is no multiple of their number."""
         masks = [one for tensor, one in inputs if tensor.dtype == torch.bool and tensor is not named["self"]]
         return any(one.axis == 0 for one in masks) and len(output) % self._samples != 0
 
@@ -263,9 +262,3 @@ def _placed(
     if is_extended or output.shape[: axis + 1] == tensor.shape[: axis + 1]:
         return replace(note, axis=axis, run=first.run)
     return note
-
-
-def _begins_backward() -> bool:
-    """Return whether the caller is ``backward()`` creating its initial gradient, not the script or ``autograd.grad``."""
-    autograd = [frame.f_code.co_name for frame in callers(sys._getframe()) if frame.f_globals is vars(torch.autograd)]
-    return autograd[:2] == ["_make_grads", "backward"]

@@ -204,8 +204,8 @@ class _Merging:
             if ".sum(" in text or ".gather(" in text:
                 with suppress(SyntaxError, ValueError), _PARSING:
                     calls = [node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Call) and _merges(node)]
-                    places = {(node.lineno, node.col_offset) for node in calls}
-                    if places - here if file == self._frame.f_code.co_filename else places:
+                    positions = {(node.lineno, node.col_offset) for node in calls}
+                    if positions - here if file == self._frame.f_code.co_filename else positions:
                         return True
         return False
 

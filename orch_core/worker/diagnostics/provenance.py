@@ -61,7 +61,7 @@ class Note(NamedTuple):
 
 
 @dataclass(slots=True)
-class Left:
+class LeftoverStorage:
     """A storage that an earlier pass wrote and left behind."""
 
     note: Note
@@ -83,7 +83,11 @@ class Provenance(TorchDispatchMode):
     supports_higher_order_operators = True
 
     def __init__(
-        self, left: Mapping[int, Left], own: Iterable[Tensor], restored: Iterable[Tensor], observe: Observer | None
+        self,
+        left: Mapping[int, LeftoverStorage],
+        own: Iterable[Tensor],
+        restored: Iterable[Tensor],
+        observe: Observer | None,
     ) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._observe = observe
@@ -107,7 +111,7 @@ class Provenance(TorchDispatchMode):
 
     def end(
         self, gradients: Iterable[Tensor | None], restored: Iterable[Tensor]
-    ) -> tuple[dict[int, Left], list[Leftover]]:
+    ) -> tuple[dict[int, LeftoverStorage], list[Leftover]]:
         """Return the storages that this pass leaves behind, and the earlier leftovers that `gradients` depend on."""
         if self._lost:
             return {}, []
@@ -118,7 +122,9 @@ class Provenance(TorchDispatchMode):
                 self._notes.pop(_address(gradient), None)
         for at in (*map(_address, restored), *self._borrowed):
             self._notes.pop(at, None)
-        left = {at: Left(note, _version(note)) for at, note in self._notes.items() if not note.storage.expired()}
+        left = {
+            at: LeftoverStorage(note, _version(note)) for at, note in self._notes.items() if not note.storage.expired()
+        }
         return left, [used for index, used in enumerate(self._used, 1) if bits >> index & 1]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -251,7 +257,7 @@ def _part(flags: Tensor, tensor: Tensor) -> Tensor:
     return flags.as_strided((*tensor.shape, width), strides, tensor.storage_offset() * width)
 
 
-def _replace(left: Left, tensor: Tensor) -> None:
+def _replace(left: LeftoverStorage, tensor: Tensor) -> None:
     size = tensor.untyped_storage().nbytes()
     if left.replaced is None:
         left.replaced = torch.zeros(size if size <= LARGE_BYTES else 0, dtype=torch.bool, device="cpu")
@@ -259,7 +265,7 @@ def _replace(left: Left, tensor: Tensor) -> None:
         _part(left.replaced, tensor).fill_(True)
 
 
-def _is_replaced(left: Left, tensor: Tensor) -> bool:
+def _is_replaced(left: LeftoverStorage, tensor: Tensor) -> bool:
     return left.replaced is not None and (not len(left.replaced) or bool(_part(left.replaced, tensor).all()))
 
 

@@ -27,13 +27,14 @@ from orch_core.dataplane.wire.tcp import bytes_of
 from orch_core.protocol.checkpoint.parts import News
 from orch_core.protocol.worker.stepper import REHEARSED
 from orch_core.worker import accelerator
-from orch_core.worker.diagnostics.provenance import Left, Observer, Provenance
+from orch_core.worker.diagnostics.provenance import LeftoverStorage, Observer, Provenance
+from orch_core.worker.internals import torch_private
 from orch_core.worker.state.packing import tensors_in
 from orch_core.worker.state.prepared import Prepared
 
 LEFT_BEHIND = "gradients were computed from {}, which an earlier pass had left behind"
 DIFFERENT = "a new worker got another gradient than the others from the same data"
-OTHER_DATA = "the job has gone on within an epoch, and reads other data there than before"
+OTHER_DATA = "the job has resumed within an epoch, and reads other data there than before"
 OTHER_SAMPLES = "a stream gave other samples when it was read again, so some may be left out or come twice"
 CARRY = (
     "Another worker does not have it, so the weights depend on which worker computes what. Let run.carry() hold it: "
@@ -49,11 +50,11 @@ ADVICE = {
         "run.keep() hold what the outer body changes, and run.carry() what a pass changes: see docs/training-api.md"
     ),
     OTHER_DATA: (
-        "So your script makes them anew in each epoch, from the model or from random numbers that orch does not seed. "
-        "--resume-from goes on from another checkpoint, such as one from between two epochs"
+        "So your script regenerates them in each epoch, from the model or from random numbers that orch does not seed. "
+        "--resume-from resumes from another checkpoint, such as one from between two epochs"
     ),
 }
-TASTED = 256  # elements of a gradient that its checksum covers
+CHECKSUM_ELEMENTS = 256  # elements of a gradient that its checksum covers
 _WATCHED = frozenset(10**power + later for power in range(19) for later in (0, 1))
 
 
@@ -67,7 +68,7 @@ class Reproducibility:
         self._prepared, self._news = prepared, news
         self._passes = 0
         self._watch: Provenance | None = None
-        self._left: dict[int, Left] = {}  # left by the previous pass, if it was watched
+        self._left: dict[int, LeftoverStorage] = {}  # left by the previous pass, if it was watched
 
     def begin_step(self) -> None:
         self.learnt = 0
@@ -75,7 +76,9 @@ class Reproducibility:
     def watch(self, step: int, data: Any, observe: Observer | None = None) -> AbstractContextManager[object]:
         """Return the context in which to run a pass over `data`. In a watched step, `observe` sees its operations."""
         self._passes += 1
-        if not is_watched(step) or self._knows_of_leftovers or self._passes == 1 or _compiles():
+        # Compiled kernels are invisible to a dispatch mode. And some PyTorch releases never compile a function that is
+        # first called under one, so a process's first pass is never watched.
+        if not is_watched(step) or self._knows_of_leftovers or self._passes == 1 or torch_private.has_used_compile():
             self._left = {}
             return nullcontext()
         trained = [parameter for parameter in self._prepared.parameters if parameter.requires_grad]
@@ -89,7 +92,7 @@ class Reproducibility:
             if used:
                 self.found = LEFT_BEHIND.format(" and ".join(dict.fromkeys(map(str, used))))
         if shard == REHEARSED and self._news().awaits and accelerator.is_exact(self._prepared.parameters):
-            self.learnt = taste(gradients)
+            self.learnt = gradient_checksum(gradients)
 
     def compare(self, results: Decision) -> None:
         """Compare this joiner's gradient checksum with the one in the members' `results`, and record a mismatch."""
@@ -117,20 +120,10 @@ def is_watched(step: int) -> bool:
     return step in _WATCHED
 
 
-def taste(gradients: Sequence[Tensor | None]) -> int:
+def gradient_checksum(gradients: Sequence[Tensor | None]) -> int:
     """Return a checksum of the first elements of the last dense gradient, or 0 only if there is none.
 
     The last parameter's gradient is used because all earlier layers affect it.
     """
     last = next((g for g in reversed(gradients) if g is not None and g.layout == torch.strided and g.numel()), None)
-    return 0 if last is None else zlib.crc32(bytes_of(last.detach().reshape(-1)[:TASTED].cpu())) or 1
-
-
-def _compiles() -> bool:
-    """Return whether `torch.compile` has been used in this process, in which case no pass is watched.
-
-    Compiled kernels are invisible to a dispatch mode. Also, some PyTorch releases never compile a function that is
-    first called under one, which is why a process's first pass is never watched.
-    """
-    dynamo = sys.modules.get("torch._dynamo.convert_frame")
-    return dynamo is not None and bool(dynamo.input_codes.seen)
+    return 0 if last is None else zlib.crc32(bytes_of(last.detach().reshape(-1)[:CHECKSUM_ELEMENTS].cpu())) or 1

@@ -61,13 +61,13 @@ class Imports:
         execute = spec.loader.exec_module
 
         @functools.wraps(execute)
-        def tell(module: ModuleType) -> None:
+        def execute_and_notify(module: ModuleType) -> None:
             execute(module)
             self._executed.add(name)
             for act in self._waiting.pop(name, ()):
                 act()
 
-        spec.loader.exec_module = tell  # type: ignore[method-assign]  # each module has a loader of its own
+        spec.loader.exec_module = execute_and_notify  # type: ignore[method-assign]  # each module has a loader of its own
         return spec
 
 

@@ -25,7 +25,7 @@ from typing import Any, TypeAlias
 
 from orch_core.contracts.errors import LoopError
 from orch_core.worker.internals import frames
-from orch_core.worker.internals.object_snapshots import Attributes, Reached
+from orch_core.worker.internals.object_snapshots import ObjectSnapshot, ReachableObjects
 
 _PARSING = threading.Lock()  # in Python 3.11, parsing in two threads at once can fail
 
@@ -51,7 +51,7 @@ class Body:
     within: str  # the name of the class that defines the function, or empty
     counted: bool  # there is an enumerate() around the samples
     _before: Mapping[str, Any] = field(default_factory=dict)  # variables at the start of the current iteration
-    _attributes: Attributes = field(default_factory=Attributes)  # the contents of objects at that time
+    _attributes: ObjectSnapshot = field(default_factory=ObjectSnapshot)  # the contents of objects at that time
     _compiled: dict[tuple[str, ...], Any] = field(default_factory=dict)
 
     @classmethod
@@ -110,9 +110,9 @@ class Body:
         return {path for path in paths if path[0] not in _stored([self.loop.target])}
 
     @cached_property
-    def _reached(self) -> Reached:
+    def _reached(self) -> ReachableObjects:
         temporary = _stored(self.loop.body) - _handed_on(self.loop)
-        return Reached(self._named, changed=self._changed_inside, temporary=temporary)
+        return ReachableObjects(self._named, changed=self._changed_inside, temporary=temporary)
 
     @property
     def is_under_way(self) -> bool:
@@ -382,14 +382,14 @@ def _why_not(reading: _Reading, item: ast.expr, code: CodeType) -> str:
     for node in first_part:
         match node:
             case ast.Call(ast.Name("next"), [ast.Name() | ast.Attribute() as other, *_]):
-                return f"calls next({ast.unparse(other)}) before loss.backward(), for each part of a batch anew"
+                return f"calls next({ast.unparse(other)}) before loss.backward(), again for each part of a batch"
     if changed := _changed_data(first_part):
-        return f"changes {changed} before loss.backward(), for each part of a batch anew"
+        return f"changes {changed} before loss.backward(), again for each part of a batch"
     if isinstance(reading.scope, ast.Module):
         return ""
     for inner in code.co_consts:
         if isinstance(inner, CodeType) and inner.co_firstlineno < loop.lineno and inner.co_name not in _COMPREHENSIONS:
-            for name in sorted(_set_anew(item, loop.body) & {*inner.co_freevars}):
+            for name in sorted(_reassigned(item, loop.body) & {*inner.co_freevars}):
                 return f"sets {name}, which {inner.co_name}() reads from outside of it"
     return ""
 
@@ -423,7 +423,7 @@ def _catches_all(handler: ast.ExceptHandler) -> bool:
     )
 
 
-def _set_anew(item: ast.expr, body: Sequence[ast.stmt]) -> set[str]:
+def _reassigned(item: ast.expr, body: Sequence[ast.stmt]) -> set[str]:
     """Return the variables that the loop assigns and that may depend on the samples, excluding counters (`n += 1`)."""
     return _stored([item, *body]) - {
         name for node in _own(body) if isinstance(node, ast.AugAssign) for name in _path(node.target)

@@ -59,7 +59,7 @@ _REPLAY = _Limits(copied=100_000, followed=1000, total_bytes=16 << 20)
 _Part: TypeAlias = "_Object | _Container | _Tensor | _Array"
 
 
-class Attributes:
+class ObjectSnapshot:
     """A snapshot of the contents of some objects."""
 
     def __init__(self) -> None:
@@ -71,7 +71,7 @@ class Attributes:
             part.put()
 
 
-class Reached:
+class ReachableObjects:
     """The objects that a loop's body names, and everything in them. The path `a.b.c` names a, b and c.
 
     `changed`: variables that the body visibly changes in place, which are saved whatever their size. `temporary`:
@@ -85,19 +85,19 @@ class Reached:
         self._paths = sorted(path for path in paths if len(path) > 1)
         self._changed = [name for name in changed if name not in temporary]
         self._temporary = temporary
-        self._latest = Attributes()
+        self._latest = ObjectSnapshot()
 
-    def now(self, known: Mapping[str, Any]) -> Attributes:
+    def now(self, known: Mapping[str, Any]) -> ObjectSnapshot:
         """Take the snapshot for the start of an iteration. `known` has the variables at which the paths start."""
         self._latest = self._take(known, _EACH_ITERATION)
         return self._latest
 
-    def before_replay(self, known: Mapping[str, Any]) -> Attributes:
+    def before_replay(self, known: Mapping[str, Any]) -> ObjectSnapshot:
         """Take the snapshot that is restored after a replay."""
         return self._take(known, _REPLAY)
 
-    def _take(self, known: Mapping[str, Any], limits: _Limits) -> Attributes:
-        snapshot, earlier = Attributes(), self._latest.parts
+    def _take(self, known: Mapping[str, Any], limits: _Limits) -> ObjectSnapshot:
+        snapshot, earlier = ObjectSnapshot(), self._latest.parts
         parts, room, is_thorough = snapshot.parts, limits.total_bytes, limits is _REPLAY
         waiting = self._named(known)
         if is_thorough:  # everything that restoring the first snapshot overwrites, even if no longer reachable
@@ -221,7 +221,7 @@ def _put_items(home: dict[Any, Any], saved: Mapping[Any, Any]) -> None:
 # ---------------------------------------------------------------- the parts of a snapshot
 #
 # In each part, `inner` has the nested values that need parts of their own. `is_current` returns whether the next
-# iteration can reuse the part. `has_changed` returns whether the value has certainly changed, even if it was not copied.
+# iteration can reuse the part. `has_changed` returns whether the value has certainly changed, copied or not.
 
 
 class _Object:

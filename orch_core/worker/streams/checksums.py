@@ -9,7 +9,7 @@ import torch
 
 from orch_core.dataplane.wire.tcp import bytes_of
 
-TASTED = 256  # about this many evenly spaced elements of each value are checksummed
+CHECKSUM_ELEMENTS = 256  # about this many evenly spaced elements of each value are checksummed
 DEEPEST = 6
 OF_THE_HOST = ("__url__", "__local_path__")  # WebDataset's keys for a sample's file, which vary by host
 
@@ -54,4 +54,4 @@ def _of_tensor(tensor: torch.Tensor) -> bytes:
 
 
 def _few(values: Any) -> Any:
-    return values if len(values) <= TASTED else values[:: len(values) // TASTED | 1]
+    return values if len(values) <= CHECKSUM_ELEMENTS else values[:: len(values) // CHECKSUM_ELEMENTS | 1]

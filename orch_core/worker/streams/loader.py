@@ -103,7 +103,7 @@ class StreamLoader:
         self._moved = partial(moved, device=device, pin=pin_memory and torch.cuda.is_available())
         self._readers = Readers(self._stream)
         self._spare: list[Any] = []  # samples for iterations whose gradient does not count
-        self._said: set[str] = set()
+        self._warned: set[str] = set()
         self._counted: set[str] = set()  # the names of streams whose number of samples has been checked
         self._is_compared = False  # this worker has sent the checksum of the stream's first samples
 
@@ -126,7 +126,7 @@ class StreamLoader:
         if before is not None:
             before.close()
         if isinstance(before, StreamLoader):
-            self._said, self._counted = before._said, before._counted
+            self._warned, self._counted = before._warned, before._counted
             self._is_compared |= before._is_compared and before.dataset is self.dataset
         self._stream = replace(self._stream, seed=seed_of("stream", self._seed, epoch, turn), epoch=epoch)
         self._readers, self._spare = Readers(self._stream), []
@@ -180,7 +180,7 @@ class StreamLoader:
             return batch.start
         self._explain_lanes(len(batch.before.lanes))
         if self._steps.history.irregular and not self.length:
-            self._say(IRREGULAR)
+            self._warn_once(IRREGULAR)
         order.open()
         return None
 
@@ -188,9 +188,9 @@ class StreamLoader:
         """Print why the loop has only `count` lanes, if the kind of stream forces shards to share lanes."""
         stream, batching = self._stream, self.order.batching
         if self._why_one_lane and batching.shards > 1:
-            self._say(f"every worker reads all of {stream.name} as one lane, because {self._why_one_lane}")
+            self._warn_once(f"every worker reads all of {stream.name} as one lane, because {self._why_one_lane}")
         elif self._why_plain_lanes and count == stream.plain_lanes < batching.filled:
-            self._say(
+            self._warn_once(
                 f"{stream.name} is split only as by a DataLoader with num_workers={stream.processes}, because "
                 f"{self._why_plain_lanes}. So several workers read the same files: if steps wait for data, set "
                 f"num_workers={batching.filled}"
@@ -209,7 +209,7 @@ class StreamLoader:
         if not progress.batches and not self.order.next.size:
             raise ConfigurationError(
                 f"{self._stream.name} gives {sum(lane.seen for lane in progress.lanes)} samples in epoch "
-                f"{progress.epoch}, which make no batch: its __iter__ has to begin anew each time that it is called"
+                f"{progress.epoch}, which make no batch: its __iter__ has to start over each time that it is called"
             )
 
     def _compare_openings(self, count: int, findings: Sequence[Finding]) -> None:
@@ -232,7 +232,7 @@ class StreamLoader:
             self._why_plain_lanes = why
             return self._stream.plain_lanes
         if count > 1 and not stream_lanes.is_split(reports):
-            self._say(NOT_SPLIT.format(name=self._stream.name))
+            self._warn_once(NOT_SPLIT.format(name=self._stream.name))
             return 1
         return count
 
@@ -262,22 +262,22 @@ class StreamLoader:
             self._steps.exactness.found = OTHER_SAMPLES
         self.order.go_past(reports)
         if not self.order.next.size:
-            self._judge(self.order.progress)
+            self._check_ended_lanes(self.order.progress)
 
-    def _judge(self, progress: Progress) -> None:
+    def _check_ended_lanes(self, progress: Progress) -> None:
         """Warn about lost or repeated samples and uneven lanes, once all lanes have ended."""
         name, size, count = self._stream.name, self._batching.size, len(progress.lanes)
         if (seen := sum(lane.seen for lane in progress.lanes)) != self.length and self.length:
-            self._say(
+            self._warn_once(
                 f"the {count} lanes of {name} had {seen:,} samples together, but its len() is {self.length:,}: see "
                 f"that each sample is in one lane, in docs/streams.md"
             )
         if not self.length and count > self._stream.plain_lanes and name not in self._counted and self._steps.is_first:
             self._counted.add(name)
             if warning := comparisons.compare_count(replace(self._stream, lanes=count), seen):
-                self._say(warning)
+                self._warn_once(warning)
         if progress.batches > UNEVEN * batches_in(progress.read, size) + self._stream.processes + 1:
-            self._say(
+            self._warn_once(
                 f"some of the {count} lanes of {name} end early, so an epoch has more batches, of which the last ones "
                 f"have fewer than {size} samples: give it files of equal size, {count} or a multiple of that"
             )
@@ -293,7 +293,7 @@ class StreamLoader:
         return batch.cuts if len(batch.takes) == shards else cut(batch.size, shards, self.order.usual)
 
     def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
-        """Return the samples of one shard of the batch at `start`, numbered in the order in which the loop reads them."""
+        """Return the samples of one shard of the batch at `start`, numbered in the loop's reading order."""
         cuts = self.cuts(start, shards)
         samples = range(start + cuts[shard], start + cuts[shard + 1])
         return ShardSamples(self._stream.epoch, self.order.number(start), shard, samples, start)
@@ -309,7 +309,7 @@ class StreamLoader:
 
     @property
     def is_far(self) -> bool:
-        """Whether seeking to the current position of some lane would take long, because the lane has no saved state."""
+        """Whether seeking to the position of some lane would take long, because the lane has no saved state."""
         return any(lane.read > stream_lanes.SOON_FOUND and not lane.mark.state for lane in self.order.progress.lanes)
 
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
@@ -355,12 +355,12 @@ class StreamLoader:
         if answer.strayed:
             self._steps.exactness.found = OTHER_SAMPLES
         for remark in answer.remarks:
-            self._say(remark)
+            self._warn_once(remark)
         return answer.data
 
-    def _say(self, text: str) -> None:
-        if text not in self._said and self._steps.is_first:
-            self._said.add(text)
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned and self._steps.is_first:
+            self._warned.add(text)
             print(f"orch: {text}", file=sys.stderr, flush=True)
 
 

@@ -1,4 +1,4 @@
-"""``orch.mixed``: a weighted mix of several streams, whose state is composed of theirs."""
+"""The implementation of ``orch.mixed``: a weighted mix of several streams, whose state is composed of theirs."""
 
 import math
 import random

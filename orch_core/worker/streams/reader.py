@@ -27,7 +27,7 @@ MARK_EVERY = 512  # minimum number of samples between marks
 MARK_BYTES = 16  # maximum bytes of state per sample: large states are saved less often
 AT_ONCE = 64  # samples read and dropped at a time while seeking
 OPENING = 4  # number of first samples whose checksum distinguishes lanes
-FIRST_WORD_S, NEXT_WORD_S = 1.0, 10.0
+FIRST_MESSAGE_S, NEXT_MESSAGE_S = 1.0, 10.0
 
 
 class Request(NamedTuple):
@@ -68,7 +68,7 @@ class Reader:
         self.move_to(lane)
 
     def move_to(self, lane: Lane) -> None:
-        """Advance to the lane's position, verifying its checksum and dropping the samples that applied steps have used."""
+        """Advance to the lane's position, verify its checksum, and drop the samples that applied steps used."""
         if lane.checked >= self._first:
             self._drop_until(lane.checked)
             self._strayed = self._strayed or self._checksums[0] != lane.checksum
@@ -113,7 +113,7 @@ class Reader:
         return self._checksums[0] == lane.checksum
 
     def _drop_until(self, position: int) -> None:
-        due = time.monotonic() + FIRST_WORD_S
+        due = time.monotonic() + FIRST_MESSAGE_S
         while self._first < position:
             until = min(position, self._end + AT_ONCE)
             self._read_until(until)
@@ -123,9 +123,9 @@ class Reader:
             while self._marks and self._marks[0].at + PROOF <= until:
                 self._marks.popleft()
             if time.monotonic() > due and until < position:
-                due = time.monotonic() + NEXT_WORD_S
+                due = time.monotonic() + NEXT_MESSAGE_S
                 where = f"lane {self._number} of {self._stream.name}: sample {until:,} of {position:,}"
-                print(f"orch: looking for the place in {where}", file=sys.stderr, flush=True)
+                print(f"orch: seeking in {where}", file=sys.stderr, flush=True)
 
     def _expect(self, count: int) -> None:
         if self._end < count:
@@ -151,8 +151,8 @@ class Reader:
         after_first = Generators.now()
         if not self._ended:
             self._read(OPENING - 1)
-        for doubt in self._source.doubts(after_first):
-            self._remark(doubt)
+        for warning in self._source.warnings(after_first):
+            self._remark(warning)
 
     def _read(self, count: int) -> None:
         samples, checksums, wanted = self._samples, self._checksums, self._end + count
@@ -171,7 +171,7 @@ class Reader:
         elif why := self._source.why_no_state:
             self._remark(
                 f"{self._stream.name}'s {why}: after a failure or a stop its lanes are read from the beginning to find "
-                f"the place; see docs/streams.md"
+                f"the position; see docs/streams.md"
             )
         self._next_mark += max(MARK_EVERY, len(state) // MARK_BYTES)
 

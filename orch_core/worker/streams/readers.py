@@ -19,7 +19,7 @@ class Readers:
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
-        self._open: dict[int, _Here | _Apart] = {}
+        self._open: dict[int, _LocalReader | _ProcessReader] = {}
         self._used: dict[int, tuple[int, int]] = {}  # batch number and lane position at the last use
 
     def open(self, progress: Progress, numbers: Iterable[int]) -> None:
@@ -32,7 +32,9 @@ class Readers:
             if number in self._open and self._used[number][1] > lane.read:
                 self._close(number)
             if number not in self._open:
-                self._open[number] = (_Apart if self.stream.processes else _Here)(self.stream, number, lane)
+                self._open[number] = (_ProcessReader if self.stream.processes else _LocalReader)(
+                    self.stream, number, lane
+                )
             self._used[number] = progress.batches, lane.read
         for number in [one for one, (batch, _) in self._used.items() if batch + KEPT_OPEN < progress.batches]:
             self._close(number)
@@ -51,11 +53,11 @@ class Readers:
 
     def _close(self, number: int) -> None:
         del self._used[number]
-        if isinstance(reader := self._open.pop(number), _Apart):
+        if isinstance(reader := self._open.pop(number), _ProcessReader):
             reader.close()
 
 
-class _Here:
+class _LocalReader:
     def __init__(self, stream: Stream, number: int, lane: Lane) -> None:
         self._reader = Reader(stream, number, lane)
 
@@ -67,7 +69,7 @@ class _Here:
         return self._reader.answer(self._request)
 
 
-class _Apart:
+class _ProcessReader:
     def __init__(self, stream: Stream, number: int, lane: Lane) -> None:
         self._process = loader_process.start(number, partial(_serve, stream, number, lane))
         self._process.doing = f"read a lane of {stream.name}"

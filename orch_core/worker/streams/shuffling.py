@@ -1,4 +1,4 @@
-"""``orch.shuffled``: a shuffle buffer whose contents need not be saved.
+"""The implementation of ``orch.shuffled``: a shuffle buffer whose contents need not be saved.
 
 Each sample is delayed by a random number of samples, less than twice the buffer size. So everything in the buffer has
 arrived recently, and can be read again from a slightly older state of the stream.

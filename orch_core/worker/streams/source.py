@@ -7,7 +7,6 @@ neither on the process that reads it nor on what else that process reads.
 import base64
 import pickle
 import random
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,10 +18,10 @@ from typing import Any
 import numpy as np
 import torch
 from torch.utils.data import ChainDataset
-from torch.utils.data._utils import worker as torch_worker
 
 from orch_core.dataplane.wire.tcp import bytes_of
 from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals.worker_info import LaneInfo, WorkerInfo, swap_worker_info
 from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.state.carried import decode, encode
 from orch_core.worker.streams import libraries, splitting
@@ -55,23 +54,6 @@ class Stream:
         return self.processes or 1
 
 
-class LaneInfo:
-    """The object that `get_worker_info()` returns in a lane. It records reads of attributes that can split a stream."""
-
-    def __init__(self, info: torch_worker.WorkerInfo) -> None:
-        self._info = info
-        self.asked = False
-        self.splitters: set[str] = set()  # the packages that have read `num_workers`
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):
-            raise AttributeError(name)
-        self.asked |= name in ("id", "num_workers", "dataset")
-        if name == "num_workers":
-            self.splitters.add(str(sys._getframe(1).f_globals.get("__name__")).partition(".")[0])
-        return getattr(self._info, name)
-
-
 class Source:
     """One lane's private copy of a stream. Call its methods only within :meth:`surroundings`."""
 
@@ -86,7 +68,7 @@ class Source:
         self._maps = splitting.BatchedMaps(parts if stream.lanes > stream.plain_lanes else ())
         self.why_no_state = libraries.why_no_state(parts)
         self._seed = (seed_of("lanes", stream.seed) >> 2) + lane  # some data sets subtract the id, for a common seed
-        info = torch_worker.WorkerInfo(id=lane, num_workers=stream.lanes, seed=self._seed, dataset=self._dataset)
+        info = WorkerInfo(id=lane, num_workers=stream.lanes, seed=self._seed, dataset=self._dataset)
         self._info = LaneInfo(info) if stream.processes or stream.lanes > 1 else None
         self._generators: Generators | None = None
 
@@ -94,8 +76,7 @@ class Source:
     def surroundings(self) -> Iterator[None]:
         """Install this lane's worker info and generator states for the duration of the context."""
         with _SURROUNDINGS, rank_patches.as_zero():
-            generators, info = Generators.now(), torch_worker._worker_info
-            torch_worker._worker_info = self._info  # type: ignore[assignment]  # it has the same attributes
+            generators, info = Generators.now(), swap_worker_info(self._info)
             if self._generators is None:
                 seed_sample(seed_of("lane", self._seed))
                 torch.default_generator.manual_seed(self._seed)
@@ -105,7 +86,8 @@ class Source:
             try:
                 yield
             finally:
-                self._generators, torch_worker._worker_info = Generators.now(), info
+                self._generators = Generators.now()
+                swap_worker_info(info)
                 generators.put_back()
 
     def open(self, state: str) -> None:
@@ -165,7 +147,7 @@ class Source:
             source.open("")
             return not list(islice(source.samples, 1)) or source.knows_its_lane
 
-    def doubts(self, after_first: Generators) -> Iterator[str]:
+    def warnings(self, after_first: Generators) -> Iterator[str]:
         """Yield warnings about ways in which the stream may behave differently than in plain PyTorch.
 
         Call this after the first few samples. `after_first` has the generators' states after the first one. Raises

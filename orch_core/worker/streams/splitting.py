@@ -37,7 +37,7 @@ def is_split_twice(packages: set[str]) -> bool:
 
 
 class BatchedMaps:
-    """A monitor that detects whether a stream's batched `map()` functions change the number of rows, as packing does."""
+    """A monitor of whether a stream's batched `map()` functions change the number of rows, as packing does."""
 
     def __init__(self, parts: Iterable[Any]) -> None:
         self.change_rows = False

@@ -7,7 +7,7 @@ from orch_core.contracts.sync import Keeper
 SLACK = 1.1  # a member keeps its parameters up to this multiple of an even share
 
 
-def place(
+def assign_owners(
     sizes: Sequence[int], members: Sequence[Keeper], held: Sequence[Collection[int]], copies: int
 ) -> list[tuple[int, ...]]:
     """Choose the owners of each parameter, on different hosts where possible.

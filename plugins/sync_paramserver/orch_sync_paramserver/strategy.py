@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 
 from orch_core.contracts.sync import Keeper
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
-from orch_sync_paramserver.placement import place
+from orch_sync_paramserver.placement import assign_owners
 
 
 class ParameterServer(GradientSync):
@@ -26,4 +26,4 @@ class ParameterServer(GradientSync):
     def owners(
         self, sizes: Sequence[int], members: Sequence[Keeper], held: Sequence[Collection[int]]
     ) -> Sequence[Collection[int]]:
-        return place(sizes, members, held, self._copies)
+        return assign_owners(sizes, members, held, self._copies)

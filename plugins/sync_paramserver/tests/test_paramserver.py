@@ -6,7 +6,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.sync import Keeper
 from orch_core.plugins import Plugins
 from orch_core.testing.sync import SyncSuite
-from orch_sync_paramserver.placement import place
+from orch_sync_paramserver.placement import assign_owners
 from orch_sync_paramserver.strategy import ParameterServer
 
 SIZES = st.lists(st.integers(1, 1000), min_size=1, max_size=40)
@@ -31,7 +31,7 @@ def loads(sizes, owners, members):
 
 @given(SIZES, st.integers(1, 6), st.integers(1, 3))
 def test_each_parameter_has_its_copies_and_each_member_its_share(sizes, members, copies):
-    owners = place(sizes, [Keeper("here")] * members, everybody(sizes, members), copies)
+    owners = assign_owners(sizes, [Keeper("here")] * members, everybody(sizes, members), copies)
     assert all(len(set(chosen)) == len(chosen) == min(copies, members) for chosen in owners)
     found = loads(sizes, owners, members)
     assert max(found) - min(found) <= max(sizes)
@@ -40,29 +40,29 @@ def test_each_parameter_has_its_copies_and_each_member_its_share(sizes, members,
 @given(SIZES, st.integers(3, 6))
 def test_a_death_moves_only_what_the_dead_member_had(sizes, members):
     keepers = [Keeper("here")] * members
-    before = place(sizes, keepers, everybody(sizes, members), 2)
+    before = assign_owners(sizes, keepers, everybody(sizes, members), 2)
     left = [[member for member in chosen if member != members - 1] for chosen in before]
-    after = place(sizes, keepers[:-1], left, 2)
+    after = assign_owners(sizes, keepers[:-1], left, 2)
     moved = sum(size * len({*new} - {*old}) for size, new, old in zip(sizes, after, left, strict=True))
     assert moved <= 2 * loads(sizes, before, members)[-1] + 2 * max(sizes)
 
 
 def test_copies_are_on_different_hosts():
     keepers = [Keeper("a"), Keeper("a"), Keeper("b")]
-    for chosen in place([5, 4, 3], keepers, everybody([1] * 3, 3), 2):
+    for chosen in assign_owners([5, 4, 3], keepers, everybody([1] * 3, 3), 2):
         assert {keepers[member].host for member in chosen} == {"a", "b"}
 
 
 def test_servers_own_everything_and_workers_the_copies_for_which_they_are_too_few():
-    one = place([5, 5, 5], [Keeper("a"), Keeper("a"), Keeper("a", serves=True)], everybody([1] * 3, 3), 2)
+    one = assign_owners([5, 5, 5], [Keeper("a"), Keeper("a"), Keeper("a", serves=True)], everybody([1] * 3, 3), 2)
     assert all(2 in chosen and len(chosen) == 2 for chosen in one)
-    two = place([5, 5, 5], [Keeper("a"), *[Keeper("a", serves=True)] * 2], everybody([1] * 3, 3), 2)
+    two = assign_owners([5, 5, 5], [Keeper("a"), *[Keeper("a", serves=True)] * 2], everybody([1] * 3, 3), 2)
     assert two == [(1, 2)] * 3
 
 
 def test_who_leaves_owns_nothing():
-    assert place([5, 5], [Keeper("a"), Keeper("a", leaves=True)], everybody([1] * 2, 2), 1) == [(0,), (0,)]
-    assert place([5], [Keeper("a", leaves=True)], [[0]], 2) == [(0,)], "unless nobody stays"
+    assert assign_owners([5, 5], [Keeper("a"), Keeper("a", leaves=True)], everybody([1] * 2, 2), 1) == [(0,), (0,)]
+    assert assign_owners([5], [Keeper("a", leaves=True)], [[0]], 2) == [(0,)], "unless nobody stays"
 
 
 def test_it_is_found_by_its_name_and_says_how_many_servers_there_are():

@@ -77,8 +77,8 @@ class PowerSGD(GradientSync):
         """
         like = [matrix.new_empty(matrix.shape[1], self.rank) for matrix in matrices]
         last = cut(comm.state("right", like=joined(like), scope="job"), like)
-        dice = comm.rng("step")
-        rights = [torch.where(right.any(0), right, torch.randn(right.shape, generator=dice)) for right in last]
+        generator = comm.rng("step")
+        rights = [torch.where(right.any(0), right, torch.randn(right.shape, generator=generator)) for right in last]
         return [right / right.abs().amax(0) for right in rights]  # or tiny gradients would vanish in the product
 
     def split(self, flat: Tensor, shapes: Sequence[torch.Size]) -> tuple[list[Tensor], list[Tensor]]:

@@ -37,7 +37,7 @@ class Quantized(GradientSync):
         return (total * (step / comm.shards)).view(-1)[:size]
 
 
-def rounded(values: Tensor, step: Tensor, dice: torch.Generator) -> Tensor:
+def rounded(values: Tensor, step: Tensor, generator: torch.Generator) -> Tensor:
     """Return `values` divided by `step` and stochastically rounded to whole numbers, without bias."""
     per_step = torch.where(step > torch.finfo(step.dtype).tiny, 1 / step, 0)  # an all-zero block stays zero
-    return torch.rand(values.shape, generator=dice, dtype=values.dtype).addcmul_(values, per_step).floor_()
+    return torch.rand(values.shape, generator=generator, dtype=values.dtype).addcmul_(values, per_step).floor_()

@@ -10,10 +10,10 @@ from torch import Tensor
 BLOCK = torch.iinfo(torch.int16).max
 
 
-def pack(places: Tensor, values: Tensor, size: int) -> Tensor:
-    """Encode the bfloat16 `values` at the ascending indices `places` of a tensor with `size` entries."""
-    counts = torch.bincount(places // BLOCK, minlength=_blocks(size))
-    return torch.cat([counts.to(torch.int16), (places % BLOCK).to(torch.int16), values.view(torch.int16)])
+def pack(indices: Tensor, values: Tensor, size: int) -> Tensor:
+    """Encode the bfloat16 `values` at the ascending indices `indices` of a tensor with `size` entries."""
+    counts = torch.bincount(indices // BLOCK, minlength=_blocks(size))
+    return torch.cat([counts.to(torch.int16), (indices % BLOCK).to(torch.int16), values.view(torch.int16)])
 
 
 def unpack(packed: Tensor, size: int) -> tuple[Tensor, Tensor]:

@@ -42,14 +42,14 @@ class TopK(GradientSync):
         if comm.step < self.warm_up or not self.pays(bucket.grad, comm.shards):
             return await comm.mean(bucket.grad)
         rest = bucket.grad + comm.state("residual", like=bucket.grad)
-        places = largest(rest, self.ratio, comm.rng("shard"))
-        values = rest[places].to(torch.bfloat16)
-        rest[places] -= values.to(rest.dtype)
-        gathered = await comm.gather(pack(places, values, rest.numel()))
+        indices = largest(rest, self.ratio, comm.rng("shard"))
+        values = rest[indices].to(torch.bfloat16)
+        rest[indices] -= values.to(rest.dtype)
+        gathered = await comm.gather(pack(indices, values, rest.numel()))
         total, finite = torch.zeros_like(rest), True
         for packed in gathered:
-            places, values = unpack(packed, rest.numel())
-            total[places] += values.to(total.dtype)
+            indices, values = unpack(packed, rest.numel())
+            total[indices] += values.to(total.dtype)
             finite = finite and bool(values.isfinite().all())
         if finite:
             comm.stage("residual", rest)
@@ -64,11 +64,11 @@ class TopK(GradientSync):
         return size > SMALL and packed_bytes(math.ceil(self.ratio * size), size) * shards < 2 * grad.nbytes
 
 
-def largest(grad: Tensor, ratio: float, dice: torch.Generator) -> Tensor:
+def largest(grad: Tensor, ratio: float, generator: torch.Generator) -> Tensor:
     """Return the ascending indices of about the largest `ratio` of the entries by magnitude, and of non-finite ones."""
     magnitudes = grad.abs()
     sample, wanted = magnitudes, math.ceil(SEEN_ABOVE / ratio)
     if wanted < len(grad):
-        sample = magnitudes[torch.randint(len(grad), (wanted,), generator=dice)]
+        sample = magnitudes[torch.randint(len(grad), (wanted,), generator=generator)]
     threshold = sample.topk(math.ceil(ratio * len(sample))).values[-1]
     return (magnitudes < threshold.clamp(min=SMALLEST)).logical_not_().nonzero().view(-1)  # NaN is not smaller

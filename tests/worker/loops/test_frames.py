@@ -1,4 +1,4 @@
-"""Variables and counts of running functions are found from within, and other threads go on undisturbed."""
+"""Tests of reading and changing the variables and counters of running functions, without disturbing other threads."""
 
 import gc
 import io

@@ -61,7 +61,7 @@ def loader():
 
 
 def task(loader, step, shard):
-    """As loops have it that began at step 0."""
+    """Return a shard's task in a step, for a loop that began at step 0."""
     epoch, batch = divmod(step, loader.sampling.count())
     if loader._order is None or loader.epoch != epoch:
         loader.begin(epoch)

@@ -13,7 +13,9 @@ from orch_core.worker.internals.loop_body import Body
 
 
 class Source:
-    """Gives 1, 2 and 3. In each trip the script calls `again`, which runs the body for ten times as much."""
+    """An iterator over 1, 2 and 3. In each iteration the script calls `again`, which replays the body with ten times
+    the item.
+    """
 
     def __init__(self):
         self.given = 0
@@ -51,7 +53,7 @@ class Said:
 
 
 def run(text, name="<script>"):
-    """A module of its own. Returns what it has said."""
+    """Run `text` as a module of its own, and return what it has recorded."""
     text = textwrap.dedent(text)
     linecache.cache[name] = len(text), None, text.splitlines(keepends=True), name
     said = Said()

@@ -1,16 +1,16 @@
-"""What a loop's body counts in objects is found in them, also when other objects have taken their place."""
+"""Tests that snapshots restore the objects that a loop's body changes, even if other objects have replaced them."""
 
 from types import SimpleNamespace
 
 import pytest
 import torch
 
-from orch_core.worker.internals.object_snapshots import Reached
+from orch_core.worker.internals.object_snapshots import ReachableObjects
 
 
 @pytest.mark.parametrize("where", ["root", "inner"])
 def test_an_object_that_has_taken_anothers_place_is_put_back_as_it_was(where):
-    reached = Reached({("meter", "inner", "count")})
+    reached = ReachableObjects({("meter", "inner", "count")})
     known = {"meter": SimpleNamespace(inner=SimpleNamespace(count=1))}
     reached.now(known)
     if where == "root":
@@ -25,7 +25,7 @@ def test_an_object_that_has_taken_anothers_place_is_put_back_as_it_was(where):
 
 def test_a_rate_that_came_with_a_state_is_put_back():
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
-    reached = Reached({("optimizer", "step")})
+    reached = ReachableObjects({("optimizer", "step")})
     reached.now({"optimizer": optimizer})
     state = optimizer.state_dict()
     state["param_groups"][0]["lr"] = 0.5
@@ -48,14 +48,14 @@ def test_a_rate_is_put_back_in_an_optimizer_that_is_in_another_one():
             return self.optimizer.param_groups
 
     optimizer = Wrapping(torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0))
-    before = Reached({("optimizer", "step")}).now({"optimizer": optimizer})
+    before = ReachableObjects({("optimizer", "step")}).now({"optimizer": optimizer})
     optimizer.param_groups[0]["lr"] = 0.1
     before.put()
     assert optimizer.param_groups[0]["lr"] == 1.0
 
 
 def test_a_variable_that_has_no_value_yet_is_looked_up_when_it_has_one():
-    reached = Reached({("meter", "count")})
+    reached = ReachableObjects({("meter", "count")})
     reached.now({})
     meter = SimpleNamespace(count=1)
     before = reached.now({"meter": meter})

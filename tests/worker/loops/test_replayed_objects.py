@@ -1,4 +1,4 @@
-"""A replay leaves the script's objects as plain Python would, and sees them as the trip saw them.
+"""Tests that a replay leaves the script's objects as plain Python would, and sees them as the iteration saw them.
 
 PYTEST_DONT_REWRITE: the loops' bodies are compiled from this file again.
 """
@@ -121,7 +121,7 @@ class InTorchmetrics:
 
 
 class Large:
-    """Too large to be copied in every trip."""
+    """State that is too large to be copied in every iteration."""
 
     def __init__(self):
         self.table, self.array, self.rows = torch.zeros(5_000_000), np.zeros(100_000), [0] * 200_000

@@ -1,4 +1,4 @@
-"""What a pass uses of an earlier one is named, and what is harmless is not. Steps 1 and 2 are watched."""
+"""Tests that leftovers of an earlier pass are reported, and harmless ones are not. Steps 1 and 2 are watched."""
 
 import sys
 
@@ -98,7 +98,7 @@ class FirstNoise(Recurrent):
 def test_what_an_earlier_pass_has_left_behind_is_named_with_its_place(alone, capfd, kind, name):
     found = train(alone(shards=1), kind())
     assert found.startswith(f"gradients were computed from {name}")
-    assert "of test_exactness.py)" in found
+    assert "of test_reproducibility.py)" in found
     said = capfd.readouterr().err
     assert said.count("Let run.carry() hold it") == 1
 

@@ -1,4 +1,4 @@
-"""Golden vectors: whoever changes one of these changes every weight that anybody has trained."""
+"""Golden vectors for the seeds. Changing any of them changes the weights of every training run."""
 
 import random
 

@@ -119,11 +119,11 @@ def test_a_death_behind_a_round_that_only_one_has_ended_leaves_one_sum_of_the_st
         return carriers.step == 1 and len(carriers.subtrees) == 3
 
     def send_none_from_2_to_1(self, chunk, part, to):
-        to = [peer for peer in to if (self._carriers.me, peer) != (2, 1) or not at_stake(self._carriers)]
+        to = [peer for peer in to if (self._context.me, peer) != (2, 1) or not at_stake(self._context)]
         send(self, chunk, part, to)
 
     def kill_2_once_0_has_the_sum(self, result):
-        if at_stake(self._carriers) and self._carriers.me == 0 and not killed:
+        if at_stake(self._context) and self._context.me == 0 and not killed:
             killed.append(job.kill("w2.1"))
         end(self, result)
 

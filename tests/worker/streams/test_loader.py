@@ -1,4 +1,4 @@
-"""Loops over streams: beside a DataLoader, and in jobs whose workers come and go."""
+"""Tests of loops over streams: compared with a DataLoader, and in jobs whose workers join and die."""
 
 import random
 
@@ -17,7 +17,7 @@ __all__ = ["door", "strategy"]  # fixtures
 
 
 def batches_of(run, dataset, size, *, epochs=1, iterations=1, skips=(), **options):
-    """The samples of each step."""
+    """Return the samples of each step."""
     run.prepare(torch.nn.Linear(1, 1))
     found = []
     for _ in run.epochs(epochs) if isinstance(epochs, int) else run.epochs(**epochs):

@@ -1,4 +1,4 @@
-"""A reader that takes a lane over goes on with the next sample."""
+"""Tests that a reader which takes over a lane resumes at the next sample."""
 
 import json
 import threading

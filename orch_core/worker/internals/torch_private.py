@@ -1,0 +1,30 @@
+"""Queries and callbacks for which PyTorch has only private interfaces."""
+
+import sys
+from collections.abc import Callable
+
+import torch
+
+from orch_core.worker.internals.frames import callers
+
+
+def call_after_backward(callback: Callable[[], None]) -> None:
+    """Run `callback` when the current backward pass ends. Call this from an autograd hook."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def is_in_backward() -> bool:
+    """Return whether the autograd engine is running a backward pass in this thread."""
+    return torch._C._current_graph_task_id() != -1
+
+
+def is_starting_backward() -> bool:
+    """Return whether the caller is ``backward()`` creating its first gradient, not the script or ``autograd.grad``."""
+    autograd = [frame.f_code.co_name for frame in callers(sys._getframe()) if frame.f_globals is vars(torch.autograd)]
+    return autograd[:2] == ["_make_grads", "backward"]
+
+
+def has_used_compile() -> bool:
+    """Return whether `torch.compile` has traced any function in this process."""
+    dynamo = sys.modules.get("torch._dynamo.convert_frame")
+    return dynamo is not None and bool(dynamo.input_codes.seen)
