@@ -12,8 +12,9 @@ from orch_checkpoint_local.store import LocalStore
 from orch_core import plugins
 from orch_core.agent import folder as folders
 from orch_core.checkpoints import manifests
+from orch_core.cli import earlier_runs
 from orch_core.cli.options.run_options import RunOptions, parse_run
-from orch_core.cli.resume import auto_resume, earlier_runs
+from orch_core.cli.resume import auto_resume
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec

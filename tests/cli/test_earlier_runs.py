@@ -8,8 +8,8 @@ import pytest
 from orch_checkpoint_local.store import LocalStore
 from orch_core.agent import folder as folders
 from orch_core.checkpoints import manifests
+from orch_core.cli import earlier_runs
 from orch_core.cli.options.run_options import parse_run
-from orch_core.cli.resume import earlier_runs
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_core.testing.checkpoint import write_empty

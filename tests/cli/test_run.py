@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from orch_core.agent import folder as folders
-from orch_core.cli.commands.run import sending_to
+from orch_core.cli.job_dashboard import sending_to
 from orch_core.contracts.job import JobSpec
 
 

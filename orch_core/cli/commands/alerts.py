@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from orch_core.cli.commands.dashboard import PLUGIN
+from orch_core.cli.options.shared import DASHBOARD_PLUGIN
 
 
 @click.group("alerts")
@@ -18,4 +18,4 @@ def check(file: Path) -> None:
     """Check the rules in FILE. Exit code 2 if they are wrong."""
     from orch_core import plugins
 
-    click.echo(plugins.installed().check_alerts(PLUGIN, file))
+    click.echo(plugins.installed().check_alerts(DASHBOARD_PLUGIN, file))

@@ -5,11 +5,7 @@ import signal
 
 import click
 
-from orch_core.cli.options.shared import shown_job_option
-
-PLUGIN = "panel"
-PORT = 8080
-HOST = "127.0.0.1"
+from orch_core.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN, DASHBOARD_PORT, shown_job_option
 
 
 @click.command("dashboard")
@@ -18,15 +14,15 @@ HOST = "127.0.0.1"
     "--port",
     metavar="PORT",
     type=click.IntRange(0, 65_535),
-    default=PORT,
-    help=f"Port of the page. If it is in use, the next free one. 0: any free port.  [{PORT}]",
+    default=DASHBOARD_PORT,
+    help=f"Port of the page. If it is in use, the next free one. 0: any free port.  [{DASHBOARD_PORT}]",
 )
 @click.option(
     "--host",
     metavar="ADDRESS",
-    default=HOST,
+    default=DASHBOARD_HOST,
     help="Address on which the page can be reached, such as 0.0.0.0 for all of this host. It then asks for a token, "
-    f"which is printed.  [{HOST}]",
+    f"which is printed.  [{DASHBOARD_HOST}]",
 )
 @click.option(
     "--url",
@@ -46,7 +42,7 @@ def command(job: str | None, port: int, host: str, url: str | None) -> None:
     path = folder.to_show(folder.home(), job)
     described = folder.read_description(path)
     dashboard = plugins.installed().make_dashboard(
-        PLUGIN, described.spec, path, port, host, run_checks.page_url("--url", url) if url else ""
+        DASHBOARD_PLUGIN, described.spec, path, port, host, run_checks.page_url("--url", url) if url else ""
     )
     if dashboard is None:
         return

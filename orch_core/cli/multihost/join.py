@@ -136,7 +136,7 @@ def run(wanted: Joining) -> int:
     from orch_core import failpoints
     from orch_core.agent import folder
     from orch_core.agent.agent import Part
-    from orch_core.cli.commands.run import log_to, run_agent
+    from orch_core.cli.agent_runner import log_to, run_agent
     from orch_core.cli.multihost.remote_dashboard import send_to_dashboard
     from orch_core.cli.output import resume_command
     from orch_core.contracts.job import JobFile

@@ -38,7 +38,8 @@ PASSED_ON = ("ORCH_HOME", "ORCH_PROXY", "OTEL_")  # with which the names of vari
 def execute(options: RunOptions, on: On) -> int:
     from orch_core.agent import folder
     from orch_core.agent.fleet import Engine
-    from orch_core.cli.commands.run import ENDPOINT, log_to, run_agent, show_dashboard
+    from orch_core.cli.agent_runner import log_to, run_agent
+    from orch_core.cli.job_dashboard import ENDPOINT, show_dashboard
 
     visible_processes()
     root, name = folder.home(), _name(options)

@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from orch_core import network
-from orch_core.cli.commands.run import OTLP, SIGNALS, sending_to
+from orch_core.cli.job_dashboard import OTLP, SIGNALS, sending_to
 from orch_core.local.atomic import write_atomically
 from orch_core.network.authority import identity
 

@@ -11,8 +11,7 @@ from pathlib import Path
 
 import click
 
-from orch_core.cli.options.run_options import RunCommand, RunOptions
-from orch_core.cli.output.resume_command import script_words
+from orch_core.cli.options.run_options import RunCommand, RunOptions, script_words
 from orch_core.contracts.cluster_state import Failure
 
 REFUSED = "sys.exit(2)"  # how argparse and click end a script that was given an unknown option

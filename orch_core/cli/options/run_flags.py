@@ -10,10 +10,9 @@ from typing import Any
 
 import click
 
-from orch_core.cli.commands.dashboard import HOST as DASHBOARD_HOST
-from orch_core.cli.commands.dashboard import PORT as DASHBOARD_PORT
 from orch_core.cli.options import run_checks as checks
 from orch_core.cli.options.launcher_options import on_options
+from orch_core.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PORT
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 

@@ -14,14 +14,11 @@ import click
 
 from orch_core import plugins
 from orch_core.agent.folder import CHECKPOINTS, home
-from orch_core.cli.commands.dashboard import HOST as DASHBOARD_HOST
-from orch_core.cli.commands.dashboard import PLUGIN as DASHBOARD
-from orch_core.cli.commands.dashboard import PORT as DASHBOARD_PORT
 from orch_core.cli.options import run_checks as checks
 from orch_core.cli.options.launcher_options import On
 from orch_core.cli.options.launcher_options import read as read_on
 from orch_core.cli.options.run_flags import COORDINATORS, DEFAULTS, declared, is_default
-from orch_core.cli.options.shared import location_of
+from orch_core.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN, DASHBOARD_PORT, location_of
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import NEWEST, JobSpec
@@ -171,6 +168,13 @@ def split_run(argv: Sequence[str], takes_value: frozenset[str]) -> Split:
     return Split(tuple(argv), None, False, ())
 
 
+def script_words(script: str, args: Sequence[str], *, module: bool) -> tuple[str, ...]:
+    """The script and what comes after it."""
+    if module:
+        return ("-m", script, *args)
+    return (*(["--"] if script.startswith("-") else []), script, *args)
+
+
 def _checked(ctx: click.Context, split: Split) -> RunOptions:
     """Phase two, after click has converted and checked each value for itself."""
     given: dict[str, Any] = ctx.params
@@ -207,7 +211,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
         installed.load("launch", on.engine)
     servers = installed.count_servers(asked.sync, asked.sync_options)
     if options.dashboard_port is not None:
-        installed.load("dashboard", DASHBOARD)
+        installed.load("dashboard", DASHBOARD_PLUGIN)
     if asked.telemetry:
         installed.load("telemetry", asked.telemetry)
     return replace(options, asked=replace(asked, servers=servers))

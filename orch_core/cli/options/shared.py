@@ -2,6 +2,9 @@
 
 import click
 
+DASHBOARD_PLUGIN = "panel"
+DASHBOARD_HOST, DASHBOARD_PORT = "127.0.0.1", 8080
+
 job_option = click.option("--job", metavar="NAME", default=None, help="Name of the job. Default: the one that runs.")
 shown_job_option = click.option(
     "--job",

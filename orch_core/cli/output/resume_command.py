@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from orch_core.cli.options.run_options import RunOptions
+from orch_core.cli.options.run_options import RunOptions, script_words
 from orch_core.contracts.job import JobFile
 
 RESUME = "--resume"
@@ -38,13 +38,6 @@ def typed(job: JobFile, *, resumes: bool = True) -> str:
         return shlex.join([program, *words])
     program = os.path.abspath(program) if os.sep in program else program
     return f"cd {shlex.quote(job.directory)} && {shlex.join([program, *words])}"
-
-
-def script_words(script: str, args: Sequence[str], *, module: bool) -> tuple[str, ...]:
-    """The script and what comes after it."""
-    if module:
-        return ("-m", script, *args)
-    return (*(["--"] if script.startswith("-") else []), script, *args)
 
 
 def _kept(words: Sequence[str]) -> Iterator[str]:

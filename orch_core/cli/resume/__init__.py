@@ -1,1 +1,1 @@
-"""Selection of the checkpoint that a job resumes from, and cleanup of earlier runs."""
+"""Selection of the checkpoint that a job resumes from."""

@@ -1,0 +1,119 @@
+"""Running an agent in the foreground, with its terminal output and log file, for any subcommand that has one."""
+
+import asyncio
+import contextlib
+import logging
+import logging.handlers
+import queue
+import sys
+import time
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from orch_core import plugins
+from orch_core.contracts.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from orch_core.agent.agent import Outcome, Part
+    from orch_core.agent.fleet import Engine
+    from orch_core.agent.folder import JobFolder
+    from orch_core.contracts.cluster_state import Failure
+    from orch_core.contracts.job import JobFile
+
+SWITCH_S = 0.001  # how long a thread that reads logs may keep the loop from the interpreter
+FLUSH_S = 5.0  # for the telemetry of all workers' last steps; a receiver that is gone is not waited for
+LOG_LIMIT = 10_000  # lines that wait for the disk
+SLOWER = (
+    "this container forbids process_vm_readv, so workers exchange gradients through sockets, which is slower; with"
+    " Docker --cap-add SYS_PTRACE allows it"
+)
+LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
+
+
+def run_agent(
+    folder: "JobFolder",
+    job: "JobFile",
+    summary_path: Path | None,
+    part: "Part | None" = None,
+    words: Sequence[str] = (),
+    *,
+    engine: "Engine | None" = None,
+    hint: "Callable[[Failure | None], list[str]]" = lambda _: [],
+    run: "Callable[[Coroutine[Any, Any, Outcome]], Outcome]" = asyncio.run,
+) -> int:
+    """`part`: what this host has of a job on several hosts; None: all of it. `words` are said at the beginning.
+    `engine`: starts the job's agents on other hosts, and this one runs only coordinators. `hint`: what to say of a
+    failure besides. `run`: in which event loop."""
+    from orch_core.agent.agent import Agent
+    from orch_core.agent.report.status import write_summary
+    from orch_core.cli.output import job_outcome
+    from orch_core.cli.output.display import Display, failure_text, summary_text
+    from orch_core.contracts import codec
+    from orch_core.local import peer_memory
+
+    exporter = plugins.make_exporter(job.spec, "agent" if part is None else str(part.agent), "agent")
+    sys.setswitchinterval(SWITCH_S)
+    display = Display(folder.path, since=_known_until(folder, part))
+    display.start()
+    last_words = ""
+    try:
+        workers = f"{job.spec.workers} worker{'' if job.spec.workers == 1 else 's'}"
+        what = f"{workers} on {engine.name}" if engine is not None else workers
+        what = what if part is None else f"{part.offer.workers} of {workers} can run here"
+        display.say(f"job {job.job}: {job.spec.script}, {what}, folder {folder.path}")
+        if folder.previous is not None:
+            display.say(f"the files of the run before are now in {folder.previous}")
+        here = 0 if engine is not None else job.spec.workers if part is None else part.offer.workers
+        if here > 1 and peer_memory.is_forbidden():
+            display.say(SLOWER)
+        for word in words:
+            display.say(word)
+        host = Agent(folder, job, display, part=part, engine=engine)
+        with plugins.exporting(exporter, FLUSH_S):
+            outcome = run(host.run())
+            for path in filter(None, (folder.path / "summary.json", summary_path)):
+                try:
+                    write_summary(outcome.summary, path)
+                except ConfigurationError as error:
+                    display.say(str(error))
+        host.close(outcome.summary)
+        last_words = summary_text(outcome.summary, folder.path, display.width)
+        if outcome.failure is not None:
+            last_words += failure_text(outcome.failure, folder.log_of(outcome.failure.worker))
+        if engine is None or outcome.exit_code != 2 or outcome.summary.views:  # else the command itself is wrong
+            how_to_go_on = (
+                hint(outcome.failure) or job_outcome.read(folder.path, codec.to_json(outcome.summary)).words()
+            )
+            last_words += "".join(f"orch: {line}\n" for line in how_to_go_on)
+    finally:
+        display.close(last_words)
+    return outcome.exit_code
+
+
+def _known_until(folder: "JobFolder", part: "Part | None") -> float:
+    """What has happened before this command was typed is no news. Unix time, by the leader's clock."""
+    if part is not None:
+        return max((event.at for event in part.cluster_state.events), default=0.0)
+    return time.time() if folder.goes_on else 0.0
+
+
+@contextlib.contextmanager
+def log_to(path: Path) -> Iterator[None]:
+    """The agent's own log, written in another thread: its loop never waits for a disk."""
+    logging.raiseExceptions = False  # a full disk must not print a page for each line
+    waiting: queue.Queue[logging.LogRecord] = queue.Queue(LOG_LIMIT)
+    handler = logging.FileHandler(path, encoding="utf-8", delay=True)
+    handler.setFormatter(logging.Formatter(LOG_FORMAT))
+    listener = logging.handlers.QueueListener(waiting, handler)
+    root = logging.getLogger()
+    entry = logging.handlers.QueueHandler(waiting)
+    root.addHandler(entry)
+    root.setLevel(logging.INFO)
+    listener.start()
+    try:
+        yield
+    finally:
+        root.removeHandler(entry)
+        listener.stop()
+        handler.close()

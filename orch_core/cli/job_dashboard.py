@@ -1,0 +1,72 @@
+"""The dashboard that `orch run --dashboard` starts, and the OpenTelemetry variables that send telemetry to it."""
+
+import contextlib
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from orch_core import plugins
+from orch_core.cli.options.run_options import RunOptions
+from orch_core.cli.options.shared import DASHBOARD_PLUGIN
+
+if TYPE_CHECKING:
+    from orch_core.agent.folder import JobFolder
+    from orch_core.contracts.job import JobFile
+
+OTLP, SIGNALS = "OTEL_EXPORTER_OTLP_", ("METRICS", "TRACES", "LOGS")  # OpenTelemetry's own variables
+ENDPOINT, PROTOCOL, TIMEOUT = f"{OTLP}ENDPOINT", f"{OTLP}PROTOCOL", f"{OTLP}TIMEOUT"
+HISTOGRAMS, EXPONENTIAL = f"{OTLP}METRICS_DEFAULT_HISTOGRAM_AGGREGATION", "base2_exponential_bucket_histogram"
+PATIENCE_MS = "10000"  # the dashboard yields to training, so it may answer late
+
+
+@dataclass(frozen=True, slots=True)
+class Shown:
+    """The job's dashboard, if it has one."""
+
+    words: Sequence[str] = ()  # what to say about it
+    receiver_for_hosts: str = ""  # see `Dashboard`
+
+
+@contextlib.contextmanager
+def show_dashboard(options: RunOptions, folder: "JobFolder", job: "JobFile") -> Iterator[Shown]:
+    """The job's page in a process of its own. The job's processes on this host find it in ENDPOINT."""
+    if options.dashboard_port is None:
+        yield Shown()
+        return
+    where = options.dashboard_port, options.dashboard_host, options.dashboard_url
+    dashboard = plugins.installed().make_dashboard(DASHBOARD_PLUGIN, job.spec, folder.path, *where)
+    if dashboard is None:
+        yield Shown()
+        return
+    try:
+        words = [f"dashboard: {dashboard.start()}", *filter(None, [dashboard.note])]
+        told = {name: os.environ[name] for name in _endpoints() if os.environ.get(name)}
+        words += [
+            f"telemetry is sent to {to} because {name} is set; unset it to see this job in the dashboard"
+            for name, to in told.items()
+        ]
+        if ENDPOINT not in told and (receiver := dashboard.receiver()):
+            os.environ.update(sending_to(receiver, os.environ))
+        yield Shown(words, dashboard.receiver_for_hosts())
+    finally:
+        dashboard.close()
+
+
+def _endpoints() -> list[str]:
+    return [ENDPOINT, *(f"{OTLP}{signal}_ENDPOINT" for signal in SIGNALS)]
+
+
+def sending_to(receiver: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables that send each signal to the dashboard, but for one that has an endpoint of its own."""
+    told = {name: value for name, value in environment.items() if value}  # an empty one is not set
+    changed = {ENDPOINT: receiver, PROTOCOL: "grpc", TIMEOUT: told.get(TIMEOUT, PATIENCE_MS)}
+    for signal in SIGNALS:
+        own = f"{OTLP}{signal}_PROTOCOL"
+        if f"{OTLP}{signal}_ENDPOINT" in told:
+            changed[own] = told.get(own) or told.get(PROTOCOL, "grpc")
+        elif own in told:
+            changed[own] = "grpc"
+    if f"{OTLP}METRICS_ENDPOINT" not in told:
+        changed[HISTOGRAMS] = told.get(HISTOGRAMS, EXPONENTIAL)
+    return changed
