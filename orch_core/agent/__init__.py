@@ -1,1 +1,1 @@
-"""The process on each host that starts, watches and restarts workers and coordinators."""
+"""The agent: the process on each host that starts, monitors and restarts workers and coordinators."""

@@ -1,12 +1,12 @@
-"""Runs a job on this host: one loop that compares what should run with what runs, until the job is over.
+"""The agent's main loop, which reconciles the processes that should run on this host with those that do.
 
-Hints (a death, news from the leader, a signal) only make the loop look at once;
-:func:`orch_core.protocol.agent.children.reconcile` decides what it does. Nothing in the loop waits for a disk, a terminal or
-a plugin: logs, events, hooks and drawing have threads of their own.
+Events such as a death, an update from the leader or a signal only wake the loop;
+:func:`orch_core.protocol.agent.children.reconcile` decides what it does. Nothing in the loop waits for a disk, a
+terminal or a plugin: logs, events, hooks and the display have their own threads.
 
-In `orch run` there is one agent, which fills all places and runs the coordinators, too. `orch agent` is a host with a
-:class:`Part` of a job, and `orch worker` one whose part is a single worker. The agent of `orch run --on ENGINE` runs
-coordinators and no workers: it has a :class:`Fleet` of agents on other hosts.
+`orch run` has one agent, which fills all slots and also runs the coordinators. `orch agent` runs a :class:`Part` of a
+job, and `orch worker` runs a part that is a single worker. The agent of `orch run --on` runs coordinators but no
+workers, and manages a :class:`Fleet` of agents on other hosts.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.rpc.misfits import check_fit
 from orch_core.rpc.stream import LeaderStream
 
-FIT_S = 5.0  # without a leader: find out whether the coordinators expect something else
+FIT_S = 5.0  # while there is no leader, how often to check for a configuration mismatch
 COORDINATORS_S = 2.0  # from SIGTERM to SIGKILL
 
 logger = logging.getLogger(__name__)
@@ -60,14 +60,14 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What one host of several runs of a job: some of its workers, and none of the coordinators."""
+    """One host's share of a multi-host job: some of the workers, and none of the coordinators."""
 
     agent: AgentId  # unique
-    host: str  # its name, for people
+    host: str  # the host's display name
     offer: Offer
-    address: str  # where its workers listen, as the others reach it
-    cluster_state: ClusterState  # from before it has offered anything
-    is_watched: bool = False  # by a dashboard on the host that has launched it, which tells that the job's events
+    address: str  # the address at which other hosts reach its workers
+    cluster_state: ClusterState  # the state from before this agent offered any workers
+    is_watched: bool = False  # the launching host runs a dashboard and exports the job's events itself
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,15 +78,15 @@ class Outcome:
 
 
 class Agent:
-    """One job on this host, from the first process to the last. ``await run()`` once, in the main thread.
+    """The supervisor of one job's processes on this host. Await `run` once, in the main thread.
 
-    ========== =====================================================
-    uplink     what the leader says, and what it is told
-    workers    the processes that train
-    fleet      the agents on other hosts, if this one has launched them
-    closing    when and how the job ends here
-    chronicle  what people, files, telemetry and plugins hear of it
-    ========== =====================================================
+    It delegates to these components:
+
+    * `LeaderConnection` exchanges statuses and cluster states with the leader.
+    * `Workers` and `Coordinators` manage the child processes.
+    * `Fleet` manages the agents on other hosts, if this agent launched them.
+    * `Closing` decides when and how the job ends on this host.
+    * `EventReporter` passes events to the event log, telemetry and plugins.
     """
 
     def __init__(
@@ -101,7 +101,7 @@ class Agent:
         part: Part | None = None,
         engine: Engine | None = None,
     ) -> None:
-        """`engine`: starts agents elsewhere, and this one runs no workers."""
+        """Set up the agent without starting a process. With `backend`, it launches remote agents instead of workers."""
         self._folder, self._job, self._display, self._part, self._connect = folder, job, display, part, connect
         shared = environment(os.environ, job, folder)
         if part is not None:
@@ -114,12 +114,12 @@ class Agent:
             self._reporter = Reporter(part.host, part.agent, part.offer)
         else:
             self._reporter = Reporter(offer=None if engine is None else Offer(0))
-        self._id = None if part is None and engine is None else self._reporter.agent  # None: there are no others
+        self._id = None if part is None and engine is None else self._reporter.agent  # None if there is no other agent
         self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, shared, self.changed)
         self._fork_server: ForkServer | None = None
         if (
             engine is None and worker is worker_program and COLD_START not in shared
-        ):  # it can be nothing but orch's own workers
+        ):  # the fork server can start only orch's own worker program
             self._fork_server = ForkServer(
                 self._spawner,
                 self._pump,
@@ -156,7 +156,7 @@ class Agent:
 
     async def run(self) -> Outcome:
         loop = self._loop = asyncio.get_running_loop()
-        hangup = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # else: nohup
+        hangup = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # nohup ignores SIGHUP
         numbers = (signal.SIGINT, signal.SIGTERM, *([signal.SIGHUP] if hangup else []))
         for number in numbers:
             loop.add_signal_handler(number, self._interrupt)
@@ -194,28 +194,28 @@ class Agent:
         return self._outcome()
 
     def close(self, summary: Summary) -> None:
-        """Call the plugins' last hook."""
+        """Call the plugins' `orch_run_ended` hook with the job's summary."""
         self._event_reporter.end(summary)
 
-    # ---------------------------------------------------------------- what happens
+    # ---------------------------------------------------------------- event handlers
 
     def changed(self) -> None:
-        """Look at once."""
+        """Wake the main loop so that it reconciles immediately."""
         self._hinted.set()
 
     def failed(self, failure: Failure, *, own: bool) -> None:
-        """`own`: no worker can report it."""
+        """Record a failure of the job. `own` is true if only the agent can report it, because no worker can."""
         self._closing.fail(stamped(failure, time.time()), time.monotonic(), own=own)
 
     def say(self, sentence: str) -> None:
         self._display.say(sentence)
 
     def aside(self, task: Callable[..., object], *arguments: object) -> None:
-        """In a thread that may wait for a disk."""
+        """Queue a call on a background thread that is allowed to block on the disk."""
         self._event_reporter.chores.do(task, *arguments)
 
     def _hear(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
-        """The leader says something new."""
+        """Handle a new cluster state or progress report from the leader."""
         if cluster_state is not None:
             self._event_reporter.hear(cluster_state, self._workers.processes)
         if progress is not None:
@@ -225,7 +225,7 @@ class Agent:
         self.changed()
 
     def _fleet_fails(self, failure: Failure) -> None:
-        """Called in another thread."""
+        """Pass a failure from the fleet's thread to the event loop."""
         self._loop.call_soon_threadsafe(lambda: self.failed(failure, own=True))
 
     def _interrupt(self) -> None:
@@ -238,7 +238,11 @@ class Agent:
         self.changed()
 
     async def _check_fit(self, addresses: Sequence[str], who: str) -> None:
-        """Coordinators on other hosts may be started again in another way while the workers here train on."""
+        """Check periodically, while no leader is reachable, whether the coordinators' settings still match this
+        agent's.
+
+        Remote coordinators can be restarted with different settings while the workers on this host keep training.
+        """
         while self._part is not None:
             await asyncio.sleep(FIT_S)
             if not self._uplink.is_led:
@@ -249,7 +253,7 @@ class Agent:
                     return
 
     def _tell_event(self, kind: str, text: str, took_s: float | None) -> None:
-        """One that only this agent has seen."""
+        """Print and record an event that only this agent has observed."""
         self.say(text)
         self._event_reporter.tell(kind, text, self._uplink.step, took_s)
 
@@ -273,7 +277,7 @@ class Agent:
                 pass
 
     def _look(self, now: float) -> list[float]:
-        """Compare and act once. Returns when to look again."""
+        """Run one round of reconciliation, and return the monotonic times at which another round is due."""
         closing, workers, cluster_state = self._closing, self._workers, self._uplink.cluster_state
         if now - self._refreshed_at >= HEARTBEAT_S:
             self._refreshed_at = now
@@ -336,7 +340,7 @@ class Agent:
             importing=self._fork_server is not None and self._fork_server.is_warming(time.monotonic()),
         )
 
-    # ---------------------------------------------------------------- the end
+    # ---------------------------------------------------------------- shutdown
 
     async def _end_coordinators(self) -> None:
         self._coordinators.signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""A thread for work that the agent's loop must not wait for: disks, plugins, a search of the process table."""
+"""A thread for work that must not block the agent's loop: disk writes, plugin hooks and process table scans."""
 
 import logging
 import queue
@@ -8,7 +8,7 @@ from typing import ParamSpec
 
 from orch_core.local.priority import lower_priority
 
-WAITING_LIMIT = 10_000  # chores; if there are more the thread hangs, and new ones are dropped
+WAITING_LIMIT = 10_000  # maximum number of queued tasks; beyond it the thread must be hung, and tasks are dropped
 
 P = ParamSpec("P")
 Chore = Callable[[], object]
@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 
 
 class BackgroundExecutor:
-    """Does chores one after the other, in order. The thread is a daemon: a chore that hangs does not block the exit."""
+    """A thread that runs queued tasks in order. It is a daemon thread, so a hanging task does not block the exit."""
 
     def __init__(self, name: str) -> None:
         self._waiting: queue.Queue[Chore | None] = queue.Queue(WAITING_LIMIT)
@@ -27,14 +27,14 @@ class BackgroundExecutor:
         self._thread.start()
 
     def do(self, chore: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> None:
-        """Queue a chore. Never blocks."""
+        """Queue a task without blocking. If the queue is full, drop the task and log a warning."""
         try:
             self._waiting.put_nowait(lambda: chore(*args, **kwargs))
         except queue.Full:
             logger.warning("event=chore-lost thread=%s", self._thread.name)
 
     def close(self, timeout_s: float) -> None:
-        """Wait for the chores that are queued. Idempotent."""
+        """Wait up to `timeout_s` for the queued tasks to finish, and stop the thread. Idempotent."""
         if self._thread.ident is None:
             return
         try:

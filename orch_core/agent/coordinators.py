@@ -1,7 +1,8 @@
-"""Keeps the coordinators of a job running: each is started again from its disk whenever it ends.
+"""Supervision of a job's coordinators, each of which is restarted from its files on disk whenever it exits.
 
-At once the first time, and after longer and longer waits if it ends soon each time. Training does not need them, so a
-coordinator that cannot run is reported only when too few are left for a majority. `host` decides what follows then.
+The first restart is immediate, and the delay grows while a coordinator keeps exiting soon after it starts. Training
+does not need the coordinators, so once the job has started, one that cannot run is reported only if too few remain for
+a majority. The agent decides what happens then.
 """
 
 import logging
@@ -21,12 +22,12 @@ from orch_core.contracts.ids import CoordinatorId, WorkerId
 from orch_core.filesystem import free_bytes
 from orch_core.protocol.exit_phrases import how_it_ended
 
-STEADY_S = 5.0  # a life shorter than this counts as a failed start
+STEADY_S = 5.0  # a process that exits sooner than this counts as a failed start
 FIRST_DELAY_S, LONGEST_DELAY_S = 0.1, 5.0
-HOPELESS_STARTS = 6  # failed ones in a row
-WRONG_USE = 2  # exit code: trying again does not help
-LOG_TAIL = 4096  # bytes that are searched for the reason
-LEAST_FREE = 64 * 1024  # bytes of disk; less is "full"
+HOPELESS_STARTS = 6  # consecutive failed starts after which a coordinator counts as unable to run
+WRONG_USE = 2  # exit code for a configuration error, which a retry cannot fix
+LOG_TAIL = 4096  # bytes at the end of the log that are searched for the reason
+LEAST_FREE = 64 * 1024  # a disk with fewer free bytes than this counts as full
 
 Program = Callable[[Path, str], Sequence[str]]
 
@@ -54,7 +55,7 @@ class _Replica:
 
 
 class Coordinators:
-    """All of a job's, on this host."""
+    """The coordinator processes that this host runs for a job."""
 
     def __init__(
         self,
@@ -78,7 +79,7 @@ class Coordinators:
         return any(r.child is not None and r.child.alive for r in self._replicas)
 
     def reconcile(self, now: float) -> float | None:
-        """Start what should run; when to look again. `now`: monotonic seconds."""
+        """Start the coordinators that are due, and return the monotonic time when the next one is due, if any."""
         if self._ending:
             return None
         looks = []
@@ -92,7 +93,11 @@ class Coordinators:
         return min(looks, default=None)
 
     def failure(self, *, begun: bool) -> Failure | None:
-        """Why there can never be a majority. `begun`: there was one; a first start may need all of them."""
+        """Return a failure if so many coordinators keep failing that no majority is possible, otherwise None.
+
+        `begun` is true if there has been a majority. Until then, a single coordinator that keeps failing to start is a
+        failure, because the first start may need all of them.
+        """
         hopeless = [r for r in self._replicas if r.is_hopeless]
         if len(self._replicas) - len(hopeless) > len(self._replicas) // 2:
             hopeless = [r for r in hopeless if not begun and r.failed_starts >= HOPELESS_STARTS]
@@ -108,7 +113,7 @@ class Coordinators:
         )
 
     def signal(self, number: int) -> None:
-        """Send a signal to all, and start none any more."""
+        """Send a signal to all coordinators, and stop restarting them."""
         self._ending = True
         for replica in self._replicas:
             if replica.child is not None:
@@ -132,7 +137,7 @@ class Coordinators:
         child.watch(lambda _: self._ended(replica, child))
 
     def _open_log(self, replica: _Replica) -> int:
-        """Its output goes directly to the file: a pipe to this process could block it."""
+        """Open a coordinator's log file for its direct output, because a pipe to this process could block it."""
         folder = self._folder.coordinator(replica.id)
         try:
             folder.mkdir(mode=0o700, exist_ok=True)
@@ -152,7 +157,10 @@ class Coordinators:
         self._changed()
 
     def _failed(self, replica: _Replica, exit_code: int | None) -> None:
-        """The first restart is immediate: a coordinator may just have been killed."""
+        """Count a failed start and schedule the next attempt, with exponential backoff.
+
+        The first retry is immediate, because the coordinator may simply have been killed.
+        """
         replica.exit_code = exit_code
         replica.failed_starts += 1
         if replica.failed_starts > 1:

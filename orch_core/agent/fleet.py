@@ -1,7 +1,8 @@
-"""The agents of a job on other hosts, for the command that launches them: `orch run --on ENGINE`.
+"""Management of the agents that `orch run --on` launches on other hosts.
 
-A thread compares again and again what the leader hears and what the engine says with what the job wants;
-:func:`orch_core.protocol.agent.fleet.reconcile` decides. An engine may take seconds to answer, so nothing else waits for it.
+A thread periodically compares the agents that the leader and the launcher backend report with those that the job needs,
+and :func:`orch_core.protocol.agent.fleet.reconcile` decides what to do. A backend may take seconds to respond, so no
+other thread waits for it.
 """
 
 import logging
@@ -22,25 +23,31 @@ from orch_core.protocol.agent.fleet import Hired, observe, pause_s, reconcile
 
 READ_S = 0.2
 LOOK_S = 1.0
-QUEUE_S = 10.0  # people hear of agents that wait for a host for longer than this
-FAREWELL_S = 10.0  # for agents to end by themselves after the job
+QUEUE_S = 10.0  # agents that wait longer than this for a host are reported to the user
+FAREWELL_S = 10.0  # time for agents to exit by themselves after the job
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """`name`: as it was typed."""
+    """A launcher backend with its settings for one job. `name` is the value of `--on` as the user typed it."""
 
     name: str
     launcher: Launcher
-    room: int  # workers of each agent
-    is_watched: bool = False  # by a dashboard here, so this host tells it the job's events, whichever others are lost
-    begins_with: int = 0  # workers of a new job: its agents start while its coordinators do; 0: it may have some
+    room: int  # workers per agent
+    # A dashboard runs here, so this host exports the job's events, whichever other hosts are lost.
+    is_watched: bool = False
+    # The worker count of a new job, whose agents start at the same time as its coordinators. 0 for an existing job,
+    # which may already have agents.
+    begins_with: int = 0
 
 
 class Fleet:
-    """`say` and `fail` are called in its thread."""
+    """A job's remote agents, which a background thread starts, replaces and stops through a launcher backend.
+
+    The `announce` and `fail` callbacks are called on that thread.
+    """
 
     def __init__(
         self, engine: Engine, outputs: Outputs, say: Callable[[str], None], fail: Callable[[Failure], None]
@@ -50,19 +57,19 @@ class Fleet:
         self._cluster_state: ClusterState | None = None
         self._heard: Mapping[str, AgentProgress] = {}
         self._hired: Mapping[str, Hired] = {}
-        self._has_met = False  # some agent has been heard
-        self._failures = 0  # starts in a row that came to nothing
+        self._has_met = False  # whether any agent has ever connected
+        self._failures = 0  # consecutive failed starts
         self._start_at = 0.0
         self._queueing = 0
         self._sends_away = self._sent_away = self._is_crowded = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="fleet", daemon=True)
-        self.dead: Sequence[Process] = ()  # workers that have died with their agents, which cannot report that
-        self.coming = 0  # agents that are on their way
+        self.dead: Sequence[Process] = ()  # workers that died with their agents, which cannot report them
+        self.coming = 0  # number of agents that are starting
 
     @property
     def busy(self) -> bool:
-        """Whether workers may live that the job's end waits for."""
+        """Whether remote workers may still be alive, so that the job's shutdown has to wait for them."""
         cluster_state = self._cluster_state
         if self._sent_away or cluster_state is None or cluster_state.status.final:
             return False
@@ -72,17 +79,17 @@ class Fleet:
         self._thread.start()
 
     def hear(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
-        """What the leader says."""
+        """Record the leader's latest cluster state and its list of connected agents."""
         self._cluster_state = cluster_state
         if progress is not None:
             self._heard = {agent.host: agent for agent in progress.agents}
 
     def send_away(self) -> None:
-        """All agents, although the job has not ended."""
+        """Request that all remote agents be stopped, although the job has not ended."""
         self._sends_away = True
 
     def close(self) -> None:
-        """Wait for the agents' last words, and end those that do not go. Blocking."""
+        """Wait briefly for the agents to exit, stop those that remain, and read their final output. Blocks."""
         self._closing.set()
         if self._thread.ident is not None:
             self._thread.join()
@@ -99,7 +106,7 @@ class Fleet:
             self._closing.wait(READ_S)
         hears = (
             self._cluster_state is not None or not self._engine.begins_with
-        )  # else nobody tells them that it is over
+        )  # otherwise no leader exists to notify them of the end
         until = time.monotonic() + (FAREWELL_S if hears else 0.0)
         while self._safely(self._is_awaited) and time.monotonic() < until:
             self._read()
@@ -113,12 +120,15 @@ class Fleet:
             pass
 
     def _safely(self, task: Callable[[], object]) -> object:
-        """An engine, or a disk, that does not answer now will be asked again."""
+        """Call `task` and return its result, or log its exception and return None.
+
+        A backend or disk that fails now is tried again in a later round.
+        """
         try:
             return task()
         except (OSError, OrchError) as error:
             logger.warning("event=engine-refuses task=%s why=%r", task.__name__, str(error))
-        except Exception:  # somebody else's code; the job must go on without it
+        except Exception:  # plugin code; the job must continue without it
             logger.exception("event=engine-failed task=%s", task.__name__)
         return None
 
@@ -141,7 +151,7 @@ class Fleet:
             self._take_stock(now)
         except OrchError as error:
             if ends or self._has_met or self._heard or self.busy:
-                raise  # it will answer again, and the workers go on meanwhile
+                raise  # the backend will be asked again, and the workers keep training meanwhile
             self._came_to_nothing(self._engine.name, str(error), now)
             return
         if cluster_state is not None:
@@ -163,25 +173,26 @@ class Fleet:
             self._launcher.start(count, self._engine.room)
         except OrchError as error:
             self._came_to_nothing(self._engine.name, str(error), now)
-        except Exception as error:  # somebody else's code
+        except Exception as error:  # plugin code
             logger.exception("event=engine-failed task=start")
             self._came_to_nothing(self._engine.name, f"this engine has failed: {error!r}", now)
         else:
-            self._take_stock(now)  # one may have ended before the next look
+            self._take_stock(now)  # an agent may exit before the next round
 
     def _dismiss(self, names: Sequence[str] | Mapping[str, AgentState]) -> None:
         for name in names:
             self._launcher.stop(name)
 
     def _is_awaited(self) -> bool:
-        """After the job: whether an agent still runs. One that waits for a host need not come any more."""
+        """Cancel the agents that are still waiting for a host, and return whether any agent is still running."""
         left = self._launcher.agents()
         self._dismiss([name for name, state in left.items() if state is AgentState.PENDING])
         return AgentState.RUNNING in left.values()
 
-    # ---------------------------------------------------------------- what there is
+    # ---------------------------------------------------------------- tracking the agents
 
     def _take_stock(self, now: float) -> None:
+        """Update the list of agents from the backend and the leader, and handle agents that exited before connecting."""
         before, named, heard = self._hired, self._launcher.agents(), self._heard
         self._hired = observe(before, named, heard, now)
         for name in heard.keys() - named.keys():
@@ -204,7 +215,7 @@ class Fleet:
         self._queueing = size
 
     def _tell_crowding(self, cluster_state: ClusterState) -> None:
-        """Several agents look like several machines."""
+        """Warn once if all agents run on one machine, although several agents suggest several machines."""
         hosts = cluster_state.addresses_of_hosts
         is_whole = len(cluster_state.living_members) >= len(cluster_state.seats)
         if is_whole and len(hosts) > 1 and len(machines := {*hosts.values()}) == 1 and not self._is_crowded:
@@ -215,7 +226,7 @@ class Fleet:
             )
 
     def _tell_who_is_left(self) -> None:
-        """After the job: a host that is cut off has not heard of its end."""
+        """Warn about hosts that a network partition kept from learning that the job has ended."""
         if (cluster_state := self._cluster_state) is None:
             return
         cut_off = {partition.ends for partition in cluster_state.partitions}
@@ -233,7 +244,10 @@ class Fleet:
         ]
 
     def _came_to_nothing(self, name: str, why: str, now: float) -> None:
-        """A job that has never had an agent fails: then it is most likely the command that is wrong."""
+        """Count a failed agent start, delay the next attempt, and report the reason.
+
+        If the attempts are used up and no agent has ever connected, fail the job: the command is most likely wrong.
+        """
         self._failures += 1
         self._start_at = now + pause_s(self._failures)
         logger.warning("event=agent-lost agent=%s why=%r", name, why)

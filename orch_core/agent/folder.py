@@ -1,8 +1,8 @@
-"""The job's folder: made, locked, described in ``job.json``, and found again by the other commands.
+"""Job folders: creating and locking them, writing ``job.json``, and finding them from other commands.
 
-``$ORCH_HOME/<job>/`` (``.orch/<job>/`` without the variable) can be read by the user only. The job's agent holds a lock
-on the file ``lock`` as long as it lives, so two agents cannot use one name, and a running job can be recognised without
-trusting a pid.
+A job's folder is ``$ORCH_HOME/<job>/``, by default ``.orch/<job>/``, and only its owner can read it. The agent holds a
+lock on the file ``lock`` as long as it runs. Two agents therefore cannot use the same name, and a running job can be
+recognized without trusting a PID.
 """
 
 import contextlib
@@ -29,17 +29,17 @@ from orch_core.local import proc
 from orch_core.local.atomic import write_atomically
 
 LOCK = "lock"
-CHECKPOINTS = "checkpoints"  # unless --checkpoint says otherwise
-IDENTITY_BYTES, NAMESPACE_BYTES = 8, 8  # in the lock file
+CHECKPOINTS = "checkpoints"  # default subfolder for checkpoints
+IDENTITY_BYTES, NAMESPACE_BYTES = 8, 8  # sizes of the two fields in the lock file
 LOGS = "logs"
 SUBFOLDERS = (LOGS, "failures", "notes")
-OUTPUTS, TOKEN = "agents", "token"  # of a job whose agents an engine starts
-LOCK_TRIES, LOCK_PAUSE_S = 10, 0.02  # a process that only checks whether the agent lives holds it for microseconds
+OUTPUTS, TOKEN = "agents", "token"  # used only by jobs started with --on
+LOCK_TRIES, LOCK_PAUSE_S = 10, 0.02  # `is_living` holds the lock too, but only for microseconds
 HOST = "127.0.0.1"
 
 
 class InUse(ConfigurationError):
-    """Another agent holds the folder. `holder`: which processes that one sees; "" if it is not known."""
+    """The error raised when another agent has locked a job folder. `holder` is its PID namespace, or "" if unknown."""
 
     def __init__(self, message: str, holder: str) -> None:
         super().__init__(message)
@@ -47,12 +47,12 @@ class InUse(ConfigurationError):
 
 
 class JobFolder:
-    """A folder that this process holds. Make one with :func:`claim`."""
+    """A job folder that this process has locked. Create one with :func:`claim`."""
 
     def __init__(self, path: Path, lock: int, previous_runs: Path | None = None, *, goes_on: bool = False) -> None:
         self.path = path
-        self.goes_on = goes_on  # its job has not ended
-        self.previous = previous_runs  # where the files of the run before are
+        self.goes_on = goes_on  # whether this agent took over a job that had not ended
+        self.previous = previous_runs  # where the previous run's files were moved
         self._lock = lock
         self._ports: list[socket.socket] = []
 
@@ -62,16 +62,16 @@ class JobFolder:
 
     @property
     def outputs(self) -> Path:
-        """What agents on other hosts print, if this folder's agent has started them: a file for each."""
+        """The directory with one output file for each remote agent that this folder's agent has launched."""
         return self.path / OUTPUTS
 
     @property
     def token(self) -> Path:
-        """For engines, which must not put it into an argument."""
+        """The path of the file with the job's token, for launcher backends, which must not pass it as an argument."""
         return self.path / TOKEN
 
     def identity(self) -> str:
-        """Random, and the same for every agent that ever holds this folder."""
+        """Return the folder's random ID, which is the same for every agent that ever locks the folder."""
         return os.pread(self._lock, IDENTITY_BYTES, 0).decode("ascii", "replace")
 
     def log_of(self, worker: str) -> Path:
@@ -91,8 +91,11 @@ class JobFolder:
         insecure: bool = False,
         on: str = "",
     ) -> JobFile:
-        """Reserve the ports, write ``job.json``. `host`: at which workers reach the coordinators. For the others see
-        there. Raises ConfigurationError."""
+        """Reserve ports for the coordinators, write ``job.json`` with a new token, and return its contents.
+
+        `host` is the address at which workers reach the coordinators. `again`, `directory`, `insecure` and `on` are
+        fields of `JobFile`. Raises ConfigurationError.
+        """
         described = JobFile(
             job=spec.name,
             agent_pid=os.getpid(),
@@ -117,7 +120,10 @@ class JobFolder:
         return described
 
     def reserve(self, described: JobFile) -> None:
-        """The ports that its coordinators have had before. Raises ConfigurationError."""
+        """Reserve the ports that the job's coordinators used before.
+
+        Raises ConfigurationError if one is unavailable.
+        """
         for one in described.coordinators:
             for address in (one.address, one.peer_address):
                 host, port = split(address)
@@ -129,14 +135,14 @@ class JobFolder:
                     ) from error
 
     def write(self, described: JobFile) -> None:
-        """``job.json``. Raises ConfigurationError."""
+        """Write the job's description to ``job.json`` atomically. Raises ConfigurationError."""
         try:
             write_atomically(self.description_path, codec.encode(described), mode=0o600)
         except OSError as error:
             raise _unusable(self.path, error) from error
 
     def close(self) -> None:
-        """Release ports and lock. Idempotent."""
+        """Release the reserved ports and the folder's lock. Idempotent."""
         for port in self._ports:
             port.close()
         self._ports.clear()
@@ -145,8 +151,11 @@ class JobFolder:
             self._lock = -1
 
     def _reserve(self, host: str = HOST, number: int = 0) -> str:
-        """A port that stays reserved for this job, also while a coordinator is started again. `number`: 0 is any."""
-        from orch_core.network import hosts, links  # and asyncio with them, which `orch logs` does without
+        """Reserve a port, or any free port if `number` is 0, and return its address.
+
+        The port stays reserved for this job even while a coordinator restarts.
+        """
+        from orch_core.network import hosts, links  # imports asyncio, which `orch logs` does not need
 
         port = links.reserve(joined(hosts.to_listen_on(host), number))
         self._ports.append(port)
@@ -154,7 +163,7 @@ class JobFolder:
 
 
 def home() -> Path:
-    """Where job folders are, absolute. Raises ConfigurationError."""
+    """Return the absolute path of the directory that contains the job folders. Raises ConfigurationError."""
     path = Path(os.environ.get("ORCH_HOME") or ".orch")
     try:
         return path.absolute()
@@ -163,16 +172,16 @@ def home() -> Path:
 
 
 def made_up_name(script: str) -> JobName:
-    """From the script's name and the time, short enough to type: ``train-0412-153210-7f``."""
+    """Generate a short job name from the script's name and the time, such as ``train-0412-153210-7f``."""
     stem = "".join(c if c.isascii() and (c.isalnum() or c in "_-") else "-" for c in Path(script).stem).strip("-_")
     return JobName(f"{stem[:32] or 'job'}-{time.strftime('%m%d-%H%M%S')}-{random.SystemRandom().randrange(256):02x}")
 
 
 def claim_part(root: Path, job: JobName, host: str) -> JobFolder:
-    """As :func:`claim`, for one of several hosts, which may share a file system.
+    """Create and lock the folder ``JOB@HOST`` for one host of a multi-host job. Hosts may share a file system.
 
-    They may also share a name, as containers do that have no names of their own. Then each has a folder all the same.
-    But a second agent on the same host is refused, because it was probably started by mistake.
+    Hosts with the same name, such as unnamed containers, get separate folders. A second agent with the same name on the
+    same host raises ConfigurationError, because it was probably started by mistake.
     """
     here, name = proc.namespace(), f"{job}@{host}"
     try:
@@ -188,9 +197,11 @@ def claim_part(root: Path, job: JobName, host: str) -> JobFolder:
 
 
 def claim(root: Path, name: JobName, *, goes_on: Callable[[Path], bool] = lambda _: False) -> JobFolder:
-    """Make the folder of a new job and hold it. `goes_on`: whether the job that is there has not ended, and this agent
-    takes it up. Raises ConfigurationError if it is unusable, InUse if its job is
-    alive."""
+    """Create and lock a job's folder, moving the files of any previous run aside.
+
+    If `is_unfinished(path)` returns true, this agent reattaches to the job in the folder, and only the logs are
+    cleared. Raises InUse if another agent holds the lock, and ConfigurationError if the folder is unusable.
+    """
     path = root / name
     lock = -1
     try:
@@ -204,7 +215,7 @@ def claim(root: Path, name: JobName, *, goes_on: Callable[[Path], bool] = lambda
             )
         _sign(lock)
         if goes_on(path):
-            shutil.rmtree(path / LOGS, ignore_errors=True)  # they are made again of what its agents have printed
+            shutil.rmtree(path / LOGS, ignore_errors=True)  # rebuilt from the remote agents' output
             (path / LOGS).mkdir(mode=0o700, exist_ok=True)
             return JobFolder(path, lock, goes_on=True)
         before = previous_runs.make_way(
@@ -225,8 +236,11 @@ def claim(root: Path, name: JobName, *, goes_on: Callable[[Path], bool] = lambda
 
 @contextlib.contextmanager
 def held(path: Path) -> Iterator[None]:
-    """Make the folder of a coordinator that was started by hand, and hold it: what is in it stays, because it takes up
-    its log again. Raises ConfigurationError if it is unusable, or its coordinator is alive."""
+    """Create and lock the folder of an `orch coordinator` process for the duration of a `with` block.
+
+    Existing files are kept, because the coordinator recovers from its log. Raises ConfigurationError if the folder is
+    unusable or its coordinator is already running.
+    """
     lock = -1
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -247,7 +261,7 @@ def held(path: Path) -> Iterator[None]:
 
 
 def is_living(path: Path) -> bool:
-    """Whether an agent holds the folder, or a coordinator that was started by hand."""
+    """Return whether an agent or an `orch coordinator` process currently holds the folder's lock."""
     try:
         lock = os.open(path / LOCK, os.O_RDWR | os.O_CLOEXEC)
     except OSError:
@@ -256,7 +270,7 @@ def is_living(path: Path) -> bool:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return True
-    except OSError:  # there are no locks, so nobody could claim it
+    except OSError:  # the file system has no locks, so no agent can have claimed the folder
         return False
     finally:
         os.close(lock)
@@ -264,7 +278,10 @@ def is_living(path: Path) -> bool:
 
 
 def read_description(path: Path) -> JobFile:
-    """With the coordinators' present addresses. Raises ConfigurationError."""
+    """Read a job folder's ``job.json``, refreshing the coordinators' addresses if they come from an address file.
+
+    Raises ConfigurationError if the description is missing or unreadable.
+    """
     try:
         return _found_again(codec.decode(JobFile, (path / DESCRIPTION).read_bytes()))
     except FileNotFoundError as error:
@@ -278,24 +295,24 @@ def read_description(path: Path) -> JobFile:
 def _found_again(described: JobFile) -> JobFile:
     if not described.whereabouts:
         return described
-    from orch_core.network.hosts import read_list  # and asyncio with it
+    from orch_core.network.hosts import read_list  # imported late, because it imports asyncio
 
     try:
         return replace(described, coordinators=coordinators_at(read_list(described.whereabouts)))
-    except ConfigurationError:  # the file is gone, as it may be when the job is over
+    except ConfigurationError:  # the address file may have been deleted after the job
         return described
 
 
 def coordinators_at(addresses: Iterable[str]) -> tuple[CoordinatorAddress, ...]:
-    """As an agent on another host knows them."""
+    """Return coordinator records with placeholder IDs, for a remote agent that knows only their addresses."""
     return tuple(CoordinatorAddress(CoordinatorId(f"at {address}"), address) for address in addresses)
 
 
 def find(root: Path, name: str | None, *, living: bool = True) -> Path:
-    """The folder of the job called `name`; without a name, of the newest job, or of the newest running one if `living`.
-    Where only a coordinator or single workers of the job run, one of their folders.
+    """Return the folder of the job `name`, or of the newest job if `name` is None.
 
-    Raises ConfigurationError, one sentence, if there is none.
+    Without a name, `living` restricts the search to running jobs. If this host has only parts of the job, such as a
+    coordinator or single workers, one of their folders is returned. Raises ConfigurationError if there is no such job.
     """
     if name is not None:
         if (root / name / DESCRIPTION).is_file():
@@ -314,7 +331,7 @@ def find(root: Path, name: str | None, *, living: bool = True) -> Path:
 
 
 def living(root: Path) -> list[Path]:
-    """The jobs that run, the newest first: one folder for each, also if several processes of it run on this host."""
+    """Return one folder for each running job, newest first, even if a job has several folders on this host."""
     newest = [path for path in newest_first(root) if is_living(path)]
     found: dict[str, Path] = {}
     for path in _agents_first(newest):
@@ -323,7 +340,7 @@ def living(root: Path) -> list[Path]:
 
 
 def to_show(root: Path, name: str | None) -> Path:
-    """The job that people want to look at: `name`, or else the newest that runs, or else the newest that is over.
+    """Return the folder of the job to display: `name`, else the newest running job, else the newest ended job.
 
     Raises ConfigurationError if there is none.
     """
@@ -332,19 +349,22 @@ def to_show(root: Path, name: str | None) -> Path:
 
 
 def with_logs(path: Path) -> Path:
-    """A folder of the same job that has its workers' logs, if there is one on this host."""
+    """Return a folder of the same job that contains worker logs, or `path` itself if this host has none."""
     parts = [part for part in newest_first(path.parent) if job_of(part) == job_of(path)]
     return path if _has_logs(path) else next(filter(_has_logs, parts), path)
 
 
 def job_of(path: Path) -> JobName:
-    """The name of the job in this folder, which may be one of several that it has on this host."""
+    """Return the name of the job that a folder belongs to, which is the folder's name without any ``@`` suffix."""
     return JobName(path.name.partition("@")[0])
 
 
 def _agents_first(paths: Sequence[Path]) -> list[Path]:
-    """A coordinator's folder has neither logs nor a summary of what was trained. The agent that has started the others
-    comes before them: they may share a file system."""
+    """Sort job folders so that the launching agent's comes first, then other agents', then coordinators'.
+
+    A coordinator's folder has neither worker logs nor a training summary. Other agents' folders are visible if the
+    hosts share a file system.
+    """
     return sorted(paths, key=lambda path: (not _has_logs(path), "@" in path.name))
 
 
@@ -353,7 +373,7 @@ def _has_logs(path: Path) -> bool:
 
 
 def _sign(lock: int) -> None:
-    """Write into the lock file which folder it is, and which processes its holder sees."""
+    """Write the folder's random ID and this process's PID namespace into the lock file. An existing ID is kept."""
     identity = os.pread(lock, IDENTITY_BYTES, 0) or secrets.token_hex(IDENTITY_BYTES // 2).encode()
     os.pwrite(lock, identity + proc.namespace().encode(), 0)
 
@@ -365,13 +385,13 @@ def _try_lock(lock: int) -> bool:
             return True
         except BlockingIOError:
             time.sleep(LOCK_PAUSE_S)
-        except OSError as error:  # it says "Function not implemented", or the like
+        except OSError as error:  # the original message, such as "Function not implemented", is unhelpful
             raise OSError(error.errno, "its file system has no locks") from error
     return False
 
 
 def bring_back(path: Path) -> None:
-    """Checkpoints that an earlier release has moved away, unless a job holds the folder."""
+    """Restore checkpoints that an older release moved to ``previous/``, unless a running job has locked the folder."""
     with contextlib.suppress(OSError):
         if not previous_runs.keeps_checkpoints(path):
             return
@@ -384,13 +404,13 @@ def bring_back(path: Path) -> None:
 
 
 def _check_space(path: Path) -> None:
-    """Report a full disk now, before a log or a vote does not fit."""
+    """Write a test file to detect a full disk now, before a log entry or a Raft vote fails to be stored."""
     write_atomically(path / ".space", b"\0" * 65536)
     (path / ".space").unlink()
 
 
 def newest_first(root: Path) -> Sequence[Path]:
-    """The folders of all jobs."""
+    """Return all job folders in `root`, the most recently started first."""
 
     def jobs() -> Iterator[tuple[float, Path]]:
         try:

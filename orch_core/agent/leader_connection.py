@@ -1,4 +1,4 @@
-"""The agent's line to the leader: the newest document and progress come down, its status goes up."""
+"""The agent's connection to the leader, which receives cluster states and progress and sends the agent's status."""
 
 import logging
 import math
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 
 class Line(Protocol):
-    """See :class:`orch_core.rpc.stream.LeaderStream`."""
+    """The interface of :class:`orch_core.rpc.stream.LeaderStream` that the agent uses, so that tests can replace it."""
 
     leader: str | None
     has_forgotten: bool
@@ -35,30 +35,34 @@ class Line(Protocol):
 
 
 Connect = Callable[[Sequence[str], str, str, str, str], AbstractAsyncContextManager[Line]]
-News = Callable[[ClusterState | None, Progress | None], None]  # what has just come
-Tell = Callable[[str, str, float | None], None]  # an event's kind, its text, and how long it took
+News = Callable[[ClusterState | None, Progress | None], None]  # receives what the leader has just sent
+Tell = Callable[[str, str, float | None], None]  # (event kind, text, duration in seconds)
 
 
 class Uplink:
-    """`leaders`: the coordinators' ids by their addresses. `cluster_state`: what is known before a leader is heard."""
+    """The agent's side of its connection to the leader, with the latest cluster state and progress received.
+
+    `leaders` maps the coordinators' addresses to their IDs. `cluster_state` is the initial state, used until a leader
+    responds.
+    """
 
     def __init__(self, reporter: Reporter, leaders: Mapping[str, str], cluster_state: ClusterState | None) -> None:
-        self.line: Line | None = None  # as soon as there is one, statuses are sent
+        self.line: Line | None = None  # statuses are sent once this is set
         self.cluster_state = cluster_state
         self.progress: Progress | None = None
         self.term = Term(0)
-        self.heard_at: float | None = None  # when a leader was last heard
+        self.heard_at: float | None = None  # monotonic time of the last update from a leader
         self._reporter, self._leaders = reporter, leaders
-        self._absence = Absence()  # of a leader
-        self._forgotten_at: float | None = None  # the first of the looks in a row at which the leader knew too little
+        self._absence = Absence()  # tracks how long there has been no leader
+        self._forgotten_at: float | None = None  # since when the leader has continuously lacked the job's state
         self._sent: AgentStatus | None = None
         self._sent_at = float("-inf")
 
     @property
     def leader(self) -> str | None:
-        """The id of the coordinator that leads, if it can be reached."""
+        """The ID of the current leader, or None if no leader is reachable."""
         address = self.line.leader if self.line is not None else None
-        return None if address is None else self._leaders.get(address, f"at {address}")  # it may have moved
+        return None if address is None else self._leaders.get(address, f"at {address}")  # its address may be new
 
     @property
     def is_led(self) -> bool:
@@ -66,7 +70,7 @@ class Uplink:
 
     @property
     def step(self) -> GlobalStep | None:
-        """How far the job is, as far as this agent knows."""
+        """The latest global step that the leader has reported, or None before its first progress report."""
         return None if self.progress is None else self.progress.step
 
     async def listen(self, news: News) -> None:
@@ -85,7 +89,10 @@ class Uplink:
             news(cluster_state, progress)
 
     def look(self, now: float, tell: Tell) -> None:
-        """Without a quorum no coordinator can commit an event about a partition, so the agent reports it."""
+        """Call `on_event` when the leader becomes unreachable, is reachable again, or has lost the job's state.
+
+        The agent reports these events itself, because coordinators without a quorum cannot commit them.
+        """
         if self.line is None:
             return
         match self._absence.look(self.line.leader is not None, now):
@@ -98,11 +105,11 @@ class Uplink:
         elif self._forgotten_at is None:
             self._forgotten_at = now
         elif now - self._forgotten_at >= absence.FORGOTTEN_S:
-            self._forgotten_at = math.inf  # it is said once
+            self._forgotten_at = math.inf  # report it only once
             tell("refused", absence.FORGOTTEN, None)
 
     def report(self, processes: Iterable[Process], failure: Failure | None, stop: str, now: float) -> None:
-        """Send the status, if it has changed or a heartbeat is due."""
+        """Send the agent's status to the leader if it has changed or a heartbeat is due."""
         if self.line is None:
             return
         status = self._reporter.status(processes, self.cluster_state, failure, stop)
@@ -112,10 +119,13 @@ class Uplink:
 
 
 def _remembering(old: Progress | None, new: Progress) -> Progress:
-    """Keep what only living workers report: it is still true when the last of them has gone."""
+    """Fill the gaps in a new progress report from the previous one.
+
+    Some values come only from live workers, but remain valid after the last worker has exited.
+    """
     if old is None:
         return new
-    last = old if new.cursor is None and not new.step else new  # nobody who holds a state has been heard
+    last = old if new.cursor is None and not new.step else new  # no worker with training state has reported
     return replace(
         new,
         step=last.step,

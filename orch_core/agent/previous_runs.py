@@ -1,13 +1,13 @@
-"""The files of a job's earlier runs, which make way in its folder when the next one starts.
+"""Archiving of earlier runs' files inside a job folder when the next run starts.
 
 ::
 
-    previous/             of the run before: logs, events, the summary
-    previous-1/ -2/ ...   of those before that, the oldest first, until one of them has finished
-    previous.new/         on their way to previous/
+    previous/             the previous run's logs, events and summary
+    previous-1/ -2/ ...   the runs before that, oldest first; deleted after a run has finished
+    previous.new/         staging directory that becomes previous/
 
-So the logs of a training that is interrupted again and again stay until it is over. Checkpoints stay where they are:
-:mod:`orch_core.checkpoints.runs` tells those of several runs apart.
+The logs of a job that is interrupted repeatedly are thus kept until it finishes. Checkpoints are not moved:
+:mod:`orch_core.checkpoints.runs` distinguishes those of different runs.
 """
 
 import json
@@ -19,14 +19,17 @@ from pathlib import Path
 from orch_core.checkpoints.manifests import MANIFEST
 
 DESCRIPTION, EVENTS, SUMMARY = "job.json", "events.jsonl", "summary.json"
-OUTCOME = "outcome.json"  # the same as SUMMARY, as far as a coordinator knows it that was started by hand
+OUTCOME = "outcome.json"  # the summary as far as an `orch coordinator` process knows it
 PREVIOUS, LEAVING = "previous", "previous.new"
 
 
 def make_way(path: Path, lock: str, made: Iterable[Path]) -> Path | None:
-    """Move a run's files to ``previous/``, even if this is cut off and begun again. Its description stays here, too,
-    until a new one replaces it. `lock`: a file that stays. `made`: folders that each start makes; if no run has come
-    from it, there is nothing else."""
+    """Move the last run's files to ``previous/``, and return that path, or None if there was no run.
+
+    This can safely be interrupted and repeated. ``job.json`` is copied, so it stays until a new one replaces it. `lock`
+    names a file that is not moved. `made` lists the directories that every start creates; they are deleted if the last
+    start logged no events.
+    """
     previous, leaving = path / PREVIOUS, path / LEAVING
     bring_back(path)
     if not leaving.exists():
@@ -51,12 +54,12 @@ def make_way(path: Path, lock: str, made: Iterable[Path]) -> Path | None:
 
 
 def keeps_checkpoints(path: Path) -> bool:
-    """Earlier releases moved checkpoints to ``previous/``, too."""
+    """Return whether ``previous/`` contains checkpoints, which older releases moved there."""
     return (path / PREVIOUS).exists() and any(map(_has_checkpoints, (path / PREVIOUS).iterdir()))
 
 
 def bring_back(path: Path) -> None:
-    """Put those where they are found."""
+    """Move any checkpoints from ``previous/`` back into the job folder, where resuming finds them."""
     if keeps_checkpoints(path):
         _merge(path / PREVIOUS, path)
 
@@ -71,7 +74,7 @@ def _merge(source: Path, target: Path) -> None:
 
 
 def _has_checkpoints(entry: Path) -> bool:
-    """Also a folder that somebody has named with ``--checkpoint``."""
+    """Return whether `entry` is a directory with a checkpoint manifest at any depth, whatever its name."""
     return entry.is_dir() and next(entry.rglob(MANIFEST), None) is not None
 
 
@@ -79,4 +82,4 @@ def _has_finished(path: Path) -> bool:
     try:
         return bool(json.loads((path / SUMMARY).read_bytes())["status"] == "finished")
     except (OSError, ValueError, LookupError, TypeError):
-        return False  # it was cut off
+        return False  # the run was killed before it wrote a summary

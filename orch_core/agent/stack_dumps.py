@@ -1,4 +1,4 @@
-"""Gets the stacks of workers that the document calls stuck."""
+"""Collection of stack traces from the workers that the cluster state marks as stuck."""
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
@@ -12,8 +12,8 @@ from orch_core.contracts.status import Stacks
 from orch_core.local import stacks
 from orch_core.local.crash_note import read_note
 
-ANSWER_S = 1.0  # a process in an uninterruptible call, or a stopped one, does not answer
-SETTLE_S = 0.05  # if nothing was added for this long, the stacks are complete
+ANSWER_S = 1.0  # timeout; a stopped process or one in an uninterruptible call does not respond
+SETTLE_S = 0.05  # a dump is complete when its file has not grown for this long
 
 logger = logging.getLogger(__name__)
 
@@ -25,21 +25,27 @@ class _Question:
     step: Step
     shard: Shard | None
     asked_at: float
-    began: int  # the file's size before
+    began: int  # the file's size before the request
     size: int
     grew_at: float
     answered: bool = False
 
 
 class Witness:
-    """`heard(entry, stacks)` is called once per entry of the document, with empty stacks if there is no answer."""
+    """A collector that signals stuck workers to dump their stacks, and reads the dumps.
+
+    `on_stacks(entry, stacks)` is called once for each `Stuck` entry, with empty stacks if the worker does not respond.
+    """
 
     def __init__(self, folder: Path, heard: Heard) -> None:
         self._folder, self._heard = folder, heard
         self._questions: dict[WorkerId, _Question] = {}
 
     def look(self, stuck: Iterable[Stuck], children: Mapping[WorkerId, Child], now: float) -> float | None:
-        """Ask, and read what has been answered. May be called at any time. Returns when to look again."""
+        """Request dumps from newly stuck workers and read finished dumps. Return when to call this again, if needed.
+
+        It is safe to call this at any time.
+        """
         due = None
         entries = {entry.worker: entry for entry in stuck if entry.worker in children}
         self._questions = {w: q for w, q in self._questions.items() if w in entries}

@@ -1,6 +1,6 @@
-"""The workers of one host: how each life starts, what it leaves behind, and what the agent knows of it meanwhile.
+"""The worker processes of one host: starting them, tracking their state, and collecting what they leave on exit.
 
-:func:`orch_core.protocol.agent.children.reconcile` decides who runs.
+:func:`orch_core.protocol.agent.children.reconcile` decides which workers should run.
 """
 
 import logging
@@ -38,23 +38,23 @@ logger = logging.getLogger(__name__)
 
 
 class Supervisor(Protocol):
-    """Whoever runs the workers, and wants to hear of them."""
+    """The callbacks through which `Workers` reports to the agent that owns it."""
 
     def changed(self) -> None:
-        """A worker was started, or has ended."""
+        """Handle the start or exit of a worker."""
 
     def failed(self, failure: Failure, *, own: bool) -> None:
-        """`own`: no worker can report it."""
+        """Record a failure of the job. `own` is true if only the agent can report it, because no worker can."""
 
     def say(self, sentence: str) -> None:
-        """To people."""
+        """Show a message to the user."""
 
     def aside(self, task: Callable[..., object], *arguments: object) -> None:
-        """Do this in a thread that may wait for a disk."""
+        """Queue a call on a background thread that is allowed to block on the disk."""
 
 
 class Workers:
-    """`processes`: the lives of which this agent knows already."""
+    """The worker processes on this host. `processes` lists the incarnations that the agent already knows at startup."""
 
     def __init__(
         self,
@@ -82,13 +82,15 @@ class Workers:
 
     @property
     def busy(self) -> bool:
-        """A worker lives or is being born."""
+        """Whether any worker is alive or is being forked."""
         return bool(self._children or self._births)
 
-    # ---------------------------------------------------------------- what is known of them
+    # ---------------------------------------------------------------- process records
 
     def refresh(self, now: float) -> None:
-        """At every heartbeat: see who is stopped, and forget those that no rule asks for."""
+        """Update which workers are stopped, and drop the process records that are no longer needed. Call once per
+        heartbeat.
+        """
         for process in self.processes:
             child = self._children.get(process.worker)
             if child is not None and (stopped := child.stopped) != process.stopped:
@@ -96,7 +98,10 @@ class Workers:
         self.processes = prune(self.processes, now)
 
     def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
-        """Read a document. Returns when to look again, if a stuck worker is asked for its stacks."""
+        """Update the process records from a cluster state, and request stack dumps from stuck workers.
+
+        Returns the time at which to call this again if a dump is pending, otherwise None.
+        """
         due = self._witness.look(cluster_state.stuck if cluster_state is not None else (), self._children, now)
         self.processes = observe(self.processes, cluster_state, step, now)
         return due
@@ -105,7 +110,7 @@ class Workers:
         worker = process.worker
         self.processes = tuple(replace(p, **changes) if p.worker == worker else p for p in self.processes)
 
-    # ---------------------------------------------------------------- what should run
+    # ---------------------------------------------------------------- actions
 
     def carry_out(self, actions: Iterable[Action], now: float) -> None:
         for action in actions:
@@ -129,7 +134,7 @@ class Workers:
             self._children[process.worker].kill()
 
     def close(self) -> None:
-        """Kill them all."""
+        """Kill all workers and the fork server, and cancel pending forks."""
         for birth in self._births.values():
             birth.cancel()
         if self._fork_server is not None:
@@ -140,11 +145,11 @@ class Workers:
             watch.close()
         self.journals.close()
 
-    # ---------------------------------------------------------------- a life begins
+    # ---------------------------------------------------------------- starting a worker
 
     def _start(self, worker: WorkerId, now: float) -> None:
         if worker in self._births or (self._fork_server is not None and self._fork_server.is_warming(now)):
-            return  # `reconcile` asks for it again when that has changed
+            return  # `reconcile` will request this start again
         program = self._program(self._job.spec)
         env = worker_environment(self._environment, self._job.spec, worker)
         env["ORCH_SLOT"] = str(self._slots.give(worker, {*self._births, *self._children}))
@@ -190,10 +195,13 @@ class Workers:
         logger.info("event=worker-started worker=%s pid=%d", worker, child.pid)
         self._supervisor.changed()
 
-    # ---------------------------------------------------------------- and ends
+    # ---------------------------------------------------------------- worker exit
 
     def _dies(self, child: Child, number: int) -> None:
-        """A worker was killed, and its memory is being freed. Only the next life of its place has to wait for that."""
+        """Mark a worker as dead as soon as a signal is killing it, while its memory is still being freed.
+
+        Only the next incarnation of its slot has to wait until the process is reaped.
+        """
         child.kill()  # and the processes that it has started
         process, _ = self._last_words(child)
         self._change(process, dying_of=number, dying_at=time.monotonic())
@@ -215,7 +223,7 @@ class Workers:
         self._supervisor.changed()
 
     def _last_words(self, child: Child) -> tuple[Process, Failure | None]:
-        """Read what a dead worker has left in files, and keep it for the report."""
+        """Read a dead worker's crash note and failure record for the status report, and return its process and failure."""
         worker = WorkerId(child.name)
         process = next(p for p in self.processes if p.worker == worker)
         self.journals.ended(worker)
@@ -223,12 +231,12 @@ class Workers:
         note, saw = read_note(notes / worker), read_view(notes / f"{worker}.view")
         failure = read_failure(self._folder.path, worker)
         if failure is not None and process.asked_at is not None:
-            failure = None  # it was told to end, and that may raise an exception anywhere
+            failure = None  # it was signaled to exit, which can raise an exception anywhere
         self._reporter.heard(worker, LastWords(note, failure, None if saw is None else ViewNumber(saw)))
         return process, failure
 
     def _captured(self, entry: Stuck, stacks: Stacks) -> None:
-        """A stuck worker has sent its stacks, or does not answer. Either way it can be killed now."""
+        """Store a stuck worker's stacks, which are empty if it did not respond, and kill it if it is to be replaced."""
         self._reporter.captured(entry.worker, stacks)
         if entry.replaced:
             process = next(p for p in self.processes if p.worker == entry.worker)
@@ -240,5 +248,6 @@ def _lifeline() -> Lifeline | None:
     try:
         return Lifeline()
     except OSError as error:
-        logger.warning("event=no-lifeline why=%r", str(error))  # then a death is seen only when its memory is freed
+        # a death is then detected only after the memory is freed
+        logger.warning("event=no-lifeline why=%r", str(error))
         return None

@@ -1,4 +1,4 @@
-"""Running an agent in the foreground, with its terminal output and log file, for any subcommand that has one."""
+"""Foreground execution of an agent, with terminal output and a log file, for `orch run`, `agent` and `worker`."""
 
 import asyncio
 import contextlib
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from orch_core.contracts.cluster_state import Failure
     from orch_core.contracts.job import JobFile
 
-SWITCH_S = 0.001  # how long a thread that reads logs may keep the loop from the interpreter
-FLUSH_S = 5.0  # for the telemetry of all workers' last steps; a receiver that is gone is not waited for
-LOG_LIMIT = 10_000  # lines that wait for the disk
+SWITCH_S = 0.001  # longest time for which a log-reading thread keeps the GIL from the event loop
+FLUSH_S = 5.0  # time to export the workers' last steps; an unreachable receiver is not waited for
+LOG_LIMIT = 10_000  # maximum number of log records queued for the disk
 SLOWER = (
     "this container forbids process_vm_readv, so workers exchange gradients through sockets, which is slower; with"
     " Docker --cap-add SYS_PTRACE allows it"
@@ -42,9 +42,18 @@ def run_agent(
     hint: "Callable[[Failure | None], list[str]]" = lambda _: [],
     run: "Callable[[Coroutine[Any, Any, Outcome]], Outcome]" = asyncio.run,
 ) -> int:
-    """`part`: what this host has of a job on several hosts; None: all of it. `words` are said at the beginning.
-    `engine`: starts the job's agents on other hosts, and this one runs only coordinators. `hint`: what to say of a
-    failure besides. `run`: in which event loop."""
+    """Run this host's agent to its end, print and save the job summary, and return the exit code.
+
+    Args:
+        folder: The job folder, which the caller has locked.
+        job: The job's description.
+        summary_path: Where to write a second copy of the summary, if anywhere.
+        part: This host's share of a multi-host job. None if this command started the job.
+        words: Messages to print at startup.
+        backend: The launcher backend that starts agents on other hosts. If given, this host runs only coordinators.
+        hint: Returns advice about a failure, which is printed instead of the instructions for resuming.
+        run: Runs the agent's coroutine in an event loop.
+    """
     from orch_core.agent.agent import Agent
     from orch_core.agent.report.status import write_summary
     from orch_core.cli.output import job_outcome
@@ -81,7 +90,7 @@ def run_agent(
         last_words = summary_text(outcome.summary, folder.path, display.width)
         if outcome.failure is not None:
             last_words += failure_text(outcome.failure, folder.log_of(outcome.failure.worker))
-        if engine is None or outcome.exit_code != 2 or outcome.summary.views:  # else the command itself is wrong
+        if engine is None or outcome.exit_code != 2 or outcome.summary.views:  # otherwise the command itself is wrong
             how_to_go_on = (
                 hint(outcome.failure) or job_outcome.read(folder.path, codec.to_json(outcome.summary)).words()
             )
@@ -92,7 +101,7 @@ def run_agent(
 
 
 def _known_until(folder: "JobFolder", part: "Part | None") -> float:
-    """What has happened before this command was typed is no news. Unix time, by the leader's clock."""
+    """Return the Unix time, by the leader's clock, up to which events predate this command and are not printed."""
     if part is not None:
         return max((event.at for event in part.cluster_state.events), default=0.0)
     return time.time() if folder.goes_on else 0.0
@@ -100,8 +109,8 @@ def _known_until(folder: "JobFolder", part: "Part | None") -> float:
 
 @contextlib.contextmanager
 def log_to(path: Path) -> Iterator[None]:
-    """The agent's own log, written in another thread: its loop never waits for a disk."""
-    logging.raiseExceptions = False  # a full disk must not print a page for each line
+    """Write this process's log records to a file from a background thread, so the event loop never blocks on disk."""
+    logging.raiseExceptions = False  # a full disk must not print a traceback for every record
     waiting: queue.Queue[logging.LogRecord] = queue.Queue(LOG_LIMIT)
     handler = logging.FileHandler(path, encoding="utf-8", delay=True)
     handler.setFormatter(logging.Formatter(LOG_FORMAT))

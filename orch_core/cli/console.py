@@ -1,4 +1,4 @@
-"""The console script `orch`. What takes long to import is imported in here, so that an early Ctrl-C is no traceback."""
+"""The entry point of the `orch` console script. It defers slow imports so that an early Ctrl-C prints no traceback."""
 
 import sys
 
@@ -9,4 +9,4 @@ def main() -> None:
 
         verbs.main()
     except KeyboardInterrupt:
-        sys.exit(130)  # as `orch_core.cli.main` says
+        sys.exit(130)  # the same as `orch_core.cli.main.INTERRUPTED`

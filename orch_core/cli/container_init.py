@@ -1,8 +1,8 @@
-"""What the command does where it is the first process of a container.
+"""A minimal init process, for when `orch` runs as PID 1 of a container.
 
-Process 1 becomes the parent of every process there whose own parent has ended, and such an orphan stays a zombie until
-process 1 has waited for it. The kernel also ignores each signal to process 1 for which it has no handler. So process 1
-does nothing but wait and pass signals on, and the command runs in a child. It is what ``docker run --init`` adds.
+PID 1 adopts every orphaned process, and an orphan that exits stays a zombie until PID 1 reaps it. The kernel also drops
+any signal to PID 1 for which it has no handler. PID 1 therefore only reaps children and forwards signals, and the
+command runs in a child. ``docker run --init`` does the same.
 """
 
 import os
@@ -15,7 +15,10 @@ _FROM_KERNEL = 0x80  # si_code, see sigaction(2)
 
 
 def make_way() -> None:
-    """Returns in a new process, which goes on as the command. This one ends with its exit code."""
+    """Fork, and return only in the child, which continues as the command.
+
+    The parent reaps orphans, forwards signals to the child, and exits with the child's exit code.
+    """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _HEARD)
     child = os.fork()
     if child == 0:
@@ -25,12 +28,12 @@ def make_way() -> None:
         heard = signal.sigwaitinfo(_HEARD)
         if heard.si_signo == signal.SIGCHLD:
             _reap(child)
-        elif heard.si_code != _FROM_KERNEL:  # else it is from the terminal, which has sent it to the child, too
+        elif heard.si_code != _FROM_KERNEL:  # the terminal's signals already reach the child
             os.kill(child, heard.si_signo)
 
 
 def _reap(child: int) -> None:
-    """All that have ended; with `child` this process ends, too."""
+    """Reap all children that have exited. If `child` is among them, exit with its exit code."""
     while (ended := os.waitpid(-1, os.WNOHANG)) != (0, 0):
         pid, status = ended
         if pid == child:

@@ -1,8 +1,8 @@
-"""What earlier runs of a job have left when ``orch run`` starts it, and what becomes of that.
+"""Reporting and cleanup of the checkpoints that earlier runs have left, when ``orch run`` starts a job.
 
-The checkpoints of a run that has not finished stay until somebody continues or deletes them. Of runs that have finished
-only the newest one's stay. That holds in the job's folder. Elsewhere nothing is deleted, because other hosts may use
-the same location.
+The checkpoints of an unfinished run are kept until the user resumes or deletes them. Among finished runs, only the
+newest keeps its checkpoints. This applies inside the job folder. Nothing is deleted elsewhere, because other hosts may
+use the same location.
 """
 
 import time
@@ -24,7 +24,7 @@ from orch_core.contracts.errors import OrchError
 
 
 def told(options: RunOptions) -> list[str]:
-    """What to say when the job starts."""
+    """Return startup messages about the checkpoint being resumed, or about unfinished runs that could be resumed."""
     if options.resumed is not None:
         return _about(options.resumed)
     if options.auto_resume:
@@ -47,9 +47,12 @@ def told(options: RunOptions) -> list[str]:
 
 
 def tidy(path: Path, resumed: Resumed | None) -> None:
-    """Delete what finished runs have left in this folder, which the caller holds, but for the newest of them."""
+    """Delete the checkpoints of all finished runs except the newest from a job folder that the caller has locked.
+
+    Checkpoints that a remaining run or `resumed` refers to are kept.
+    """
     if (path / folder.CHECKPOINTS).exists():
-        with suppress(OrchError, OSError):  # then it stays
+        with suppress(OrchError, OSError):  # cleanup is best effort
             _tidy(plugins.installed().make_checkpoint_store(str(path / folder.CHECKPOINTS)), resumed)
 
 
@@ -64,7 +67,10 @@ def _tidy(store: CheckpointStore, resumed: Resumed | None) -> None:
 
 
 def _left(options: RunOptions) -> Iterator[Left]:
-    """By this job; or if it has no name by the newest ones of the same command, until one has finished."""
+    """Yield the stored runs of the job that is about to start.
+
+    For an unnamed job, yield those of recent jobs with the same script and arguments, stopping at one that finished.
+    """
     root = folder.home()
     if options.job is not None:
         if options.asked.shares_place:

@@ -1,4 +1,4 @@
-"""Finds a running job, and sends its leader what a user has typed, such as `orch scale 5`."""
+"""Helpers that find a running job and send its leader a user's command, such as `orch scale 5`."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -8,8 +8,10 @@ from orch_core.contracts.ids import JobName
 
 
 def running(job: str | None) -> Path:
-    """The folder of the job `--job`, or of the only one that runs. Raises ConfigurationError if it does not run, or if
-    it is not clear which one is meant."""
+    """Return the folder of the running job named `job`, or of the only running job if `job` is None.
+
+    Raises ConfigurationError if the job is not running, or if no name is given and several jobs are running.
+    """
     from orch_core.agent import folder
 
     if job is None and len(names := [folder.job_of(path) for path in folder.living(folder.home())]) > 1:
@@ -24,7 +26,7 @@ def running(job: str | None) -> Path:
 
 
 def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
-    """Returns the job's name when it is part of the committed document."""
+    """Send a command to the leader of the job in the folder `path`, and return the job's name once it is committed."""
     from orch_core.agent import folder
     from orch_core.rpc import client
 
@@ -39,7 +41,7 @@ def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
 
 
 def _check_launcher(path: Path) -> None:
-    """Raise ConfigurationError if the job lacks the command that has started it on other hosts."""
+    """Raise ConfigurationError if the `orch run --on` process that launched this job was killed."""
     from orch_core.agent import folder
     from orch_core.cli.output import job_outcome, resume_command
 
@@ -51,12 +53,15 @@ def _check_launcher(path: Path) -> None:
 
 
 def life(path: Path, worker: str) -> str:
-    """The present life of a place: `w2` is `w2.3`, so that a command that arrives twice means the same one."""
+    """Resolve a slot such as `w2` to its current incarnation, such as `w2.3`. Other names are returned unchanged.
+
+    A command that is delivered twice then refers to the same process both times.
+    """
     return next((name for name in _ids(path, "workers") if name.rpartition(".")[0] == worker), worker)
 
 
 def coordinators(path: Path) -> list[str]:
-    """By their own word: the folder of an agent on another host knows only their addresses."""
+    """Ask a running job for its coordinators' IDs. The folder of a remote agent records only their addresses."""
     return _ids(path, "coordinators")
 
 

@@ -14,23 +14,30 @@ if TYPE_CHECKING:
     from orch_core.agent.folder import JobFolder
     from orch_core.contracts.job import JobFile
 
-OTLP, SIGNALS = "OTEL_EXPORTER_OTLP_", ("METRICS", "TRACES", "LOGS")  # OpenTelemetry's own variables
+OTLP, SIGNALS = "OTEL_EXPORTER_OTLP_", ("METRICS", "TRACES", "LOGS")  # standard OpenTelemetry variables
 ENDPOINT, PROTOCOL, TIMEOUT = f"{OTLP}ENDPOINT", f"{OTLP}PROTOCOL", f"{OTLP}TIMEOUT"
 HISTOGRAMS, EXPONENTIAL = f"{OTLP}METRICS_DEFAULT_HISTOGRAM_AGGREGATION", "base2_exponential_bucket_histogram"
-PATIENCE_MS = "10000"  # the dashboard yields to training, so it may answer late
+PATIENCE_MS = "10000"  # the dashboard has a lower priority than training, so it may respond slowly
 
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """The job's dashboard, if it has one."""
+    """The startup messages and remote telemetry address of a job's dashboard.
 
-    words: Sequence[str] = ()  # what to say about it
-    receiver_for_hosts: str = ""  # see `Dashboard`
+    Both are empty if there is no dashboard.
+    """
+
+    words: Sequence[str] = ()  # messages to print at startup
+    receiver_for_hosts: str = ""  # see `Dashboard.receiver_for_hosts`
 
 
 @contextlib.contextmanager
 def show_dashboard(options: RunOptions, folder: "JobFolder", job: "JobFile") -> Iterator[Shown]:
-    """The job's page in a process of its own. The job's processes on this host find it in ENDPOINT."""
+    """Run the job's dashboard in a separate process during the `with` block, if `--dashboard` was given.
+
+    Unless the user has set an OTLP endpoint, `os.environ` is updated so that the job's processes on this host send
+    their telemetry to the dashboard.
+    """
     if options.dashboard_port is None:
         yield Shown()
         return
@@ -58,8 +65,11 @@ def _endpoints() -> list[str]:
 
 
 def sending_to(receiver: str, environment: Mapping[str, str]) -> dict[str, str]:
-    """The variables that send each signal to the dashboard, but for one that has an endpoint of its own."""
-    told = {name: value for name, value in environment.items() if value}  # an empty one is not set
+    """Return the OTLP environment variables that send metrics, traces and logs to the dashboard at `receiver`.
+
+    A signal that has its own endpoint in `environment` keeps that endpoint and its protocol.
+    """
+    told = {name: value for name, value in environment.items() if value}  # an empty variable counts as unset
     changed = {ENDPOINT: receiver, PROTOCOL: "grpc", TIMEOUT: told.get(TIMEOUT, PATIENCE_MS)}
     for signal in SIGNALS:
         own = f"{OTLP}{signal}_PROTOCOL"

@@ -1,8 +1,8 @@
-"""The command `orch`: finds the verb, runs it, and turns what it raises into one sentence and an exit code.
+"""The `orch` command, which dispatches to a subcommand and turns its errors into one sentence and an exit code.
 
-A verb's module is imported when the verb is used: `orch --help` must take less than 200 ms of CPU. Each one defines
-``command``, whose callback returns the exit code (None means 0). Plugins add further verbs with the hook
-``orch_make_command``; they cannot replace one of the core.
+A subcommand's module is imported only when it is used, because `orch --help` must take less than 200 ms of CPU time.
+Each such module defines ``command``, whose callback returns the exit code (None means 0). Plugins add subcommands
+through the ``orch_make_command`` hook, but cannot replace a built-in one.
 """
 
 import errno
@@ -18,7 +18,7 @@ from orch_core import __version__
 from orch_core.cli import container_init
 from orch_core.contracts.errors import ConfigurationError, OrchError
 
-VERBS: Mapping[str, tuple[str, str]] = {  # verb -> module, what `orch --help` says
+VERBS: Mapping[str, tuple[str, str]] = {  # name -> (module, summary in `orch --help`)
     "run": ("orch_core.cli.commands.run", "Train a script on several workers, here or on other hosts."),
     "status": ("orch_core.cli.commands.status", "Show how a job is doing."),
     "scale": ("orch_core.cli.commands.scale", "Change the number of workers while a job runs."),
@@ -38,7 +38,7 @@ FAILED, USAGE, INTERRUPTED = 1, 2, 130
 
 
 class Verbs(click.Group):
-    """A group whose commands are imported on use."""
+    """A click group that imports each subcommand on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [*VERBS, *_plugin_verbs()]
@@ -55,7 +55,7 @@ class Verbs(click.Group):
 
 
 def _plugin_verbs() -> dict[str, str]:
-    """Return the verbs of installed plugins, each with its distribution's description, without importing any."""
+    """Return the subcommands of installed plugins, each with its package's description, without importing them."""
     from importlib.metadata import entry_points
 
     found = sorted(entry_points(group="orch.command"), key=lambda entry: entry.name)
@@ -67,7 +67,10 @@ def _plugin_verbs() -> dict[str, str]:
 
 
 def _plugin_command(verb: str) -> click.Command | None:
-    """Load a plugin's verb. Raises PluginError, also if the verb belongs to one of our plugins that is missing."""
+    """Load a plugin's subcommand, or return None if the name is unknown.
+
+    Raises PluginError if loading fails, or if the subcommand belongs to one of orch's plugins that is not installed.
+    """
     from orch_core import plugins
 
     if verb in _plugin_verbs() or ("command", verb) in plugins.EXTRAS:
@@ -85,7 +88,7 @@ def orch() -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """The console script. Exits 0 (fine), 1 (failed), 2 (the user must change something) or 130 (interrupted)."""
+    """Run the command line and exit with 0 (success), 1 (failure), 2 (usage or configuration) or 130 (interrupted)."""
     if os.getpid() == 1:
         container_init.make_way()
     sys.exit(_run(list(sys.argv[1:] if argv is None else argv)))
@@ -129,7 +132,7 @@ def _sentence(text: str) -> str:
 
 
 def _silence_stdout() -> None:
-    """The reader has gone: what is still buffered must not raise again at exit."""
+    """Redirect stdout to /dev/null after a broken pipe, so that the flush at exit does not raise again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 

@@ -1,12 +1,12 @@
-"""Runs one agent with fake workers, fake coordinators and a fake leader; prints the outcome as its last line.
+"""A program that runs one agent with fake workers, coordinators and leader, and prints the outcome as its last line.
 
-``host_program.py HOME JOB SCENARIO``: SCENARIO is JSON with
+Usage: ``host_program.py HOME JOB SCENARIO``, where SCENARIO is a JSON object with these keys:
 
-worker       Python text, what every life of every worker runs (PRELUDE says what is there)
-coordinator  Python text, likewise; default: wait
-script       Python text: a script for real workers, in place of `worker`
-leader       "none": nobody ever answers; "trains": a view as soon as all workers run; "starts": never a view
-workers, max_restarts   numbers
+    worker       Python source that every worker incarnation runs (see PRELUDE for the available names)
+    coordinator  Python source that every coordinator runs; by default it waits
+    script       Python source of a script for real workers, instead of `worker`
+    leader       "none": never responds; "trains": forms a view once all workers run; "starts": never forms a view
+    workers, max_restarts   numbers
 """
 
 import asyncio
@@ -45,7 +45,7 @@ FINISHED = Finished(5, "digest", "weights", {"loss": 0.5}, Training(1, 60, 12))
 
 
 class FakeLeader:
-    """Believes its agent and decides the least that is needed."""
+    """A leader that trusts its agent's reports and makes only the decisions that the tests need."""
 
     def __init__(self, kind, spec, addresses):
         self.leader = None if kind == "none" else addresses[0]

@@ -1,4 +1,4 @@
-"""The agent as a whole, with programs of some lines in place of workers and coordinators."""
+"""Tests of a whole agent, with short programs standing in for workers and coordinators."""
 
 import json
 import os
@@ -16,7 +16,7 @@ HANG_S = 60.0
 
 
 class Run:
-    """One agent in a process of its own, and everything that it has started."""
+    """An agent in its own process, together with all processes that it has started."""
 
     def __init__(self, home, **scenario):
         self.home = home
@@ -35,14 +35,14 @@ class Run:
             )
 
     def end(self):
-        """(the outcome, or None; all output)"""
+        """Wait for the agent to exit, and return its outcome (or None) and all of its output."""
         self.process.wait(HANG_S)
         text = self.output.read_text("utf-8", "replace")
         told = [line for line in text.splitlines() if line.startswith("OUTCOME ")]
         return (json.loads(told[-1][8:]) if told else None), text
 
     def living(self):
-        """Processes with this run's mark in their environment: pid -> command line."""
+        """Return the command lines, by PID, of the live processes that have this run's marker in their environment."""
         found = {}
         for entry in Path("/proc").iterdir():
             if not entry.name.isdigit():
@@ -351,7 +351,7 @@ def test_workers_that_were_forked_outlive_the_nursery_and_are_replaced_like_any(
     assert not job.living()
 
 
-@pytest.mark.cold  # the delays are those of a nursery that imports
+@pytest.mark.cold  # the delays assume a fork server that has to import torch
 @pytest.mark.parametrize("delay_s", [0.2, 1.0, 2.0, 3.0, None])
 def test_kill_9_of_the_agent_leaves_no_nursery_and_nobody_born_there(run, delay_s):
     job = run(script=HELPERS + WAITS, leader="starts", workers=3)

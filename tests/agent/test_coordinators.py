@@ -1,4 +1,4 @@
-"""When coordinators that cannot run end a job."""
+"""Tests of when failing coordinators make a job fail."""
 
 from types import SimpleNamespace
 

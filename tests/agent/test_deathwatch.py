@@ -1,4 +1,4 @@
-"""A worker's death is known before its memory is freed."""
+"""Tests that a worker's death is detected before its memory is freed."""
 
 import asyncio
 import os
@@ -25,7 +25,7 @@ ENDS
 
 
 async def watched(folder, ends, act):
-    """What is told about a child, in its order; `act(child)` once it is ready."""
+    """Start a child, call `act(child)` once it is ready, and return the notifications about it in order."""
     told, done = [], asyncio.Event()
     spawner, line = Spawner(folder), Lifeline()
     spawner.start()
@@ -58,7 +58,7 @@ async def watched(folder, ends, act):
 
 
 def line_is_waited_for(watch):
-    """It looks for a new worker's lock every now and then."""
+    """Give the watcher thread time to notice a new worker's lifeline, for which it polls."""
     watch._thread.join(0.3)
 
 

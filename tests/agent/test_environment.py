@@ -1,4 +1,4 @@
-"""What a worker finds in its environment."""
+"""Tests of the environment variables that workers receive."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The agents on other hosts, with an engine that is a dictionary."""
+"""Tests of the management of remote agents, with an in-memory launcher backend."""
 
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -28,7 +28,7 @@ from orch_core.contracts.status import AgentProgress, Progress
 
 
 class Hosts(Launcher):
-    """Agents a0, a1 and so on. `refusal`: why none can be started."""
+    """A fake launcher with agents named a0, a1 and so on. If `refusal` is set, starts fail with that message."""
 
     def __init__(self) -> None:
         self.running: dict[str, AgentState] = {}
@@ -80,7 +80,7 @@ class Job:
         self.cluster_state = ClusterState(JobSpec(JobName("job"), workers=2), 0.0, wanted=2)
 
     def hear(self, *agents: str, idle: tuple[str, ...] = ()) -> None:
-        """These run workers, or have none."""
+        """Report to the fleet that `agents` run workers, and that the `idle` agents run none."""
         rows = [AgentProgress(name, 1, int(name not in idle)) for name in (*agents, *idle)]
         self.fleet.hear(self.cluster_state, Progress(agents=tuple(rows)))
 
@@ -210,7 +210,7 @@ def test_an_ended_job_starts_nothing(job: Job) -> None:
 
 
 def training_at(cluster_state: ClusterState, *addresses: str) -> ClusterState:
-    """With a member at each."""
+    """Return the cluster state with a view that has one member at each address."""
     places = [
         Slot(SlotId(f"w{i}"), WorkerId(f"w{i}.1"), IncarnationState.MEMBER, f"x{i}", address=address)
         for i, address in enumerate(addresses)

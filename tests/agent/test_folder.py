@@ -43,7 +43,7 @@ def test_a_file_system_without_locks_is_named_as_the_reason(tmp_path, monkeypatc
 
 
 def start(root, *, finishes=False, **spec):
-    """A job that has begun, and whose agent has died."""
+    """Create the folder of a job that has started and whose agent has exited."""
     folder = folders.claim(root, "job")
     folder.describe(JobSpec(name="job", **spec), 1)
     (folder.path / "events.jsonl").write_text(str(spec))
@@ -104,7 +104,7 @@ def test_checkpoints_that_an_earlier_release_has_moved_away_are_brought_back(tmp
 
 @pytest.mark.parametrize("allowed", range(12))
 def test_a_start_that_is_cut_off_anywhere_loses_nothing_of_the_job_before(tmp_path, monkeypatch, allowed):
-    """`allowed`: how many files it moves, copies or deletes. The next one goes as far, until one comes to its end."""
+    """Interrupt each start after `allowed` moves, copies or deletions, and repeat until one start completes."""
     left = []
 
     def cut_off(act):

@@ -1,6 +1,6 @@
-"""Workers that are forked are the workers that a cold start makes, and the agent has them as its own children.
+"""Tests that forked workers behave like cold-started ones, and are children of the agent.
 
-One nursery serves most tests: it imports torch for seconds, and is meant to bear many.
+Most tests share one fork server, because it takes seconds to import torch and is designed to fork many workers.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ HANG_S = 60.0
 
 
 class Bench:
-    """What a host has around its nursery. Nobody leads: workers do not mind."""
+    """A fork server with the agent components that it needs. There is no leader, which workers tolerate."""
 
     def __init__(self, folder, script, env=None):
         self.folder, self.script = folder, folder / "train.py"
@@ -84,7 +84,7 @@ class Bench:
         await self.until(lambda: not self.fork_server.is_warming(time.monotonic()))
 
     async def begin(self, worker, warm, code="", output=None):
-        """(child or None, its output's path)"""
+        """Start a worker, and return the child (or None) and the path of its output."""
         (self.folder / f"{worker}.code").write_text(textwrap.dedent(code))
         path = self.folder / f"{worker}.out"
         path.unlink(missing_ok=True)
@@ -111,7 +111,7 @@ class Bench:
         return child.exit_code
 
     def ended(self, worker, code, *, warm=True):
-        """Run one worker to its end: exit code and output."""
+        """Run one worker until it exits, and return its exit code and output."""
 
         async def run():
             await self.decided()
@@ -136,7 +136,7 @@ exec(compile(code, "<code>", "exec"))
 
 @pytest.fixture(scope="module", autouse=True)
 def patience():
-    """These are about what a nursery bears, and not about how fast the machine imports."""
+    """Raise the warm-up timeout, because these tests are about forked workers and not about import speed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(nurseries, "WARMING_S", HANG_S)
         yield
@@ -144,7 +144,7 @@ def patience():
 
 @pytest.fixture
 def own_bench(tmp_path):
-    """One that starts as this test wants it to start."""
+    """Provide a separate `Bench` for a test that controls how the fork server starts."""
     with Bench(tmp_path, SCRIPT) as bench:
         yield bench
 
@@ -199,7 +199,7 @@ print(json.dumps(told))
 
 @pytest.mark.cold
 def test_a_forked_worker_is_what_a_cold_start_makes(own_bench):
-    worker = "w1.1"  # a later life steps back behind those that train, for a time that a cold start may outlast
+    worker = "w1.1"  # A later incarnation lowers its priority for a time, which a cold start may outlast.
     warm_code, warm = own_bench.ended(worker, LOOK)
     cold_code, cold = own_bench.ended(worker, LOOK, warm=False)
     assert (warm_code, cold_code) == (0, 0), (warm, cold)
@@ -238,7 +238,7 @@ def open_files(pid):
             name = os.readlink(fd)
         except FileNotFoundError:
             continue
-        if not name.startswith("anon_inode"):  # those have no names of their own
+        if not name.startswith("anon_inode"):  # anonymous inodes have no unique names
             found.add(name)
     return found
 
@@ -286,7 +286,7 @@ print(np.random.rand(), uuid.uuid4(), next(tempfile._get_candidate_names()),
 
 
 def test_what_a_worker_forks_is_known_by_its_id(bench):
-    """The agent ends the helpers of a dead worker by what /proc says of them."""
+    """The agent finds and kills a dead worker's helper processes by their environment in /proc."""
     from orch_core.agent.spawn import guardian
 
     async def run():
@@ -306,7 +306,7 @@ def test_what_a_worker_forks_is_known_by_its_id(bench):
 
 
 def test_a_newborn_hears_its_word_although_the_nursery_speaks_after_it():
-    """On a busy machine the nursery tells of a birth when the newborn has said already that it is ready."""
+    """On a busy machine, the fork server's message can arrive after the child has reported that it is ready."""
 
     async def run():
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

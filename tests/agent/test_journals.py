@@ -1,4 +1,4 @@
-"""The agent tells telemetry of its workers' steps, in their names, up to the moment of their death."""
+"""Tests that the agent exports each worker's steps under that worker's identity, up to the moment of its death."""
 
 from collections import defaultdict
 from time import perf_counter_ns
@@ -20,7 +20,7 @@ PIDS = {W0: 4710, W1: 4711}
 
 
 class Speakers:
-    """An exporter of metrics in the names of others."""
+    """A fake exporter that records metrics on behalf of workers."""
 
     def __init__(self):
         self.readers, self.forgotten = {}, []
@@ -33,7 +33,7 @@ class Speakers:
         self.forgotten.append(sender)
 
     def told(self, worker):
-        """What one worker's series say: (values, trace ids of exemplars)."""
+        """Return one worker's metric values and the trace IDs of their exemplars."""
         values, traces = {}, set()
         data = self.readers[worker].get_metrics_data()
         for metric in data.resource_metrics[0].scope_metrics[0].metrics if data else ():
@@ -61,7 +61,7 @@ def journals(speakers):
 
 
 def start(journals, worker):
-    """A worker with an exporter: the ring that it writes to."""
+    """Register a worker with the journals, and return the ring buffer that the worker would write to."""
     ring = Journal()
     ring.share(attach(journals.open(worker), SIZE))
     ring.open()

@@ -8,7 +8,7 @@ from orch_core.agent.spawn.log_capture import LINE_LIMIT, Lines, LogPump, clean
 
 
 def shown(*chunks):
-    """What is shown of the chunks, and of the end."""
+    """Return the text that is displayed for these chunks of output, including the final unterminated line."""
     lines = Lines()
     return "".join([lines.feed(chunk, 0.0) for chunk in chunks]) + lines.end()
 

@@ -1,4 +1,4 @@
-"""Children are started, watched and ended, also where the kernel gives no descriptors of processes."""
+"""Tests of starting, watching and killing child processes, with and without pidfds."""
 
 import asyncio
 import errno
@@ -33,7 +33,7 @@ def spawner(tmp_path):
 
 
 def code_of(spawner, program, act):
-    """How it ends. `act` is called with the child when it runs."""
+    """Run a program, call `act` with the running child, and return the exit code."""
 
     async def watched():
         ended = asyncio.Event()
@@ -42,7 +42,7 @@ def code_of(spawner, program, act):
         act(child)
         async with asyncio.timeout(HANG_S):
             await ended.wait()
-        child.signal(signal.SIGKILL)  # its pid may be another's now
+        child.signal(signal.SIGKILL)  # its PID may have been reused by now
         return child.exit_code
 
     return asyncio.run(watched())

@@ -1,4 +1,4 @@
-"""What agents on other hosts print becomes the job's logs."""
+"""Tests that the output of remote agents is split into the job's worker logs."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Who is stuck is asked once, and an answer is taken when it is whole."""
+"""Tests that a stuck worker is asked for its stacks once, and that the dump is read when it is complete."""
 
 import pytest
 
@@ -31,7 +31,7 @@ def child(monkeypatch):
 
 @pytest.fixture
 def asked(tmp_path, child):
-    """(look at the time, what was heard, the file)"""
+    """Provide a function that polls the collector at a given time, the list of received dumps, and the dump file."""
     heard = []
     one = Witness(tmp_path, lambda entry, told: heard.append((entry, told)))
     path = stacks.path_of(tmp_path, W)

@@ -44,7 +44,7 @@ def test_a_death_is_repeated_until_the_document_shows_it():
 
 
 def test_the_newest_life_of_a_place_is_always_told():
-    """The leader reads the end of the job off it."""
+    """The leader needs that report to detect the end of the job."""
     assert unburied((dead("w0.1"),), cluster_state(("w0.1", IncarnationState.GONE))) == (dead("w0.1"),)
 
 

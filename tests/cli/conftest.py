@@ -1,4 +1,4 @@
-"""The command line in this process, and a living job's folder for it to find."""
+"""Fixtures that run the command line in the test process, and provide the folder of a running job."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,7 +12,7 @@ from orch_core.contracts.job import JobSpec
 
 @pytest.fixture
 def orch(capsys: pytest.CaptureFixture[str]) -> Callable[..., tuple[object, str, str]]:
-    """`orch(*arguments)`: exit code, standard output and standard error."""
+    """Provide `orch(*arguments)`, which runs the command line and returns its exit code, stdout and stderr."""
 
     def run(*arguments: str) -> tuple[object, str, str]:
         with pytest.raises(SystemExit) as caught:
@@ -25,7 +25,7 @@ def orch(capsys: pytest.CaptureFixture[str]) -> Callable[..., tuple[object, str,
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[folders.JobFolder]:
-    """Of a job that is called `job`, in a home of its own."""
+    """Provide the locked folder of a job named `job`, in a temporary ORCH_HOME."""
     monkeypatch.setenv("ORCH_HOME", str(tmp_path))
     one = folders.claim(tmp_path, "job")
     one.describe(JobSpec(name="job"), 1)

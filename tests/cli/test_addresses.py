@@ -1,4 +1,4 @@
-"""What is wrong with a command for several hosts is said before anything starts."""
+"""Tests that invalid multi-host command lines are rejected before anything starts."""
 
 from collections.abc import Callable
 from pathlib import Path

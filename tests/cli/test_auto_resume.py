@@ -20,7 +20,7 @@ from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_core.testing.checkpoint import write_empty
 
-FIRST, SECOND = 1_000.0, 2_000.0  # when runs have started
+FIRST, SECOND = 1_000.0, 2_000.0  # start times of runs
 
 
 @pytest.fixture(autouse=True)
@@ -32,7 +32,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def start(home: Path, name: str = "mine", *args: str, saves: int = 0, **spec: Any) -> Path:
-    """A job that was cut off, after so many steps."""
+    """Create the folder of an interrupted job, with a checkpoint at step `saves` unless that is 0."""
     folder = folders.claim(home, JobName(name))
     folder.describe(JobSpec(JobName(name), script="train.py", args=args, **{"checkpoint": "checkpoints", **spec}), 1)
     (folder.path / "events.jsonl").write_text(json.dumps({"kind": "checkpoint" if saves else "view"}))
@@ -65,7 +65,7 @@ def test_one_that_was_cut_off_goes_on_and_one_that_had_saved_nothing_begins_anew
 
 
 def test_without_a_name_a_job_is_known_by_its_command(home: Path) -> None:
-    """Each fold of a cross-validation is a job of its own, say."""
+    """For example, each fold of a cross-validation is a separate job."""
     for fold in ("1", "2"):
         start(home, f"train-{fold}", "--fold", fold, saves=10)
         write_empty(LocalStore(Path(f"kept/train-{fold}")), FIRST, 20, args=manifests.digest(["--fold", fold]))

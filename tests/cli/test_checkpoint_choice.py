@@ -1,4 +1,4 @@
-"""Which checkpoint somebody means who types a name, a step or `best`."""
+"""Tests of selecting a checkpoint by name, by step or with `best`."""
 
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from orch_core.cli.resume.search import find_in
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.testing.checkpoint import MemoryStore, write_empty
 
-FIRST, SECOND = 1_000.0, 2_000.0  # when runs have started
+FIRST, SECOND = 1_000.0, 2_000.0  # start times of runs
 
 
 def measured(accuracy: float, **facts: Any) -> dict[str, Any]:

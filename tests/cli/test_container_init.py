@@ -1,6 +1,6 @@
-"""A container's first process waits for orphans and passes signals on, while the command runs in a child.
+"""Tests that a container's PID 1 reaps orphans and forwards signals while the command runs in a child.
 
-Here it is a process to which the kernel gives its orphans because it has asked for them.
+A subreaper process stands in for PID 1.
 """
 
 import signal

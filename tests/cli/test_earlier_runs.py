@@ -1,4 +1,4 @@
-"""What a start says about earlier runs of the job, and what it leaves of them."""
+"""Tests of what `orch run` reports about a job's earlier runs, and which of their checkpoints it keeps."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -20,7 +20,7 @@ Orch = Callable[..., tuple[object, str, str]]
 
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalStore:
-    """That of the job `mine`."""
+    """Provide the checkpoint store of a job named `mine`."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("ORCH_HOME", raising=False)
     Path("train.py").write_text("")
@@ -49,7 +49,7 @@ def test_a_start_says_how_to_continue_a_run_that_did_not_finish(store: LocalStor
 
 
 def test_jobs_that_nobody_has_named_are_compared_like_runs_of_one(store: LocalStore) -> None:
-    """The same command after each power cut, without --job."""
+    """The user repeats the same command after each power cut, without --job."""
     same = {"source": "script", "args": manifests.digest(())}
     for number, (name, step) in enumerate((("first", 50), ("second", 10), ("third", 20))):
         folder = folders.claim(Path(".orch").absolute(), JobName(name))

@@ -1,4 +1,4 @@
-"""Options of orch that stand after the script belong to the script, and a hint tells whoever meant orch."""
+"""Tests that orch options after the script's name go to the script, with a hint in case orch was meant."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from orch_core.contracts.cluster_state import Failure
 
 @pytest.fixture
 def typed(tmp_path, monkeypatch):
-    """`typed(text of train.py, words after orch run)`"""
+    """Provide `typed(source, *arguments)`, which writes train.py and parses the arguments of `orch run`."""
     monkeypatch.chdir(tmp_path)
 
     def parse(text, *words):

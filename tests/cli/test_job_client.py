@@ -11,7 +11,7 @@ STATUS = {"version": 1, "workers": [{"id": "w0.1"}, {"id": "w1.3"}, {"id": "w10.
 
 @pytest.fixture
 def sent(folder, monkeypatch):
-    """A living job, and every command that reaches its leader."""
+    """Provide a list that records every command sent to the leader of a fake running job."""
     commands = []
     monkeypatch.setattr(client, "inspect", lambda *_: STATUS)
     monkeypatch.setattr(client, "command", lambda _, __, name, args, **___: commands.append((name, dict(args))))

@@ -1,4 +1,4 @@
-"""What is told of a night, from the files that its runs have left."""
+"""Tests of the job history that is reconstructed from the files of a job's runs."""
 
 import json
 
@@ -13,7 +13,7 @@ from orch_core.local.crash_note import NoteWriter
 
 @pytest.fixture
 def run(tmp_path):
-    """`run(events, step, summary, **spec)`: one more run of the job, which is over. Events are (time, kind, text)."""
+    """Provide `run(*events, step, summary, **spec)`, which adds an ended run. Each event is (time, kind, text)."""
 
     def start(*events, step=0, summary=None, **spec):
         folder = folders.claim(tmp_path, "mine")

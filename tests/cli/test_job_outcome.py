@@ -1,4 +1,4 @@
-"""What the verbs say of a job that is over, and which job they take if nobody names one."""
+"""Tests of what the subcommands report about an ended job, and which job they select without `--job`."""
 
 import json
 
@@ -17,7 +17,7 @@ TYPED = ("run", "--resume", "--job", "mine", "--workers", "3", "train.py", "--lr
 
 @pytest.fixture
 def mine(tmp_path, monkeypatch):
-    """`mine(name, summary)`: a job that has come to step 41 and is over. Without a summary it was killed."""
+    """Provide `mine(name, summary)`, which creates a job that ended at step 41. No summary means that it was killed."""
     monkeypatch.setenv("ORCH_HOME", str(tmp_path))
 
     def end(name="mine", summary=None, **spec):

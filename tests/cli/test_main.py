@@ -1,4 +1,4 @@
-"""The command itself: fast, light, and with exit codes that mean something."""
+"""Tests of the top-level command: its startup time, imports and exit codes."""
 
 import json
 import os
@@ -26,7 +26,7 @@ def orch(*argv: str) -> subprocess.CompletedProcess[str]:
 
 
 def loaded_by(*argv: str) -> set[str]:
-    """Which heavy modules a command imports."""
+    """Run a command and return the heavy modules that it imported."""
     program = (
         "import sys; from orch_core.cli.main import _run; code = _run(sys.argv[1:]);"
         f"print('LOADED', *[m for m in {HEAVY!r} if m in sys.modules])"

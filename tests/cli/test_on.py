@@ -1,4 +1,4 @@
-"""`orch run --on ENGINE`: what it refuses, and what it would start."""
+"""Tests of `orch run --on`: which options it rejects, and what it would start."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What an agent puts into its environment if a dashboard on another host shows the job."""
+"""Tests of the variables that an agent sets when the job's dashboard runs on another host."""
 
 import stat
 from pathlib import Path

@@ -59,7 +59,7 @@ def test_a_living_job_name_is_exit_2(orch, script, tmp_path, monkeypatch):
 
 
 def test_a_container_that_shows_the_processes_of_another_one_is_exit_2(orch, script, tmp_path, monkeypatch):
-    """`unshare --pid` leaves /proc as it was. Its numbers mean other processes, and a job ends some by number."""
+    """`unshare --pid` keeps the outer /proc, whose PIDs denote other processes, and a job kills processes by PID."""
     monkeypatch.setenv("ORCH_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(os, "getpid", lambda: 2)
     code, _, err = orch("run", "--workers", "1", str(script))
@@ -109,7 +109,7 @@ def ended_job(root, summary=None):
 
 
 def test_telemetry_goes_to_the_dashboard_but_for_signals_with_an_endpoint_of_their_own():
-    """OpenTelemetry's timeouts are in milliseconds, an empty variable is not set, a signal's own one comes first."""
+    """Timeouts are in milliseconds, an empty variable counts as unset, and per-signal variables take precedence."""
     otlp = "OTEL_EXPORTER_OTLP_"
     everything = {
         f"{otlp}ENDPOINT": "http://127.0.0.1:1",

@@ -57,7 +57,7 @@ def picture(**more):
 
 
 class Streams:
-    """Two pipes in place of stdout and stderr, and all that has come out of them."""
+    """Two pipes that replace stdout and stderr, with everything that has been read from them."""
 
     def __init__(self, encoding="utf-8"):
         self.text = {"out": b"", "own": b""}

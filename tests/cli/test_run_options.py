@@ -1,4 +1,4 @@
-"""`orch run`: orch's own options end at the script, and what is wrong is one sentence with the wrong value."""
+"""Tests of the `orch run` parser: orch's options end at the script, and each error quotes the invalid value."""
 
 import os
 from importlib.metadata import EntryPoint
@@ -18,7 +18,7 @@ from orch_core.plugins import Plugins
 
 
 class FakePlugins(Plugins):
-    """allreduce without options, topk with two, raft; none of them needs to be installed."""
+    """A plugin registry with allreduce (no options), topk (two options) and raft, none of which must be installed."""
 
     def __init__(self) -> None:
         super().__init__([EntryPoint("raft", "orch_consensus_raft.plugin", "orch.consensus")])
@@ -132,7 +132,7 @@ def test_workers_default_to_the_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_host_without_gpus_has_one_worker_per_core_up_to_four(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of the cores that its container may use."""
+    """Only the cores that the container may use are counted."""
     monkeypatch.setattr(run_checks, "gpus", lambda: 0)
     for cpus, workers in ((0.5, 1), (16.0, 4), (2.5, 2)):
         monkeypatch.setattr(cgroups, "cpus", lambda cpus=cpus: cpus)

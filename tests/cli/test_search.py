@@ -1,4 +1,4 @@
-"""`orch run --resume`: what goes on where the old job's folder is lost, and only its checkpoints are left."""
+"""Tests of `orch run --resume` when the job folder is lost and only the checkpoints remain."""
 
 import json
 from pathlib import Path
@@ -21,7 +21,7 @@ from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_core.testing.checkpoint import write_empty
 
-FIRST, SECOND = 1_000.0, 2_000.0  # when runs have started
+FIRST, SECOND = 1_000.0, 2_000.0  # start times of runs
 
 
 def write(place: Path, job: str, started_at: float, step: int, **facts: Any) -> str:

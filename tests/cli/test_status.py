@@ -109,7 +109,7 @@ def test_a_job_that_trains_on_without_any_coordinator_is_running(folder):
 
 
 def test_whoever_tells_tells_every_name(folder):
-    """A script that watches a job from its start to its end asks for `restarts`, too."""
+    """A script that polls a job from start to end relies on fields such as `restarts` always being present."""
     job = folders.read_description(folder.path)
     leader = ConsensusStatus(CoordinatorId("c0"), "leader", Term(1), CoordinatorId("c0"), quorum=True)
     names = status_json(job, 7, leader, None, None, 0.0).keys()

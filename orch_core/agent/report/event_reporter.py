@@ -1,6 +1,6 @@
-"""What an agent tells of its job: to people, to ``events.jsonl``, to telemetry and to plugins' hooks.
+"""Delivery of a job's events to ``events.jsonl``, telemetry and plugin hooks.
 
-Nothing here waits: disks and plugins have threads of their own.
+Disk writes and hooks run on their own threads, so reporting never blocks the agent's loop.
 """
 
 import functools
@@ -19,15 +19,18 @@ from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
 from orch_core.protocol.agent.children import Process
 
-CHORES_S, HOOKS_S = 3.0, 5.0  # for disks and plugins, at the end
-METRICS_LIMIT = 64  # names that a script logs, in telemetry
+CHORES_S, HOOKS_S = 3.0, 5.0  # how long shutdown waits for disk writes and for plugin hooks
+METRICS_LIMIT = 64  # maximum number of logged names that are exported to telemetry
 
 logger = logging.getLogger(__name__)
 
 
 class EventReporter:
-    """`agent`: which one this is, if there are several that may export the job's events and means. `tells`: whether it
-    does; None: if it has the main worker."""
+    """The component of an agent that writes the event log, exports events and logged values, and calls plugin hooks.
+
+    Only one agent of a job exports events and logged values. `exports` specifies whether this one does; if it is None,
+    the agent that runs the main worker does. `agent` is this agent's ID, or None if the job has no other agent.
+    """
 
     def __init__(self, job: JobFile, events: EventLog, agent: AgentId | None, tells: bool | None = None) -> None:
         self._job, self._events, self._agent, self._always = job, events, agent, tells
@@ -39,11 +42,11 @@ class EventReporter:
         self._hooks.start()
 
     def close(self) -> None:
-        """Wait for disks."""
+        """Wait up to `TASKS_S` seconds for pending background tasks, such as disk writes."""
         self.chores.close(CHORES_S)
 
     def end(self, summary: Summary) -> None:
-        """Call the plugins' last hook; one that hangs delays this for HOOKS_S at most."""
+        """Call the plugins' `orch_run_ended` hook, waiting at most `HOOKS_S` seconds for it."""
         self.tell_hooks("orch_run_ended", summary=summary)
         self._hooks.close(HOOKS_S)
 
@@ -51,12 +54,12 @@ class EventReporter:
         self._hooks.do(plugins.installed().broadcast, hook, **arguments)
 
     def tell(self, kind: str, text: str, step: GlobalStep | None, took_s: float | None = None) -> None:
-        """An event that only this agent has seen."""
+        """Log and record an event that only this agent has observed."""
         logger.warning("event=%s text=%r", kind, text)
         self.chores.do(self._events.add, Event(time.time(), kind, text, step=step, took_s=took_s))
 
     def hear(self, cluster_state: ClusterState, processes: Iterable[Process]) -> None:
-        """A document has come. `processes`: of this host."""
+        """Record the new events in a cluster state, and report its new views. `processes` are this host's workers."""
         self.chores.do(functools.partial(self._events.append, tells=self._tells(cluster_state)), cluster_state)
         for view in cluster_state.views:
             if view.number > self._view_told:
@@ -65,7 +68,10 @@ class EventReporter:
                 self.tell_hooks("orch_view_changed", view=view)
 
     def measure(self, cluster_state: ClusterState | None, progress: Progress) -> None:
-        """Export the newest values that the script logs. Those of each step, and the loss, come from the workers."""
+        """Export the latest values that the script has logged, if this is the exporting agent.
+
+        Per-step values and the training loss are exported from the workers' journals instead.
+        """
         if cluster_state is None or not self._tells(cluster_state):
             return
         for name, value in list(progress.means.items())[:METRICS_LIMIT]:
@@ -76,14 +82,19 @@ class EventReporter:
                 telemetry.EVALUATED.set(value, {"orch.name": name})
 
     def _tells(self, cluster_state: ClusterState) -> bool:
-        """Only one agent exports the job's events and means. Not the leader: with its death the events of its last half
-        second would be lost, which are the ones that matter."""
+        """Return whether this is the one agent that exports the job's events and logged values.
+
+        The leader does not export them: if it died, the events of its last half second would be lost, and those matter
+        most.
+        """
         if self._always is not None:
             return self._always
         return self._agent is None or any(a.agent == self._agent for a in cluster_state.assignments if a.place == MAIN)
 
     def _tell_deaths(self, cluster_state: ClusterState, view: View, processes: Iterable[Process]) -> None:
-        """Export a span for each death: from the exit that this agent has seen to the view without the worker."""
+        """Export a span for each dead local worker, from the exit that this agent observed to the view that excludes
+        it.
+        """
         if not view.cause.is_failure:
             return
         trace = telemetry.trace_of(telemetry.RECOVERY, self._job.job, cluster_state.started_at, view.number)

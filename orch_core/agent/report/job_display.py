@@ -1,4 +1,4 @@
-"""The interface through which the agent shows a job to people: a terminal, for example."""
+"""The interface through which the agent shows a job to the user, for example on a terminal."""
 
 from dataclasses import dataclass
 from typing import Protocol
@@ -12,7 +12,7 @@ from orch_core.protocol.agent.children import Process
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """Everything that can be shown of a job at one moment."""
+    """A snapshot of everything that a display can show about a job."""
 
     spec: JobSpec
     started_at: float  # Unix time, seconds
@@ -22,11 +22,14 @@ class Picture:
     leader: str | None  # a coordinator's id
     processes: tuple[Process, ...]
     stopping: bool
-    importing: bool = False  # workers wait for the process that they are forked from
+    importing: bool = False  # workers are waiting for the fork server to finish its imports
 
 
 class JobDisplay(Protocol):
-    """Shows a job. No method may block; `output` is called in another thread."""
+    """A receiver of a job's worker output, snapshots and messages, which shows them to the user.
+
+    No method may block. `output` is called from background threads.
+    """
 
     def output(self, worker: str, text: str) -> None: ...
 

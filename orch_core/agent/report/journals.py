@@ -1,11 +1,11 @@
-"""Exports the steps of this host's workers to telemetry, from their journals.
+"""Export of per-step metrics and spans from the shared-memory journals of this host's workers.
 
-In a worker the exporter's thread and the script's would share the GIL, so the script would wait for it. So workers only
-write time stamps into memory that they share with the agent, and the agent makes metrics and spans of them. That memory
-outlives the worker: the step in which it was killed is shown up to its death.
+An exporter thread inside a worker would compete with the training script for the GIL. Workers therefore only write
+timestamps to memory that they share with the agent, and the agent turns them into metrics and spans. The memory
+outlives the worker, so the step in which a worker was killed is shown up to its death.
 
-What is exported carries the worker's own resource, not an attribute that names the worker: backends tell the senders
-apart by their resources.
+Exported data carries the worker's own OpenTelemetry resource, not an attribute that names the worker, because backends
+distinguish senders by resource.
 """
 
 import logging
@@ -31,26 +31,30 @@ logger = logging.getLogger(__name__)
 class _Journal:
     shared: Shared
     reader: Reader
-    sender: Sender | None = None  # None: no process has it yet
+    sender: Sender | None = None  # None until the worker's process has started
     instruments: WorkerInstruments | None = None
     died: int | None = None  # time.perf_counter_ns()
 
 
 class Journals:
-    """`drain` is an exporter's, see `telemetry.add_source`; all else is for the agent's loop, which reads nothing."""
+    """The step journals of this host's workers.
+
+    The exporter's thread calls `drain` (see `telemetry.add_source`). The agent's loop calls the other methods, and
+    never reads a journal.
+    """
 
     def __init__(self, job: str, started_at: float) -> None:
         self._job, self._started_at = job, started_at
         self._journals: dict[WorkerId, _Journal] = {}
 
     def open(self, worker: WorkerId) -> str | None:
-        """The path at which a new worker finds its journal. None: there is no exporter, or no memory."""
+        """Create a journal for a new worker and return its path, or None if there is no exporter or no shared memory."""
         if not telemetry.is_listened_to():
             return None
         try:
             shared = Shared("orch-journal", SIZE)
         except OSError as error:
-            logger.warning("event=no-journal why=%r", str(error))  # then its steps are in no chart
+            logger.warning("event=no-journal why=%r", str(error))  # its steps will be missing from telemetry
             return None
         self._journals[worker] = _Journal(shared, Reader(shared.memory))
         return shared.path
@@ -60,22 +64,23 @@ class Journals:
             journal.sender = Sender(worker, pid)
 
     def ended(self, worker: WorkerId) -> None:
-        """The worker has just ended, or was not started. Idempotent."""
+        """Record that a worker has just exited or failed to start. Idempotent."""
         if (journal := self._journals.get(worker)) is not None and journal.died is None:
             journal.died = time.perf_counter_ns()
 
     def close(self) -> None:
-        """The workers that still live are being killed."""
-        for worker in list(self._journals):  # an exporter's thread may take some out meanwhile
+        """Mark all journals as ended, because the remaining workers are being killed."""
+        for worker in list(self._journals):  # the exporter's thread may remove entries meanwhile
             self.ended(worker)
 
     # ---------------------------------------------------------------- for an exporter's thread
 
     def drain(self) -> list[PastSpan]:
+        """Record metrics for the steps journaled since the last call, return their spans, and free ended journals."""
         told: list[tuple[_Journal, Sender, list[StepTold]]] = []
         over: list[_Journal] = []
         for worker, journal in list(self._journals.items()):
-            died = journal.died  # once: it may change
+            died = journal.died  # read once, because the agent's loop may set it
             if journal.sender is not None:
                 told.append((journal, journal.sender, self._take(journal, died)))
             if died is not None:
@@ -96,7 +101,10 @@ class Journals:
         return steps
 
     def _tell(self, told: Sequence[tuple[_Journal, Sender, list[StepTold]]]) -> list[PastSpan]:
-        """Spans of the steps that are traced, for all workers alike, and metrics of all steps."""
+        """Record metrics for all completed steps, and return spans for the sampled ones.
+
+        The same step numbers are sampled for every worker.
+        """
         numbers = traced([one for _, _, steps in told for one in steps], len(told))
         offset_ns = clock_offset_ns()
         spans: list[PastSpan] = []
@@ -119,7 +127,7 @@ class Journals:
     def _count(
         self, told: Sequence[tuple[StepTold, Sequence[Piece]]], numbers: set[int], instruments: WorkerInstruments
     ) -> None:
-        """Metrics. The slowest of the traced steps becomes an exemplar, which links to its trace."""
+        """Record one worker's step metrics. The slowest traced step becomes an exemplar that links to its trace."""
         if not told:
             return
         slowest = max((one for one, _ in told if one.step in numbers), key=lasted, default=None)
@@ -147,7 +155,7 @@ def _carrier(its: telemetry.Trace) -> context.Context:
 
 
 def _count_all(told: Sequence[StepTold], instruments: WorkerInstruments) -> None:
-    """Sums and newest values: recorded once per export, not once per step."""
+    """Update the counters and gauges for a batch of steps, once per export instead of once per step."""
     newest = told[-1]
     instruments.step_number.set(newest.step + 1)
     instruments.train_samples.add(sum(one.samples for one in told))
@@ -159,7 +167,7 @@ def _count_all(told: Sequence[StepTold], instruments: WorkerInstruments) -> None
 
 
 def _tell_view(view: tuple[int, int], instruments: WorkerInstruments) -> None:
-    """With every export, however long its steps take."""
+    """Set the gauges for a worker's view number and size. This runs at every export, even if no step has finished."""
     number, members = view
     if number:
         instruments.view.number.set(number)

@@ -1,8 +1,8 @@
-"""What agents on other hosts print, as it arrives in one file for each: workers' lines go to the job's logs and to
-people, and an agent's own last line says why it has ended.
+"""Processing of the output of remote agents, which arrives in one file per agent.
 
-All of it is read again when the command that launches agents is started again, so the logs are made anew then. People
-see only what is new.
+Lines from workers are appended to the job's logs and shown to the user. An agent's own last line is kept as the reason
+for its exit. When the launching command is restarted, the files are read again from the start to rebuild the logs, but
+only new lines are shown.
 """
 
 import re
@@ -12,23 +12,29 @@ from pathlib import Path
 from orch_core.agent.spawn.log_capture import Lines, Show, clean
 from orch_core.contracts.ids import SlotId, worker_id
 
-READ_SIZE = 1024 * 1024  # of one file at a time, so that none waits for another
+READ_SIZE = 1024 * 1024  # bytes read from each file per call, so that no file delays the others
 OF_WORKER = re.compile(r"([ws]\d+)(?:\.(\d+))? \| (.*)")
 OF_ORCH = "orch: "
 
 
 class Outputs:
-    """`folder`: of the files, each called after its agent. `log_of`: a worker's log."""
+    """A reader that splits the output files of remote agents into per-worker logs.
+
+    `folder` contains one file per agent, named after it. `log_of` returns the path of a worker's log.
+    """
 
     def __init__(self, folder: Path, log_of: Callable[[str], Path], show: Show) -> None:
         self._folder, self._log_of, self._show = folder, log_of, show
         self._at: dict[Path, int] = {}
         self._lines: dict[Path, Lines] = {}
         self._last_words: dict[str, str] = {}
-        self._known = {path: path.stat().st_size for path in folder.glob("*.out")}  # from before
+        self._known = {path: path.stat().st_size for path in folder.glob("*.out")}  # sizes before this command started
 
     def read(self) -> bool:
-        """What has come since the last time. Whether there may be more. Raises OSError."""
+        """Process output that has arrived since the last call, and return whether more may be waiting.
+
+        Raises OSError.
+        """
         more = False
         for path in sorted(self._folder.glob("*.out")):
             with path.open("rb") as file:
@@ -42,7 +48,7 @@ class Outputs:
         return more
 
     def last_words(self, agent: str) -> str:
-        """What it has said last of itself, without a full stop; "": nothing."""
+        """Return the last line that an agent itself printed, without its final period, or "" if there is none."""
         return self._last_words.get(agent, "")
 
     def _take(self, agent: str, text: str, *, is_new: bool) -> None:

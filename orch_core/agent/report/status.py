@@ -1,4 +1,4 @@
-"""The agent's reports: its status for the leader, the events on disk, the summary for the user."""
+"""The agent's reports: its status for the leader, the event log, and the job summary."""
 
 import json
 import logging
@@ -24,13 +24,16 @@ logger = logging.getLogger(__name__)
 
 
 def first_sequence() -> int:
-    """Higher than any number of an earlier agent of this id: none sends a thousand statuses a second."""
+    """Return a sequence number higher than any that an earlier agent with the same ID has used.
+
+    The number is the time in milliseconds, and no agent sends a thousand statuses per second.
+    """
     return time.time_ns() // 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class LastWords:
-    """What a dead worker has left in files."""
+    """The information that a dead worker left in files: its crash note, failure record and latest view number."""
 
     note: Note | None = None
     failure: Failure | None = None
@@ -38,7 +41,7 @@ class LastWords:
 
 
 class Reporter:
-    """Makes each status: whole, with everything that the leader may still need to hear."""
+    """The builder of an agent's statuses. Each status is complete, with everything that the leader may still need."""
 
     def __init__(self, host: str = "", agent: AgentId | None = None, offer: Offer | None = None) -> None:
         self._host = host or socket.gethostname()
@@ -50,14 +53,14 @@ class Reporter:
         self._stacks: dict[WorkerId, Stacks] = {}
 
     def withdraw(self) -> None:
-        """This host offers to run no workers any more."""
+        """Withdraw this host's offer to run workers from all future statuses."""
         self.offer = Offer(0)
 
     def heard(self, worker: WorkerId, words: LastWords) -> None:
         self._last_words[worker] = words
 
     def captured(self, worker: WorkerId, stacks: Stacks) -> None:
-        """A stuck worker's stacks. The newest ones are reported as long as its process is."""
+        """Store a stuck worker's stack traces. The latest ones are reported for as long as its process is."""
         self._stacks[worker] = stacks
 
     def status(
@@ -95,7 +98,7 @@ class Reporter:
 
 
 def read_failure(folder: Path, worker: WorkerId) -> Failure | None:
-    """The record that a worker leaves when its script has failed."""
+    """Read the record that a worker writes when its script fails, or return None if it is missing or unreadable."""
     path = folder / "failures" / f"{worker}.json"
     try:
         return codec.decode(Failure, path.read_bytes())
@@ -107,9 +110,10 @@ def read_failure(folder: Path, worker: WorkerId) -> Failure | None:
 
 
 class EventLog:
-    """``events.jsonl``: the document's events, once each, and this agent's own. A full disk ends no training.
+    """The writer of ``events.jsonl``, which holds each event of the cluster state once, plus this agent's own events.
 
-    Events that are in the file already are from an agent that has ended before the job has.
+    Write errors, such as a full disk, do not stop training. Events that are already in the file come from an earlier
+    agent that exited before the job ended, and are not written again.
     """
 
     def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
@@ -120,9 +124,10 @@ class EventLog:
         self._warned = False
 
     def append(self, cluster_state: ClusterState, *, tells: bool = True) -> None:
-        """Blocking. Call it for each document, in order, from one thread at a time.
+        """Write the events that are new in a cluster state. Blocks.
 
-        `tells`: this agent also exports the document's events to telemetry. One agent of a job does.
+        Call this for each cluster state in order, from one thread at a time. If `exports` is true, the events are also
+        sent to telemetry, which only one agent of a job does.
         """
         new = cluster_state.events_total - self._written
         if new <= 0:
@@ -140,7 +145,7 @@ class EventLog:
         self._write(lines)
 
     def add(self, event: Event) -> None:
-        """Write an event that only this agent has seen. Blocking."""
+        """Write and export an event that only this agent has observed. Blocks."""
         _tell(event, None)
         self._write([_line(event)])
 
@@ -157,7 +162,7 @@ class EventLog:
 
 
 def _newest(path: Path) -> float:
-    """When the last event in the file was."""
+    """Return the Unix time of the latest event in an event log, or -inf if there is none or the log is unreadable."""
     try:
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
         return max((float(json.loads(line)["at"]) for line in lines if '"at"' in line), default=-math.inf)
@@ -170,7 +175,10 @@ def _line(event: Event) -> str:
 
 
 def _tell(event: Event, number: int | None) -> None:
-    """`number`: among the document's events."""
+    """Export an event to telemetry.
+
+    `number` is its index among the cluster state's events, or None for a local event.
+    """
     about: dict[str, str | int | float | None] = {
         "worker": event.worker,
         "view": event.view,
@@ -184,7 +192,7 @@ def _tell(event: Event, number: int | None) -> None:
 
 
 def write_summary(summary: Summary, path: Path) -> None:
-    """Raises ConfigurationError."""
+    """Write a job summary atomically as JSON. Raises ConfigurationError if the file cannot be written."""
     try:
         write_atomically(path, summary_json(summary))
     except OSError as error:
@@ -192,12 +200,12 @@ def write_summary(summary: Summary, path: Path) -> None:
 
 
 def first_failure(cluster_state: ClusterState | None, found: Iterable[Failure]) -> Failure | None:
-    """The document's, or the earliest that this agent has seen: later ones usually follow from it."""
+    """Return the cluster state's failure, or else the earliest one in `found`: later failures usually result from it."""
     if cluster_state is not None and cluster_state.failure is not None:
         return cluster_state.failure
     return min(found, key=lambda f: f.at or float("inf"), default=None)
 
 
 def stamped(failure: Failure, wall: float) -> Failure:
-    """A failure that this agent has found itself."""
+    """Return the failure with its time set to `wall`, unless it already has a time."""
     return replace(failure, at=wall) if not failure.at else failure

@@ -1,8 +1,9 @@
-"""Notices at once that a signal is killing a worker, before its memory is freed: see :mod:`orch_core.local.lifeline`.
+"""Early detection that a signal is killing a worker, before its memory is freed (see :mod:`orch_core.local.lifeline`).
 
 The agent then reports the worker as exited, so the survivors get their next view while the dead worker's sockets are
-still open. A new life of the place waits until the process is reaped: until then memory and devices are in use.
-`benchmarks/detection.py` measures it. One thread per worker, which costs nothing while it waits.
+still open. The slot's next incarnation waits until the process is reaped, because its memory and devices are in use
+until then. `benchmarks/detection.py` measures the effect. Each worker has one watcher thread, which costs nothing while
+it waits.
 """
 
 import asyncio
@@ -14,8 +15,8 @@ from collections.abc import Callable
 from orch_core.agent.spawn.process import Child
 from orch_core.local.lifeline import Lifeline, killed_by
 
-BIRTH_S = 0.1  # how often to look whether a new worker holds its lifeline: it imports torch first
-WAIT_S = 1.0  # how soon the thread notices that it is not needed any more
+BIRTH_S = 0.1  # how often to check whether a new worker holds its lifeline; it imports torch first
+WAIT_S = 1.0  # how often the waiting thread checks whether it was closed
 JOIN_S = 2.0
 STAT_SIZE = 1024
 
@@ -25,10 +26,9 @@ Dies = Callable[[Child, int], None]
 
 
 class DeathWatch:
-    """Watches one child. `dies(child, signal)` is called once, in the loop, if a signal is ending it, before it is
-    reaped.
+    """A thread that detects when a signal is killing one child process, before the child can be reaped.
 
-    ``start()`` in the loop's thread.
+    `dies(child, signal)` is then called once, in the event loop. Create and start the watch on the loop's thread.
     """
 
     def __init__(self, child: Child, lifeline: Lifeline, dies: Dies) -> None:
@@ -41,7 +41,10 @@ class DeathWatch:
         self._thread.start()
 
     def close(self) -> None:
-        """Call it when the child is reaped, or before: then its lifeline is free, so the thread ends. Idempotent."""
+        """Stop the watcher thread. Idempotent.
+
+        Call this when the child is reaped or killed: its lifeline is then released, which lets the thread exit.
+        """
         self._over.set()
         self._thread.join(JOIN_S)
 
@@ -60,7 +63,7 @@ class DeathWatch:
                 os.close(stat)
 
     def _await(self) -> bool:
-        """Wait until the lifeline is released. False: closed before that."""
+        """Wait until the worker has taken and released its lifeline. Return False if the watch is closed first."""
         while not self._lifeline.held:
             if self._over.wait(BIRTH_S):
                 return False

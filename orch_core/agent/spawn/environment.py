@@ -8,7 +8,7 @@ from orch_core.agent.spawn import guardian
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 
-#: Scripts would believe a rank that they find in the environment, and it would be wrong.
+#: Variables that children do not inherit. A script would trust a rank in its environment, and it would be wrong.
 FOREIGN_VARIABLES = (
     *("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK", "ROLE_NAME", "WORLD_SIZE", "LOCAL_WORLD_SIZE"),
     *("GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
@@ -16,12 +16,12 @@ FOREIGN_VARIABLES = (
     *("TORCHELASTIC_USE_AGENT_STORE", "ORCH_SUMMARY"),
 )
 
-#: Each step frees its gradients and activations. glibc returns pieces of more than 32 MB to the kernel at once, which
-#: zeroes them again for the next step, 4 KiB at a time: most of a large model's step was spent on that. With these
-#: settings workers keep the memory, in huge pages. It costs resident memory, a quarter more in
-#: `benchmarks/allocator.py`, but no more than a step's peak. The last setting lets copies that are larger than a cache
-#: bypass it: glibc does so too late where caches look larger than they are, as on virtual machines. The user's own
-#: value wins.
+#: glibc settings for workers. Each step frees its gradients and activations. glibc returns blocks larger than 32 MB to
+#: the kernel immediately, and the kernel zeroes them again for the next step, 4 KiB at a time, which can take most of a
+#: large model's step. With these settings workers keep the memory, in huge pages. This costs resident memory (a quarter
+#: more in `benchmarks/allocator.py`), but never more than a step's peak. The last setting makes copies that are larger
+#: than the CPU cache bypass it; glibc's own threshold is too high where caches appear larger than they are, as on
+#: virtual machines. A value set by the user takes precedence.
 LARGE_MODELS = (
     f"glibc.malloc.hugetlb=1:glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold={2**40}"
     f":glibc.cpu.x86_non_temporal_threshold={32 << 20}"
@@ -36,13 +36,16 @@ def worker_program(spec: JobSpec) -> Sequence[str]:
 
 
 def fork_server_program(spec: JobSpec, agent: int, control: int) -> Sequence[str]:
-    """`control`: the number of a socket that it inherits."""
+    """Return the fork server's command line.
+
+    `agent` is the agent's PID and `control` an inherited socket descriptor.
+    """
     executable, safe, _, _, *target = worker_program(spec)
     return [executable, safe, "-m", "orch_core.worker.fork_server_start", str(agent), str(control), *target]
 
 
 def fork_server_environment(shared: Mapping[str, str], spec: JobSpec) -> dict[str, str]:
-    """A worker's, with room for any worker's id."""
+    """Return a worker environment for the fork server, with a placeholder ID that any worker's ID can overwrite."""
     return worker_environment(shared, spec, FORK_SERVER)
 
 
@@ -51,7 +54,7 @@ def _as_path(script: str) -> str:
 
 
 def environment(base: Mapping[str, str], job: JobFile, folder: JobFolder) -> dict[str, str]:
-    """The environment of all processes of a job, made from the user's."""
+    """Return the environment that all processes of a job share, derived from the user's environment `base`."""
     env = {k: v for k, v in base.items() if k not in FOREIGN_VARIABLES}
     env.update(
         ORCH_JOB=job.job,
@@ -72,8 +75,8 @@ def worker_environment(shared: Mapping[str, str], spec: JobSpec, worker: WorkerI
         "OMP_NUM_THREADS": threads,
         "MKL_NUM_THREADS": threads,
         "GLIBC_TUNABLES": LARGE_MODELS,
-        "JE_ARROW_MALLOC_CONF": "background_thread:false",  # pyarrow's thread would keep workers from being forked
-        "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # without it PyTorch refuses deterministic products on NVIDIA's GPUs
+        "JE_ARROW_MALLOC_CONF": "background_thread:false",  # pyarrow's thread would prevent forking workers
+        "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # required for deterministic matrix products on NVIDIA GPUs
         **shared,
         guardian.WORKER_MARKER: worker,
         "PYTHONHASHSEED": str(spec.seed % 2**32),

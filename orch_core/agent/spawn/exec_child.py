@@ -1,10 +1,10 @@
-"""The first program that a child of the agent runs: makes it die with the agent, then executes the actual program.
+"""A wrapper program that makes a child of the agent die with the agent, and then executes the real program.
 
-``python -I -S launch.py PARENT POLICY NICE PROGRAM [ARGS...]``, the standard library only. It is a program of its own
-and not a function between fork and exec, because the agent has threads: after a fork of such a process only system
-calls are safe. ``PR_SET_PDEATHSIG`` survives the exec; a parent that died before it was set is noticed by its pid. The
-agent's real-time priority ends here, too: the program gets the policy (sched(7)) and the nice value with which the
-agent was started.
+Usage: ``python -I -S exec_child.py PARENT POLICY NICE PROGRAM [ARGS...]``. It uses only the standard library. It is a
+separate program, not a function that runs between fork and exec, because the agent has threads, and only system calls
+are safe after such a process forks. ``PR_SET_PDEATHSIG`` survives the exec; a parent that died before it was set is
+detected by its PID. The wrapper also drops the agent's real-time priority: the program gets the scheduling policy
+(sched(7)) and nice value with which the agent was started.
 """
 
 import ctypes

@@ -1,9 +1,11 @@
-"""The agent's side of :mod:`orch_core.worker.fork_server`: keeps it running, and has it fork workers.
+"""The agent's client for :mod:`orch_core.worker.fork_server`, which keeps the server running and requests forks.
 
-Nothing depends on it. While it imports, workers wait for it, because each of them would have to import the same things:
-on two cores the first step of three workers comes after 3.5 s instead of 7 s.
-If it is dead, refuses, or does not answer within half a second, they are started like any program, and the log says why
-(`event=cold-start`). One cause is an import that starts a thread, as numpy's libraries do with two threads per worker.
+The fork server is only an optimization. Workers wait while it imports modules, because each of them would otherwise
+import the same ones: on two cores, three workers finish their first step after 3.5 s instead of 7 s.
+
+If the server is dead, refuses, or does not respond within half a second, workers are started as ordinary programs, and
+the log gives the reason (`event=cold-start`). One cause is an import that starts a thread, as numpy's libraries do with
+two threads per worker.
 """
 
 import asyncio
@@ -23,12 +25,12 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.local.shared_memory import memory_file
 
 NAME = "nursery"
-WARMING_S = 30.0  # if it imports for longer, workers no longer wait for it
-STEADY_S = 5.0  # a life shorter than this counts as a failed start
-FAILED_STARTS = 3  # in a row; then it is given up
+WARMING_S = 30.0  # workers stop waiting if the server's imports take longer than this
+STEADY_S = 5.0  # a server that exits sooner than this after becoming ready counts as a failed start
+FAILED_STARTS = 3  # consecutive failed starts after which the server is not restarted
 FIRST_DELAY_S = 0.5
 SLOW_S = 0.5  # a fork takes 50 ms on a busy machine
-UNFIT = 3  # exit code: trying again does not help
+UNFIT = 3  # exit code for "cannot fork here", which a retry cannot fix
 MESSAGE_SIZE = 4096
 
 Program = Callable[[int, int], Sequence[str]]  # (pid of this process, number of the control socket)
@@ -38,9 +40,9 @@ logger = logging.getLogger(__name__)
 
 
 class ForkServer:
-    """One process. All calls in the loop's thread, which is the main one.
+    """The agent's handle on the fork server process. Use it only on the event loop's thread, which is the main thread.
 
-    `changed` is called when workers need not wait for it any longer.
+    `changed` is called when workers no longer need to wait for the server.
     """
 
     def __init__(
@@ -61,17 +63,17 @@ class ForkServer:
         self._failed_starts = 0
         self._due_at = float("-inf")
         self._given_up = False
-        self._told = False  # that workers start cold
+        self._told = False  # whether the cold-start warning has been logged
 
     def is_warming(self, now: float) -> bool:
-        """Whether a new worker should wait for it. `now`: monotonic seconds."""
+        """Return whether the server is still importing, so that new workers should wait. `now` is monotonic time."""
         child = self._child
         if child is None or not child.alive or self._ready_at is not None or self._failed_starts > 0:
             return False
         return now - child.started_at < WARMING_S
 
     def reconcile(self, now: float) -> float | None:
-        """Start it if it should run; when to look again."""
+        """Start the server if it is due, and return the monotonic time at which to call this again, if any."""
         if self._given_up:
             return None
         if self._child is None:
@@ -86,8 +88,11 @@ class ForkServer:
     def bear(
         self, worker: str, program: Sequence[str], environment: Mapping[str, str], output: int, born: Born
     ) -> "Birth | None":
-        """Ask for a worker. `born` is called once, soon, with the child. If it gets None, or this returns None, the
-        worker has to be started in another way."""
+        """Ask the server to fork a worker, and return the pending request.
+
+        `on_forked` is called once, soon, with the child. If it receives None, or if this method returns None, the
+        caller must start the worker as an ordinary process.
+        """
         if self._control is None or self._ready_at is None:
             self._tell(f"the nursery {'is given up' if self._given_up else 'is not ready'}")
             return None
@@ -103,7 +108,7 @@ class ForkServer:
         return Birth(worker, ours, self._spawner, born, self._tell)
 
     def close(self) -> None:
-        """Kill it. Idempotent."""
+        """Kill the fork server and do not restart it. Idempotent."""
         self._given_up = True
         self._let_go()
         if self._child is not None:
@@ -140,7 +145,7 @@ class ForkServer:
         except OSError:
             message = ""
         if not message:
-            self._let_go()  # its end follows
+            self._let_go()  # the server is exiting
         elif message == "ready":
             self._ready_at = time.monotonic()
             self._told = False
@@ -185,14 +190,16 @@ class ForkServer:
             self._control = None
 
     def _tell(self, why: str) -> None:
-        """Warn, once until it works again, that workers take seconds to start."""
+        """Log why workers cannot be forked and will start slowly. Only one warning is logged until the server is ready
+        again.
+        """
         if not self._told:
             self._told = True
             logger.warning("event=cold-start why=%r", why)
 
 
 class Birth:
-    """One worker that is being started. Ends with a child that runs, or without one; then no process of it is left."""
+    """A fork request in progress. It ends either with a running child, or with no process left behind."""
 
     def __init__(
         self, worker: str, cradle: socket.socket, spawner: Spawner, born: Born, tell: Callable[[str], None]
@@ -206,7 +213,7 @@ class Birth:
         self._timer = loop.call_later(SLOW_S, self._fail, "the nursery is slow")
 
     def cancel(self) -> None:
-        """Stop it, without calling `born`."""
+        """Abort the request without calling `on_forked`."""
         self._born = _nobody
         self._fail("")
 
@@ -239,7 +246,7 @@ class Birth:
         try:
             self._cradle.send(b"go")
         except OSError:
-            pass  # it has died in the meantime, which its pidfd shows like any death
+            pass  # it has died meanwhile, which is detected like any other exit
         self._end()
         self._born(child)
 
@@ -254,7 +261,7 @@ class Birth:
         self._born(None)
 
     def _bury(self, pid: int) -> None:
-        """Kill and reap it. It waits for a `go` that will not come, or is dead already."""
+        """Kill and reap a forked process that is still waiting for the `go` message, or has already died."""
         try:
             child = self._spawner.adopt(self._worker, pid)
         except OSError:
@@ -270,10 +277,10 @@ class Birth:
 
 
 def _close_read(cradle: socket.socket) -> None:
-    """Read everything before closing: otherwise Linux would reset the other end, which could lose the last message to
-    it.
+    """Drain a socket and then close it.
 
-    On a busy machine the nursery's message about a new process can come after the process's own.
+    Closing with unread data would make Linux reset the peer, which could lose the last message sent to it. Unread data
+    can exist because, on a busy machine, the server's message about a new process may arrive after the process's own.
     """
     with cradle, contextlib.suppress(OSError):
         cradle.shutdown(socket.SHUT_RD)  # no more can come
@@ -282,12 +289,15 @@ def _close_read(cradle: socket.socket) -> None:
 
 
 def _nobody(_: Child | None) -> None:
-    """Called in place of `born` after :meth:`Birth.cancel`."""
+    """Do nothing. This replaces `on_forked` when a fork request is cancelled."""
 
 
 @contextlib.contextmanager
 def _order(program: Sequence[str], environment: Mapping[str, str]) -> Iterator[int]:
-    """A file without a name: an environment may be larger than any message."""
+    """Yield the descriptor of an in-memory file that holds a worker's command line and environment.
+
+    A file is needed because an environment can exceed the size limit of a socket message.
+    """
     fd = memory_file("order")
     try:
         with open(fd, "wb", closefd=False) as file:
@@ -299,7 +309,7 @@ def _order(program: Sequence[str], environment: Mapping[str, str]) -> Iterator[i
 
 @contextlib.contextmanager
 def _here() -> Iterator[int]:
-    """The working directory, even if it has been deleted."""
+    """Yield a descriptor for the working directory, which works even if the directory has been deleted."""
     fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield fd

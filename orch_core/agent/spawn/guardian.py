@@ -1,10 +1,10 @@
-"""Ends everything that a job has started when its agent has ended, in whatever way.
+"""A helper process that kills all of a job's remaining processes when the agent exits, for whatever reason.
 
-``python -I -S guardian.py FOLDER``, without installed packages, with a pipe from the agent as its standard input. The
-pipe closes when the agent ends, even by SIGKILL. Then this process kills everything that belongs to the job: the
-process groups that the agent has named on the pipe (``+PGID`` and ``-PGID`` lines), and every process that has the
-job's folder in its environment, which also finds helpers with a session of their own. Workers and coordinators die with
-the agent by themselves (see :mod:`orch_core.agent.spawn.exec_child`); this is for the processes that *they* have started.
+It runs as ``python -I -S guardian.py FOLDER``, without installed packages, with a pipe from the agent as its stdin. The
+pipe closes when the agent exits, even on SIGKILL. The guardian then kills the process groups that the agent registered
+on the pipe (with ``+PGID`` and ``-PGID`` lines), and every process that has the job folder in its environment, which
+also catches helpers that started their own session. Workers and coordinators die with the agent anyway (see
+:mod:`orch_core.agent.spawn.exec_child`); the guardian is for the processes that they have started.
 """
 
 import os
@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 
 if __name__ == "__main__":
-    sys.path.append(__file__.rsplit("/", 4)[0])  # where orch_core is
+    sys.path.append(__file__.rsplit("/", 4)[0])  # the directory that contains orch_core
 from orch_core.local import syscalls
 from orch_core.local.priority import ordinary_policy
 
@@ -39,12 +39,12 @@ def main() -> None:
 
 
 def sweep(folder: str, worker: str = "") -> int:
-    """SIGKILL all processes of a job, or of one of its workers, except this one. Returns how many there were."""
+    """Send SIGKILL to all processes of a job, or of one of its workers, except this one, and return their number."""
     return sum(_kill(pid, folder, worker) for pid in list(members(folder, worker)))
 
 
 def members(folder: str, worker: str = "") -> Iterator[int]:
-    """Living processes whose environment says that they belong to the job, or to one worker of it."""
+    """Yield the PIDs of other live processes whose environment marks them as part of a job, or of one of its workers."""
     for name in os.listdir("/proc"):
         if name.isdigit() and int(name) != os.getpid() and _belongs(int(name), folder, worker):
             yield int(name)
@@ -77,7 +77,10 @@ def _belongs(pid: int, folder: str, worker: str) -> bool:
 
 
 def _kill(pid: int, folder: str, worker: str) -> bool:
-    """By file descriptor: the pid may belong to another process by now. Without one, as soon as that is checked."""
+    """Send SIGKILL to a process if it still belongs to the job or worker, and return whether the signal was sent.
+
+    A pidfd guards against PID reuse. Where pidfds are unavailable, the PID is signaled immediately after the check.
+    """
     try:
         handle = syscalls.pidfd_open(pid)
     except ProcessLookupError:

@@ -1,4 +1,4 @@
-"""Numbers for the workers of a host, by which each finds a GPU of its own."""
+"""Per-host worker indices, which each worker uses to select its own GPU."""
 
 import itertools
 from collections.abc import Collection
@@ -11,7 +11,7 @@ class LocalIndices:
         self._taken: dict[WorkerId, int] = {}
 
     def give(self, worker: WorkerId, living: Collection[WorkerId]) -> int:
-        """The lowest number that none of the `living` has."""
+        """Assign `worker` the lowest index that no other worker in `living` has, and return it."""
         self._taken = {other: slot for other, slot in self._taken.items() if other in living and other != worker}
         free = next(slot for slot in itertools.count() if slot not in self._taken.values())
         self._taken[worker] = free

@@ -1,7 +1,7 @@
-"""Workers' output: every byte goes to the worker's log file, and readable lines to the terminal.
+"""Capture of worker output: every byte goes to the worker's log file, and cleaned lines go to the display.
 
-One thread reads all pipes, so a worker never waits for a terminal: the file has everything, and the audience gets lines
-that it may drop. It copes with carriage returns, lines without an end, megabytes a second, and binary output.
+One thread reads all pipes, so a worker never waits for a terminal. The file is complete, while the display may drop
+lines. Carriage returns, unterminated lines, megabytes per second and binary output are all handled.
 """
 
 import errno
@@ -20,11 +20,13 @@ from orch_core.local.priority import lower_priority
 
 READ_SIZE = 256 * 1024
 PIPE_SIZE = 1024 * 1024
-LINE_LIMIT = 4096  # bytes that are shown of one line; the file has all of it
-IDLE_S = 1.0  # a line without an end is shown when nothing more has come for this long
-REFRESH_S = 5.0  # ... and a progress bar this often
+LINE_LIMIT = 4096  # bytes shown per line; the log file has the whole line
+# An unterminated line is shown after IDLE_S without new output, or every REFRESH_S if it keeps changing, as a progress
+# bar does.
+IDLE_S = 1.0
+REFRESH_S = 5.0
 TICK_S = 0.25
-DRAIN_S = 1.0  # after a worker's end its pipe is read for this long, even if another process holds the other end
+DRAIN_S = 1.0  # longest time a pipe is read after its worker exits, if another process keeps writing
 
 ESCAPES = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|\x1b[\]PX^_][^\x07\x1b]*(?:\x07|\x1b\\)?|\x1b[ -/]*[0-~]?")
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]")
@@ -35,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 
 def clean(text: str) -> str:
-    """Text without control characters and escape sequences, which could confuse a terminal."""
+    """Remove the control characters and escape sequences that could confuse a terminal. Tabs and newlines are kept."""
     if "\x1b" in text:
         text = ESCAPES.sub("", text)
     return CONTROLS.sub("", text)
@@ -43,15 +45,15 @@ def clean(text: str) -> str:
 
 @dataclass(slots=True)
 class Lines:
-    """Cuts bytes into lines for people. Pure: the caller passes the time."""
+    """An incremental splitter of raw output into printable lines. It does no I/O; the caller passes in the time."""
 
-    tail: bytes = b""  # of a line that has not ended
+    tail: bytes = b""  # the unterminated line
     skipped: int = 0  # bytes of that line beyond the limit
     fed_at: float = 0.0
-    shown_at: float = 0.0  # when something of it was shown, or when it began
+    shown_at: float = 0.0  # when that line began or was last shown
 
     def feed(self, data: bytes, now: float) -> str:
-        """The lines that `data` completes, each with its end."""
+        """Add output, and return the lines that it completes, each with a trailing newline."""
         self.fed_at = now
         if not self.tail:
             self.shown_at = now
@@ -65,19 +67,21 @@ class Lines:
         return text
 
     def overdue(self, now: float) -> str:
-        """What should be shown although its line has not ended."""
+        """Return the unterminated line if it has waited long enough to be shown, otherwise ""."""
         idle = now - self.fed_at >= IDLE_S
         if self.tail.strip() and (idle or now - self.shown_at >= REFRESH_S) and not self.skipped:
             return self._take(now)
         return ""
 
     def end(self) -> str:
-        """The rest, when there will be no more."""
+        """Return the remaining unterminated line at the end of the output, or "" if there is none."""
         return self._take(self.fed_at) if self.tail else ""
 
     def _extend(self, data: bytes) -> None:
-        """Add bytes to the present line. A carriage return drops what is before it, unless it comes last: then the
-        line's end may follow."""
+        """Append bytes to the current line.
+
+        A carriage return discards the text before it, unless it is the last byte: then a newline may still follow.
+        """
         body, returned, new = data.rpartition(b"\r")
         if returned and new:
             self.tail, self.skipped = new[:LINE_LIMIT], max(0, len(new) - LINE_LIMIT)
@@ -100,7 +104,7 @@ class Lines:
 
 
 def _block(lines: list[bytes]) -> str:
-    """Whole lines. Large amounts of output are mostly plain text, which is cleaned in one go."""
+    """Decode and clean complete lines. Plain text, which is most of any large output, is processed in a single call."""
     joined = b"\n".join(lines)
     if not lines or b"\r" in joined or b"\x1b" in joined or max(map(len, lines)) > LINE_LIMIT:
         return "".join([_line(line) for line in lines])
@@ -121,14 +125,16 @@ class _Source:
     worker: str
     pipe: int
     file: int
-    shown: bool = True  # to people
+    shown: bool = True  # whether the output is also displayed
     lines: Lines = field(default_factory=Lines)
-    ended_at: float | None = None  # its worker has
+    ended_at: float | None = None  # when the worker exited
 
 
 class LogPump:
-    """The thread. `show` is called in it and must not block; `warn` is called at most once, when a log cannot be
-    written."""
+    """The thread that copies the output of all child processes from their pipes to log files and to the display.
+
+    `show` is called on that thread and must not block. `warn` is called at most once, when a log cannot be written.
+    """
 
     def __init__(self, show: Show, warn: Callable[[str], None]) -> None:
         self._show = show
@@ -147,7 +153,10 @@ class LogPump:
         self._thread.start()
 
     def open(self, worker: str, path: Path, *, shown: bool = True) -> int:
-        """A pipe's write end for a new worker; the caller closes it after the spawn. Raises OSError."""
+        """Start capturing a new worker's output to `path`, and return the write end of its pipe.
+
+        The caller closes the descriptor after spawning the worker. Raises OSError.
+        """
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         try:
             read, write = os.pipe2(os.O_CLOEXEC)
@@ -158,20 +167,20 @@ class LogPump:
         try:
             fcntl.fcntl(write, fcntl.F_SETPIPE_SZ, PIPE_SIZE)
         except OSError:
-            pass  # the user's limit on pipe memory: the default size does
+            pass  # the user's limit on pipe memory is reached; the default size works too
         with self._lock:
             self._coming.append(_Source(worker, read, file, shown))
         self._poke()
         return write
 
     def ended(self, worker: str) -> None:
-        """Its process has ended: what is in the pipe is read, and more is not waited for."""
+        """Record that a worker has exited, so that its pipe is drained and closed without waiting for more output."""
         with self._lock:
             self._ended.add(worker)
         self._poke()
 
     def close(self, timeout_s: float = 5.0) -> None:
-        """Read what is there, and stop. Idempotent."""
+        """Drain all pipes and stop the thread. Idempotent."""
         with self._lock:
             self._closing = True
         self._poke()
@@ -186,7 +195,7 @@ class LogPump:
             try:
                 os.write(self._wake_write, b"x")
             except (BlockingIOError, BrokenPipeError):
-                pass  # it is awake, or has ended
+                pass  # the thread is already awake, or has exited
 
     def _run(self) -> None:
         lower_priority()
@@ -204,7 +213,7 @@ class LogPump:
         os.close(self._wake_read)
 
     def _turn(self, sources: dict[int, _Source]) -> set[int]:
-        """Read each pipe once that has something."""
+        """Read once from every pipe that is ready, and return the descriptors that had data."""
         busy = set()
         for key, _ in self._selector.select(TICK_S):
             if key.fd == self._wake_read:

@@ -1,8 +1,8 @@
-"""Processes of a job: spawn them so that they cannot outlive it, watch them, end them.
+"""Spawning, monitoring and killing of the agent's child processes, which must not outlive it.
 
-Everything here runs in the agent's main thread: ``PR_SET_PDEATHSIG`` fires when the *thread* that spawned the child
-ends. Each child leads a session of its own, so that Ctrl-C in the terminal reaches only the agent, and one signal
-reaches a child's whole group.
+Call everything here on the agent's main thread, because ``PR_SET_PDEATHSIG`` fires when the *thread* that spawned the
+child exits. Each child leads its own session, so Ctrl-C in the terminal reaches only the agent, and one signal can
+reach a child's whole process group.
 """
 
 import asyncio
@@ -21,16 +21,16 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.local import cgroups, proc, syscalls
 from orch_core.local.priority import ordinary_policy
 
-GUARDIAN_S = 5.0  # how long the end of the guardian is waited for
+GUARDIAN_S = 5.0  # how long to wait for the guardian to exit
 
 logger = logging.getLogger(__name__)
 
 
 class Child:
-    """One running program."""
+    """A child process of the agent."""
 
     def __init__(self, name: str, pid: int, wait: Callable[[], int]) -> None:
-        """`wait` reaps it and returns its exit code, as :mod:`subprocess` has it."""
+        """Wrap a process. `wait` reaps it and returns its exit code, which is negative for death by signal."""
         self.name = name
         self.pid = pid
         self.started_at = time.monotonic()
@@ -42,7 +42,7 @@ class Child:
         return self.exit_code is None
 
     def watch(self, done: Callable[["Child"], None]) -> None:
-        """`done` is called once, in the loop, milliseconds after it has ended."""
+        """Arrange for the child to be reaped and `done` to be called once, in the event loop, as soon as it exits."""
 
         def reap() -> None:
             self._end_group()
@@ -52,9 +52,10 @@ class Child:
         _call_at_end(self.pid, reap)
 
     def signal(self, number: int) -> None:
-        """Send a signal to the process itself, and not to the processes that it has started.
+        """Send a signal to the process itself, but not to the processes that it has started.
 
-        Safe while it is not reaped: until then its pid is not used again."""
+        Nothing is sent once the child is reaped, because its PID may then be reused.
+        """
         if self.alive:
             try:
                 os.kill(self.pid, number)
@@ -62,18 +63,18 @@ class Child:
                 pass
 
     def kill(self) -> None:
-        """SIGKILL to the whole group."""
+        """Send SIGKILL to the child and its whole process group."""
         if self.alive:
             self._end_group()
             self.signal(signal.SIGKILL)
 
     @property
     def stopped(self) -> bool:
-        """Whether it is frozen. A process that cannot run cannot report that itself."""
+        """Whether the process is stopped by a signal or frozen by its cgroup, which it cannot report itself."""
         return proc.state(self.pid) in ("T", "t") or cgroups.is_frozen(self.pid)
 
     def _end_group(self) -> None:
-        """Safe while it is not reaped, too."""
+        """Send SIGKILL to the child's process group. This is safe only until the child is reaped."""
         try:
             os.killpg(self.pid, signal.SIGKILL)
         except OSError:
@@ -81,9 +82,9 @@ class Child:
 
 
 def _call_at_end(pid: int, ended: Callable[[], None]) -> None:
-    """Call `ended` in the loop when a child has ended and is not reaped yet.
+    """Call `ended` in the event loop when a child has exited, without reaping the child.
 
-    Kernels before 5.3 and the filters of some containers give no descriptor of it. Then a thread waits.
+    This uses a pidfd, or a waiting thread on kernels before 5.3 and in containers that filter the system call.
     """
     loop = asyncio.get_running_loop()
     try:
@@ -105,11 +106,11 @@ def _await_end(pid: int, loop: asyncio.AbstractEventLoop, ended: Callable[[], No
     try:
         loop.call_soon_threadsafe(ended)
     except RuntimeError:
-        pass  # the loop is closed: nobody wants to know any more
+        pass  # the loop is closed, so the result is no longer needed
 
 
 class Spawner:
-    """Starts children and keeps a guardian that ends them, and theirs, if this process is killed."""
+    """A starter of child processes, with a guardian process that kills them and their descendants if the agent dies."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -118,7 +119,7 @@ class Spawner:
         self._prepared = [str(n) for n in (os.getpid(), ordinary_policy(), os.getpriority(os.PRIO_PROCESS, 0))]
 
     def start(self) -> None:
-        """Before the first child."""
+        """Start the guardian process. Call this before spawning the first child."""
         environment = {k: v for k, v in os.environ.items() if k != guardian.MARKER}
         self._guardian = subprocess.Popen(
             [sys.executable, "-I", "-S", guardian.__file__, str(self._folder)],
@@ -140,9 +141,9 @@ class Spawner:
         output: int,
         inherited: Sequence[int] = (),
     ) -> Child:
-        """Run `program` (an absolute path first) with `output` as its stdout and stderr. `inherited`: descriptors.
+        """Start `program`, whose first item is an absolute path, with the descriptor `output` as its stdout and stderr.
 
-        Raises ConfigurationError when the system gives no process.
+        `inherited` lists further descriptors to pass on. Raises ConfigurationError if no process can be created.
         """
         if self._guardian is None or self._guardian.poll() is not None:
             self.start()
@@ -164,16 +165,19 @@ class Spawner:
         return self._keep(Child(name, popen.pid, popen.wait))
 
     def marked(self, environment: Mapping[str, str]) -> dict[str, str]:
-        """With the variable by which the guardian recognises the job's processes."""
+        """Return the environment plus the variable by which the guardian recognizes the job's processes."""
         return {**environment, guardian.MARKER: str(self._folder)}
 
     def adopt(self, name: str, pid: int) -> Child:
-        """Take over a child that another process has started (`CLONE_PARENT`). Raises OSError if it is not a child."""
+        """Take over a child that the fork server created with `CLONE_PARENT`.
+
+        Raises OSError if `pid` is not a child.
+        """
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         return self._keep(Child(name, pid, lambda: os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
 
     def forget(self, child: Child) -> None:
-        """After its end: its group's number may be used again."""
+        """Unregister an exited child from the guardian, because its process group ID may be reused."""
         self._groups.discard(child.pid)
         self._tell(f"-{child.pid}")
 
@@ -183,7 +187,7 @@ class Spawner:
         return child
 
     def close(self) -> None:
-        """Have the guardian kill what is left, and end it. Idempotent."""
+        """Make the guardian kill the job's remaining processes, and wait for it to exit. Idempotent."""
         keeper, self._guardian = self._guardian, None
         if keeper is None or keeper.stdin is None:
             return

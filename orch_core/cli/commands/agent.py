@@ -1,7 +1,7 @@
-"""`orch agent`: runs workers of a job on several hosts, on this one.
+"""The `orch agent` subcommand, which runs this host's workers of a multi-host job.
 
-It learns from the coordinators what the job is. It does what `orch run` does on one host, in the same classes, with the
-same exit codes. The leader decides which places its workers fill, unless the command line names them.
+The agent fetches the job's description from the coordinators. It then uses the same classes and exit codes as `orch
+run` does on a single host. The leader assigns slots to its workers, unless `--places` names them.
 """
 
 import socket

@@ -1,4 +1,4 @@
-"""`orch alerts check FILE`: is this a good file of alert rules?"""
+"""The `orch alerts check FILE` subcommand, which validates a file of alert rules."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ def command() -> None:
 @command.command("check")
 @click.argument("file", type=click.Path(path_type=Path))
 def check(file: Path) -> None:
-    """Check the rules in FILE. Exit code 2 if they are wrong."""
+    """Validate the alert rules in FILE. Exit with code 2 if they are invalid."""
     from orch_core import plugins
 
     click.echo(plugins.installed().check_alerts(DASHBOARD_PLUGIN, file))

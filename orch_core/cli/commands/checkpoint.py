@@ -1,4 +1,4 @@
-"""`orch checkpoint`: what a job has stored, whether it is good, and its weights as a file."""
+"""The `orch checkpoint` subcommands, which list, show, verify, export, delete and request checkpoints."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -26,7 +26,7 @@ name_argument = click.argument("name", required=False)
 
 
 def whose(verb: Verb) -> Verb:
-    """Whose checkpoints: the options --job and --checkpoint."""
+    """Add the `--job` and `--checkpoint` options, which select the checkpoint store, to a click command."""
     return click.option("--job", metavar="NAME", default=None, help="Name of the job. Default: the newest.")(
         location_option(verb)
     )
@@ -36,7 +36,8 @@ def whose(verb: Verb) -> Verb:
 def command() -> None:
     """List, verify, export, delete or request checkpoints.
 
-    NAME: as `orch checkpoint ls` shows it, a step, or `best`. Default: the newest one whose weights are finite.
+    NAME is a checkpoint's name as `orch checkpoint ls` shows it, a step number, or `best`. Default: the newest
+    checkpoint whose weights are finite.
     """
 
 
@@ -44,9 +45,9 @@ def command() -> None:
 @json_option
 @whose
 def ls(as_json: bool, job: str | None, location: str | None) -> None:
-    """List the complete checkpoints, the newest one last.
+    """List the complete checkpoints, newest last.
 
-    A name begins with the run that has written the checkpoint. --resume continues the run of the last one.
+    Each name begins with the ID of the run that wrote the checkpoint. --resume continues the run that is listed last.
     """
     from orch_core.cli.output.progress import sized
     from orch_core.cli.resume.checkpoint_choice import NONE_YET, listed
@@ -70,7 +71,7 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
 @json_option
 @whose
 def show(name: str | None, as_json: bool, job: str | None, location: str | None) -> None:
-    """Show what is in a checkpoint. With --json: its manifest and the contents of its parts."""
+    """Show a checkpoint's contents. With --json, print its manifest and the tensors in its parts."""
     from orch_core.checkpoints import manifests, tensors
     from orch_core.cli.resume.checkpoint_choice import choose
 
@@ -90,7 +91,7 @@ def show(name: str | None, as_json: bool, job: str | None, location: str | None)
 @name_argument
 @whose
 def verify(name: str | None, job: str | None, location: str | None) -> int:
-    """Read a whole checkpoint and compare its checksums. Exit code 1 if it is damaged."""
+    """Read a whole checkpoint and verify its checksums. Exit with code 1 if it is damaged."""
     from orch_core.checkpoints import manifests, tensors
     from orch_core.cli.output.progress import Progress
     from orch_core.cli.resume.checkpoint_choice import choose
@@ -133,7 +134,7 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
     with Progress(f"{chosen} to {path}", sum(row["bytes"] for row in manifest["parts"])) as progress:
         try:
             missing = write(store, manifest, path, progress)
-        except (OSError, RuntimeError) as error:  # torch wraps what the file has raised
+        except (OSError, RuntimeError) as error:  # torch wraps file errors in RuntimeError
             raise ConfigurationError(f"{path} cannot be written: {_why(error)}") from error
     click.echo(f"{what} of {chosen} are in {path}")
     for tensor, dtype in (missing or {}).items():
@@ -141,7 +142,7 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
 
 
 def _exporter(form: str, path: Path) -> "tuple[Exporter, str]":
-    """What writes it, and what that is."""
+    """Return the function that exports to the given format, and a phrase that describes what it exports."""
     from orch_core.checkpoints import exports
 
     match form:
@@ -150,7 +151,7 @@ def _exporter(form: str, path: Path) -> "tuple[Exporter, str]":
         case "hf":
             return exports.write_folder, "the weights"
         case "pt" | "dcp":
-            from orch_core.worker.checkpoint import torch_exports  # the only verb that needs it, and only here
+            from orch_core.worker.checkpoint import torch_exports  # loads torch, which nothing else here needs
 
             return torch_exports.write_file if form == "pt" else torch_exports.write_folder, "weights and optimizers"
     raise ConfigurationError(
@@ -168,7 +169,7 @@ def _why(error: BaseException) -> str:
 @click.argument("name", metavar="NAME|RUN")
 @whose
 def rm(name: str, job: str | None, location: str | None) -> None:
-    """Delete a checkpoint, or all of a run."""
+    """Delete one checkpoint, or all checkpoints of a run."""
     from orch_core.checkpoints import manifests
     from orch_core.cli.resume.checkpoint_choice import choose, is_unique
 
@@ -184,14 +185,17 @@ def rm(name: str, job: str | None, location: str | None) -> None:
 @command.command("now")
 @job_option
 def now(job: str | None) -> None:
-    """Have a running job write a checkpoint after its current step."""
+    """Ask a running job to write a checkpoint after its current step."""
     from orch_core.cli.job_client import running, send_command
 
     click.echo(f"job {send_command(running(job), 'checkpoint', {})} writes a checkpoint")
 
 
 def _store(job: str | None, location: str | None) -> "CheckpointStore":
-    """The first one that has a checkpoint."""
+    """Return the checkpoint store that `--job` and `--checkpoint` select.
+
+    If a job has used several locations, prefer the first one that contains a checkpoint.
+    """
     from orch_core.agent import folder
     from orch_core.checkpoints import manifests
     from orch_core.cli.resume.search import locations, store_in, store_of
@@ -211,7 +215,7 @@ def _shown(metrics: Mapping[str, float | None]) -> str:
 
 
 def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "Iterator[tuple[str, str]]":
-    """Lines for people."""
+    """Yield the (label, text) rows that `orch checkpoint show` prints."""
     from math import prod
 
     from orch_core.checkpoints import manifests, tensors

@@ -1,8 +1,8 @@
-"""`orch coordinator`: one replica of a job on several hosts, in the foreground.
+"""The `orch coordinator` subcommand, which runs one coordinator replica of a multi-host job in the foreground.
 
-Every coordinator is started with the same replicas, options and script; only `--id` differs. It ends with the job, and
-its exit code is that of `orch run`. On Ctrl-C and SIGTERM it ends before the job, with 130: whoever restarts what has
-failed starts it again, and it takes up its log.
+Every coordinator is started with the same replicas, options and script; only `--id` differs. The command exits when the
+job ends, with the same exit code as `orch run`. On Ctrl-C or SIGTERM it exits early with code 130, so that a supervisor
+that restarts failed processes starts it again. It then recovers from its log.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
 if TYPE_CHECKING:
     from orch_core.contracts.cluster_state import ClusterState
 
-WAYS = ("resume", "resume_from", "auto_resume")  # to go on with a job: workers look for its checkpoints
+WAYS = ("resume", "resume_from", "auto_resume")  # redefined below, because the workers search for checkpoints
 ELSEWHERE = (
     "coordinators",
     "summary",
@@ -37,12 +37,12 @@ ELSEWHERE = (
     "dashboard_url",
     *WAYS,
     *launcher_options.NAMES,
-)  # other commands have these options
+)  # options of `orch run` that are not inherited
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 
 class CoordinatorCommand(RunCommand):
-    """The options of `orch run`, for the job that all hosts work on, and where its replicas are."""
+    """The click command for `orch coordinator`: the job options of `orch run`, plus replica addresses and a token."""
 
     def __init__(self) -> None:
         super().__init__(lambda _: 0)
@@ -137,7 +137,7 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
     folder = home() / f"{job.job}@{me}"
     with held(folder):
         try:
-            (folder / OUTCOME).unlink(missing_ok=True)  # of the run before
+            (folder / OUTCOME).unlink(missing_ok=True)  # left by the previous run
             write_atomically(folder / DESCRIPTION, codec.encode(job), mode=0o600)
         except OSError as error:
             raise ConfigurationError(f"the folder {folder} cannot be used: {error.strerror or error}") from error
@@ -165,7 +165,7 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
 
 
 def _ended(cluster_state: "ClusterState", folder: Path, *, before: float) -> str:
-    """`before`: when this coordinator has started."""
+    """Describe how the job ended, with advice if it had already ended before this coordinator started at `before`."""
     if not cluster_state.had_ended(before):
         return f"has ended: {cluster_state.status}"
     return (

@@ -1,4 +1,4 @@
-"""`orch dashboard`: the page of a job that runs or has ended, as long as this command runs."""
+"""The `orch dashboard` subcommand, which serves the web page of a running or ended job until it is interrupted."""
 
 import contextlib
 import signal

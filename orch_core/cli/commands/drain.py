@@ -1,4 +1,4 @@
-"""`orch drain`: let one worker leave."""
+"""The `orch drain` subcommand, which removes one worker from a running job without pausing the others."""
 
 import click
 

@@ -1,4 +1,4 @@
-"""`orch evict --dead`: an operator confirms that a worker, or the log of a coordinator, is gone."""
+"""The `orch evict --dead` subcommand, with which an operator confirms that a worker or a coordinator's log is lost."""
 
 import click
 

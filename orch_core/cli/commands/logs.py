@@ -1,4 +1,4 @@
-"""`orch logs`: what workers have printed, also while they print it, also after the job."""
+"""The `orch logs` subcommand, which prints or follows the workers' output during or after a job."""
 
 import os
 import time
@@ -33,14 +33,14 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
         time.sleep(FOLLOW_S)
         reader.read()
     if follow:
-        reader.read()  # what came between the last look and the end
+        reader.read()  # output written between the last read and the end of the job
     reader.end()
     for line in _about(shown, job):
         click.echo(f"orch: {line}", err=True)
 
 
 def _about(path: Path, job: str | None) -> list[str]:
-    """What the reader of the logs should know besides: whose they are if that may be unclear, and how the job ended."""
+    """Return the notes to print after the logs: how the job ended, or which other jobs are running too."""
     from orch_core.agent import folder
 
     if not folder.is_living(path):
@@ -53,7 +53,7 @@ def _about(path: Path, job: str | None) -> list[str]:
 
 
 class _Reader:
-    """Prints what has been added to the logs since the last time, line by line."""
+    """An incremental reader of log files that prints, line by line, what was appended since its last read."""
 
     def __init__(self, folder: Path, which: str | None) -> None:
         from orch_core.agent.spawn.log_capture import Lines
@@ -76,7 +76,7 @@ class _Reader:
                         self._print(path, lines.feed(data, 0.0))
                     self._at[path] = file.tell()
             except BrokenPipeError:
-                raise  # our reader has gone, not the file
+                raise  # stdout was closed; the log file is fine
             except OSError as error:
                 raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
 
@@ -102,7 +102,7 @@ class _Reader:
 
 
 def _all(folder: Path) -> list[Path]:
-    """In the order of places and lives."""
+    """Return the paths of all worker logs in a job folder, sorted by slot and incarnation."""
     from orch_core.contracts.ids import WorkerId, worker_order
 
     found = []

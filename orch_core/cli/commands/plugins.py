@@ -1,4 +1,4 @@
-"""`orch plugins`: what is installed, read from the distributions' metadata. Imports none of it."""
+"""The `orch plugins` subcommand, which lists installed plugins from package metadata without importing them."""
 
 import json
 

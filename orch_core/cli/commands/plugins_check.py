@@ -1,6 +1,6 @@
-"""`orch plugins check sync:NAME`: does an installed strategy keep the rules that make recovery work?
+"""The `orch plugins check sync:NAME` subcommand, which tests that a sync strategy obeys the rules recovery needs.
 
-The checks are those of the conformance suite. They run in a process of their own: this one never loads torch.
+The checks come from the conformance suite. They run in a subprocess, so this process never imports torch.
 """
 
 import json
@@ -49,7 +49,7 @@ def command(plugin: str, sync_opt: tuple[str, ...], as_json: bool) -> int:
 
 
 class Report:
-    """What was found, shown line by line as it comes. On a terminal it also says what is being checked."""
+    """The results of the checks, printed as they arrive. On a terminal, the running check is shown too."""
 
     def __init__(self, title: str, *, quiet: bool) -> None:
         self._checks: list[dict[str, Any]] = []
@@ -65,7 +65,10 @@ class Report:
         return self._sent is not None
 
     def take(self, said: Mapping[str, Any]) -> None:
-        """What the process says that checks. Raises ConfigurationError if the strategy cannot be made."""
+        """Record and print one message from the subprocess that runs the checks.
+
+        Raises ConfigurationError if the strategy cannot be created.
+        """
         self._clear()
         match said:
             case {"refused": str(why)}:
@@ -108,10 +111,11 @@ class Report:
 
 
 def _check(name: str, options: Mapping[str, str]) -> Iterator[Mapping[str, Any]]:
-    """What the process says that checks. It is gone when this ends, however it ends."""
+    """Run the checks in a subprocess and yield its JSON messages. The subprocess never outlives the generator."""
     program = [sys.executable, "-P", "-m", CHECKS, name, json.dumps(options)]
     done = False
-    with subprocess.Popen(program, stdout=subprocess.PIPE, text=True, process_group=0) as process:  # Ctrl-C is ours
+    # A separate process group keeps Ctrl-C from reaching the subprocess.
+    with subprocess.Popen(program, stdout=subprocess.PIPE, text=True, process_group=0) as process:
         assert process.stdout is not None
         try:
             for said in map(json.loads, process.stdout):
@@ -126,6 +130,6 @@ def _check(name: str, options: Mapping[str, str]) -> Iterator[Mapping[str, Any]]
 
 
 def _short(file: str) -> str:
-    """As seen from here, if it is below."""
+    """Return the path relative to the working directory if the file is inside it, and unchanged otherwise."""
     path = Path(file)
     return str(path.relative_to(Path.cwd())) if path.is_relative_to(Path.cwd()) else file

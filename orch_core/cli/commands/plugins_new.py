@@ -1,4 +1,4 @@
-"""`orch plugins new sync NAME`: a complete package with a strategy that works, to be changed from there."""
+"""The `orch plugins new sync NAME` subcommand, which generates a working sync plugin package as a starting point."""
 
 import os
 import re
@@ -13,7 +13,8 @@ from orch_core.contracts.errors import ConfigurationError
 
 NAME = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")
 LONGEST = 40
-TAKEN = frozenset({"Bucket", "Comm", "GradientSync", "Mapping", "SyncSuite", "Tensor"})  # by what the package imports
+# names that the generated package imports
+TAKEN = frozenset({"Bucket", "Comm", "GradientSync", "Mapping", "SyncSuite", "Tensor"})
 
 
 @click.command("new", short_help="Create a package with a gradient strategy of your own.")
@@ -27,9 +28,9 @@ TAKEN = frozenset({"Bucket", "Comm", "GradientSync", "Mapping", "SyncSuite", "Te
     help="Folder to create.  [orch-sync-NAME]",
 )
 def command(kind: str, name: str, folder: Path | None) -> None:
-    """Create a package with a gradient strategy that works, an option, tests and a README.
+    """Create a package with a working gradient strategy, an option, tests and a README.
 
-    NAME is the name for the command line: orch run --sync NAME
+    NAME is the plugin's name on the command line: orch run --sync NAME
     """
     from orch_core.cli.commands.plugins_template import FILES, fill
 
@@ -46,7 +47,7 @@ def command(kind: str, name: str, folder: Path | None) -> None:
 
 
 def _check(name: str) -> str:
-    """The strategy's class, or ConfigurationError."""
+    """Validate a new plugin's name and return the class name for its strategy. Raises ConfigurationError."""
     from orch_core import plugins
 
     if not NAME.fullmatch(name) or len(name) > LONGEST:
@@ -63,14 +64,14 @@ def _check(name: str) -> str:
 
 
 def _write(folder: Path, files: dict[str, str]) -> None:
-    """All files or none. Raises ConfigurationError."""
+    """Create a folder with the given files atomically. Raises ConfigurationError if it exists or cannot be written."""
     if os.path.lexists(folder):
         raise ConfigurationError(f"{str(folder)!r} exists already: choose another folder with --dir")
     made = None
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         made = Path(tempfile.mkdtemp(prefix=".orch-new-", dir=folder.parent))
-        whole = made / "whole"  # with the permissions that folders have here
+        whole = made / "whole"  # unlike the private temporary folder, this one gets default permissions
         for path, text in files.items():
             (whole / path).parent.mkdir(parents=True, exist_ok=True)
             (whole / path).write_text(text)

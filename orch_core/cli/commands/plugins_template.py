@@ -1,4 +1,7 @@
-"""What `orch plugins new sync NAME` writes. `tests/cli/test_plugins.py` installs it, and holds it to our own style."""
+"""Templates of the files that `orch plugins new sync NAME` generates.
+
+`tests/cli/test_plugins.py` installs the generated package and checks it against this project's style.
+"""
 
 from collections.abc import Mapping
 

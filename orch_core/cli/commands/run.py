@@ -1,7 +1,8 @@
-"""`orch run`: the agent of a job on this host, in the command itself.
+"""The `orch run` subcommand, which starts a job and runs its agent in the command's own process.
 
-Ends with 0 (finished, or stopped by `orch stop`), 1 (the script failed), 2 (something must be changed first) or 130
-(interrupted). SIGTERM and SIGHUP mean what Ctrl-C means: finish the step, end cleanly, 130; a second one kills.
+The exit code is 0 (finished, or stopped by `orch stop`), 1 (the script failed), 2 (a usage or configuration error) or
+130 (interrupted). SIGTERM and SIGHUP act like Ctrl-C: the job finishes its step and exits cleanly with 130. A second
+signal kills the job.
 """
 
 import os
@@ -18,12 +19,12 @@ from orch_core.contracts.errors import ConfigurationError, Unreachable
 if TYPE_CHECKING:
     from orch_core.agent.folder import JobFolder
 
-NAME_TRIES = 5  # made-up names may meet
+NAME_TRIES = 5  # generated job names can collide
 TRIAL = "written-to-see-whether-it-works"
 
 
 def execute(options: RunOptions) -> int:
-    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads it when it is imported, which is below
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported, further down
     failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")  # reports a misspelt name here, once
     if options.on is not None:
         from orch_core.cli.multihost import launch
@@ -49,7 +50,10 @@ def execute(options: RunOptions) -> int:
 
 
 def _check_location(options: RunOptions) -> list[str]:
-    """If no checkpoints can be written, the user must learn it now and not after a power cut."""
+    """Test that a shared checkpoint location is writable, so that a problem shows now and not after a power cut.
+
+    Returns a warning if the store is unreachable. Raises ConfigurationError if it rejects the write.
+    """
     words = []
     location = options.asked.checkpoint
     if options.asked.shares_place:

@@ -1,4 +1,4 @@
-"""`orch scale`: another number of workers, while the job runs."""
+"""The `orch scale` subcommand, which changes the number of workers of a running job."""
 
 import re
 
@@ -11,7 +11,7 @@ from orch_core.cli.options.shared import job_option
 
 class Scale(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuse a negative number as a number, not as an unknown option."""
+        """Parse the arguments, reporting a negative number as an invalid worker count instead of an unknown option."""
         for arg in args:
             if re.fullmatch(r"-\d+", arg):
                 refuse(f"scale to at least 1 worker, not to {arg}")

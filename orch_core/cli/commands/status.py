@@ -1,4 +1,4 @@
-"""`orch status`: how a job is doing, from whatever still answers."""
+"""The `orch status` subcommand, which shows a job's state from its coordinators or, failing that, from its folder."""
 
 import json
 import sys
@@ -32,8 +32,10 @@ StatusJson = dict[str, Any]
 @click.option("--watch", is_flag=True, help="Show it again every second until the job ends.")
 @shown_job_option
 def command(as_json: bool, watch: bool, job: str | None) -> None:
-    """Show how a job is doing: its step, workers, coordinators and latest events. Without --job: the newest one. Ends
-    with exit code 2 if that is over."""
+    """Show how a job is doing: its step, workers, coordinators and latest events.
+
+    Without --job, show the newest job, and exit with code 2 if no job is running.
+    """
     from orch_core.agent import folder
     from orch_core.cli.output import job_history
     from orch_core.rpc import client
@@ -53,14 +55,15 @@ def command(as_json: bool, watch: bool, job: str | None) -> None:
                 click.clear()
             click.echo(json.dumps(status, allow_nan=False) if as_json else _for_people(status), nl=as_json)
             if not watch or status["status"] in FINAL:
-                sys.exit(0 if runs else NOTHING_RUNS)  # programs wait for the end of a job like that
+                sys.exit(0 if runs else NOTHING_RUNS)  # scripts use this exit code to wait for the end of a job
             time.sleep(WATCH_S)
 
 
 def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | None = None) -> StatusJson:
-    """From the coordinators; from the job's folder if the job has ended, or has only just begun.
+    """Return the status of the job in the folder `path`, as a JSON-compatible dict.
 
-    `inspect`: how to ask coordinators at these addresses, with the token and `tls_token`. None: `client.inspect`.
+    The status comes from the coordinators, or from the folder if none responds, as when the job has ended or is still
+    starting. `inspect(addresses, token, tls_token)` queries the coordinators; it defaults to `client.inspect`.
     """
     from orch_core.agent import folder
     from orch_core.cli.output import job_history, job_outcome
@@ -74,12 +77,12 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
             addresses = [c.address for c in described.coordinators]
             return (inspect or client.inspect)(addresses, described.token, described.tls_token)
         except Unreachable:
-            time.sleep(ENDING_S)  # the coordinators of a job that ends go before its agent
+            time.sleep(ENDING_S)  # when a job ends, its coordinators exit before its agent
         if (launcher := job_outcome.ended_launcher(path)) is not None:
             return read(launcher)
     summary = job_outcome.read_summary(path)
     if summary is None and folder.is_living(path):
-        began = (path / "events.jsonl").exists()  # then it trains on without any coordinator
+        began = (path / "events.jsonl").exists()  # if so, training continues without any coordinator
         return _untold(described, "running" if began else "starting", rows)
     ended = job_outcome.read(path)
     known = {
@@ -101,7 +104,7 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
 
 
 def _untold(described: "JobFile", status: str, coordinators: list[dict[str, Any]]) -> StatusJson:
-    """The status when no coordinator answers: the same fields, with None for what only a coordinator knows."""
+    """Build the status for when no coordinator responds: the usual fields, with None for what only they know."""
     from orch_core.contracts.consensus import ConsensusStatus
     from orch_core.contracts.ids import CoordinatorId, Term
     from orch_core.coordinator.report import status_json
@@ -113,7 +116,10 @@ def _untold(described: "JobFile", status: str, coordinators: list[dict[str, Any]
 
 
 def _checkpoint(path: Path) -> dict[str, Any] | None:
-    """The newest good one of a job that has ended, if it is in a folder: a network may have to be waited for."""
+    """Return the name, step and age of an ended job's newest good checkpoint, or None.
+
+    Only local folders are searched, because a remote store could block on the network.
+    """
     from orch_core.checkpoints import manifests, runs
     from orch_core.cli.resume.search import locations, store_of
     from orch_core.contracts.checkpoint import scheme_of
@@ -123,13 +129,13 @@ def _checkpoint(path: Path) -> dict[str, Any] | None:
         stores = [store_of(path, spec) for spec in locations(path) if not scheme_of(spec.checkpoint)]
         run = next(filter(None, (runs.read(store).meant for store in stores)))
     except (OrchError, OSError, StopIteration):
-        return None  # the plugin is gone, or there is no whole checkpoint
+        return None  # the plugin is not installed, or there is no complete checkpoint
     age_s = max(0.0, time.time() - run.manifest["written_at"])
     return {"name": run.latest, "step": manifests.step_of(run.latest), "age_s": age_s}
 
 
 def _for_people(status: StatusJson) -> str:
-    """A small screen."""
+    """Format a job's status as a short screen of plain text."""
     import io
     import shutil
 
@@ -167,7 +173,7 @@ def _for_people(status: StatusJson) -> str:
 
 
 def _end(status: StatusJson) -> list[str]:
-    """Lines that are not folded, because one of them is to be copied."""
+    """Return the lines that describe how the job ended. They are not wrapped, because one is a command to copy."""
     from orch_core.cli.output.job_outcome import End, because
     from orch_core.contracts import codec
 
@@ -233,7 +239,7 @@ def _headlines(status: StatusJson) -> list[str]:
     if status.get("others"):
         lines.append(f"also running: {', '.join(status['others'])} (--job NAME shows one)")
     if job_outcome and how != "finished":
-        return lines  # what matters then is how to go on
+        return lines  # the instructions for resuming matter more than the remaining details
     if status["status"] == "waiting":
         lines.append(f"paused until there are at least {status.get('min_workers', 1)} workers")
     if (many := status.get("unhosted")) and status["status"] not in FINAL:

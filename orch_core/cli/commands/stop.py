@@ -1,4 +1,4 @@
-"""`orch stop`: end a job after the step that it is at."""
+"""The `orch stop` subcommand, which ends a job after its current step."""
 
 import click
 

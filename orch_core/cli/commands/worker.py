@@ -1,8 +1,8 @@
-"""`orch worker`: runs one worker of a job on several hosts, as a batch scheduler starts one process per slot.
+"""The `orch worker` subcommand, which runs one worker of a multi-host job, for schedulers that start one task per slot.
 
-It is an agent that offers one worker, and not the training process itself. So a dead worker can be told from a silent
-one and is started again, and its output and failures are stored like those of other workers. Any number of them
-may run on one host, and in one folder.
+The command is an agent that offers one worker, not the training process itself. It can therefore distinguish a dead
+worker from an unresponsive one, restart the worker, and store its output and failures as any agent does. Any number of
+these commands can run on one host and in one directory.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What the verbs for several hosts share: the token, addresses, and where the processes of one job find each other."""
+"""The token options and address checks that the multi-host subcommands share."""
 
 import os
 import secrets
@@ -37,7 +37,10 @@ def token_options() -> list[click.Parameter]:
 
 
 def token(file: Path | None, *, make: bool) -> str:
-    """`make`: write a new one if the file is not there. Raises ConfigurationError."""
+    """Return the job's token from `file`, or from the environment if `file` is None.
+
+    If `make` is true and the file does not exist, create it with a random token. Raises ConfigurationError.
+    """
     if file is None:
         found = os.environ.get(TOKEN, "")
         if not found:
@@ -60,7 +63,10 @@ def token(file: Path | None, *, make: bool) -> str:
 
 
 def check_addresses(addresses: Sequence[str], secret: str, *, insecure: bool) -> None:
-    """Raise ConfigurationError if one is none, or if the token cannot protect connections to other hosts."""
+    """Raise ConfigurationError if an address is malformed, or if the token is too weak to encrypt remote connections.
+
+    With `insecure`, print a warning instead of checking the token.
+    """
     encrypted = [address for address in addresses if leaves_host(address) and not insecure]
     if encrypted:
         check_random(secret)
@@ -69,5 +75,5 @@ def check_addresses(addresses: Sequence[str], secret: str, *, insecure: bool) ->
 
 
 def warn() -> None:
-    """Of what `--insecure` means."""
+    """Print a warning that `--insecure` disables encryption."""
     click.echo("orch: --insecure: token, gradients and weights are sent unencrypted", err=True)

@@ -1,4 +1,4 @@
-"""What `orch agent` and `orch worker` share: they ask a job's coordinators what it is, and run workers of it here."""
+"""The code shared by `orch agent` and `orch worker`: fetch a job from its coordinators and run its workers here."""
 
 import asyncio
 import os
@@ -23,25 +23,25 @@ if TYPE_CHECKING:
     from orch_core.contracts.job import JobSpec
     from orch_core.rpc.stream import LeaderStream
 
-ANSWER_S = 60.0  # for a leader to be found
-LOOK_S = 1.0  # without an answer: find out whether the coordinators expect something else
+ANSWER_S = 60.0  # how long to search for a leader
+LOOK_S = 1.0  # while no leader responds, how often to check for a configuration mismatch
 LOOPBACK = "127.0.0.1"
 
 
 @dataclass(frozen=True, slots=True)
 class Joining:
-    """One checked command line of either verb."""
+    """The validated command line of `orch agent` or `orch worker`."""
 
     addresses: tuple[str, ...]
     secret: str
     insecure: bool
-    name: str  # of this host, for people
+    name: str  # this host's display name
     offer: Offer
     host: str  # address at which workers of other hosts reach those of this one
     script: str | None  # path of the script on this host, if it differs
     summary: Path | None
-    grace_s: float | None = None  # of this host; None: the job's
-    whereabouts: str = ""  # the file from which the addresses are
+    grace_s: float | None = None  # this host's grace period; None uses the job's
+    whereabouts: str = ""  # the file that the addresses were read from, if any
 
     def __post_init__(self) -> None:
         if not self.addresses:
@@ -50,7 +50,7 @@ class Joining:
 
     @property
     def tls_token(self) -> str:
-        """See `JobFile`."""
+        """The secret from which TLS certificates are derived, or "" with `--insecure`."""
         return "" if self.insecure else self.secret
 
 
@@ -98,7 +98,7 @@ def joining(
     summary: Path | None,
     grace: float | None,
 ) -> Joining:
-    """From the values of `shared_options`. Raises ConfigurationError."""
+    """Build a `Joining` from the values of the options in `shared_options`. Raises ConfigurationError."""
     whereabouts = os.path.abspath(join) if os.path.isfile(join) else ""
     addresses = read_list(whereabouts) if whereabouts else _addresses(join)
     secret = token(token_file, make=False)
@@ -108,7 +108,7 @@ def joining(
 
 
 def _addresses(join: str) -> tuple[str, ...]:
-    """Raises ConfigurationError."""
+    """Parse the value of `--join` as a comma-separated list of addresses. Raises ConfigurationError."""
     try:
         return listed(join)
     except ConfigurationError as error:
@@ -116,22 +116,28 @@ def _addresses(join: str) -> tuple[str, ...]:
 
 
 def _own_address(coordinators: Sequence[str]) -> str:
-    """Raises ConfigurationError."""
+    """Return this host's address on the route to the first coordinator, or loopback if there is no such route.
+
+    Raises ConfigurationError if the coordinator's address is invalid.
+    """
     try:
         return own_address(*split(coordinators[0])) if coordinators else LOOPBACK
-    except OSError:  # there is no way at the moment, or only a proxy's
+    except OSError:  # there is no route at the moment, or only through a proxy
         return LOOPBACK
 
 
 def place(option_name: str, text: str) -> SlotId:
-    """Raises ConfigurationError."""
+    """Validate a slot name such as `w2` that was given for an option. Raises ConfigurationError."""
     if re.fullmatch(r"w(0|[1-9]\d{0,5})", text) is None:
         raise ConfigurationError(f"{option_name} {text} is wrong: workers are called w0, w1 and so on")
     return SlotId(text)
 
 
 def run(wanted: Joining) -> int:
-    """Until the job is over; the exit code is that of `orch run`."""
+    """Join a job and run this host's agent until the job ends or the host leaves.
+
+    Return the exit code of `orch run`.
+    """
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
     from orch_core import failpoints
     from orch_core.agent import folder
@@ -143,12 +149,12 @@ def run(wanted: Joining) -> int:
 
     visible_processes()
     click.echo(f"orch: asking {', '.join(wanted.addresses)} for the job", err=True)
-    with asyncio.Runner() as runner:  # one loop from here on: gRPC has late news for a loop that is closed
+    with asyncio.Runner() as runner:  # a single loop, because gRPC may call back into one that is closed
         spec = runner.run(_job(wanted))
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")
         claimed = folder.claim_part(folder.home(), spec.name, wanted.name)
         try:
-            agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have one name
+            agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have the same name
             cluster_state = runner.run(_take_up(wanted, agent))
             spec = (
                 cluster_state.job
@@ -187,8 +193,11 @@ async def _job(wanted: Joining) -> "JobSpec":
 
 
 async def _take_up(wanted: Joining, agent: AgentId) -> "ClusterState":
-    """The document when an earlier agent of this folder has ended, and before this one offers anything. The places that
-    it names are its own then."""
+    """Claim the slots that the command line names, and return the cluster state from before this agent offered any.
+
+    Any earlier agent with this ID has exited by now, so workers that the returned state attributes to the ID were that
+    agent's, and this one inherits them.
+    """
     from orch_core.rpc.stream import LeaderStream
 
     async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, wanted.whereabouts) as stream:
@@ -220,8 +229,11 @@ async def _first(documents: AsyncIterator["ClusterState"], wanted: Joining) -> "
 async def _claim(
     stream: "LeaderStream", documents: AsyncIterator["ClusterState"], agent: AgentId, wanted: Joining
 ) -> None:
-    """Wait until the leader has assigned the places that were named, if the job wants them. Raises ConfigurationError
-    if another agent has one and keeps it: one that is lost does not."""
+    """Wait until the leader has assigned this agent the slots that it named, as far as the job needs them.
+
+    Raises ConfigurationError if another agent still holds one of them when the wait times out. A lost agent does not
+    keep its slots.
+    """
     from orch_core.protocol.leader.slot_assignment import CLAIM_S, conflict
 
     newest: ClusterState | None = None

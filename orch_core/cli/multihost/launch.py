@@ -1,7 +1,7 @@
-"""`orch run --on ENGINE`: coordinators run here, and the engine starts agents with the workers on other hosts.
+"""The implementation of `orch run --on`: coordinators run here, and a launcher backend starts agents on other hosts.
 
-If this command is killed, the workers train on. When it is started again, it takes up its coordinators' log and finds
-the agents again.
+If this command is killed, the workers keep training. When it is run again, it recovers from its coordinators' log and
+reconnects to the agents.
 """
 
 import os
@@ -31,8 +31,8 @@ from orch_core.network.hosts import own_address
 if TYPE_CHECKING:
     from orch_core.agent.folder import JobFolder
 
-ANY_PORT = 22  # does to find the way to a host
-PASSED_ON = ("ORCH_HOME", "ORCH_PROXY", "OTEL_")  # with which the names of variables for agents begin
+ANY_PORT = 22  # any port will do for looking up the route to a host
+PASSED_ON = ("ORCH_HOME", "ORCH_PROXY", "OTEL_")  # prefixes of the variables that agents inherit
 
 
 def execute(options: RunOptions, on: On) -> int:
@@ -93,7 +93,10 @@ def _preview(launcher: Launcher, options: RunOptions, on: On) -> str:
 
 
 def _goes_on(path: Path) -> bool:
-    """The job in this folder has not ended: only the command that had started it has."""
+    """Return whether the folder holds a job that was started with `--on` and has not written its final summary.
+
+    Such a job may still be training, although the command that launched it has exited.
+    """
     from orch_core.agent.folder import read_description
     from orch_core.agent.previous_runs import SUMMARY
 
@@ -113,26 +116,32 @@ def _taken_up(claimed: "JobFolder") -> JobFile:
 
 
 def _begun(claimed: "JobFolder", options: RunOptions, on: On, host: str) -> JobFile:
-    """`host`: the address of this one, for the others."""
+    """Reserve ports and write `job.json` for a new job. `host` is the address at which other hosts reach this one."""
     spec = options.spec(claimed.path.name)
     typed = resume_command.resumed("run", options, spec.name)
     return claimed.describe(spec, options.coordinators, typed, os.getcwd(), host=host, insecure=on.insecure, on=str(on))
 
 
 def _joining(coordinators: Sequence[str], *, insecure: bool) -> Sequence[str]:
-    """Options of `orch agent`."""
+    """Return the `orch agent` options with which an agent joins the given coordinators."""
     return ["--join", ",".join(coordinators), *(["--insecure"] if insecure else [])]
 
 
 def _watched_by(receiver: str) -> dict[str, str]:
-    """Variables of agents whose job has a dashboard here. `receiver`: of it, for them; "": it has none."""
+    """Return the environment variables that make remote agents send telemetry to the dashboard on this host.
+
+    `receiver` is the dashboard's address for remote hosts. If it is empty, the variables disable telemetry.
+    """
     from orch_core.cli.multihost.remote_dashboard import RECEIVER
 
     return {RECEIVER: receiver} if receiver else {"OTEL_SDK_DISABLED": "true"}
 
 
 def _launcher(on: On, job: JobName, folder: Path, environment: Mapping[str, str], options: Sequence[str]) -> Launcher:
-    """`environment`, `options`: of the agents. Raises ConfigurationError."""
+    """Create the launcher that `--on` names, for agents with the given environment and options.
+
+    Raises ConfigurationError.
+    """
     from orch_core.agent.folder import OUTPUTS, TOKEN
 
     command = AgentCommand(
@@ -142,9 +151,9 @@ def _launcher(on: On, job: JobName, folder: Path, environment: Mapping[str, str]
 
 
 def _own_host(launcher: Launcher) -> str:
-    """The address at which agents reach this host."""
+    """Return the address at which remote agents can reach this host."""
     neighbour = launcher.neighbour()
     try:
         return own_address(neighbour, ANY_PORT) if neighbour else socket.gethostname()
-    except (OSError, ConfigurationError):  # the engine may know it by a name of its own
+    except (OSError, ConfigurationError):  # the backend's name for that host may not resolve here
         return socket.gethostname()

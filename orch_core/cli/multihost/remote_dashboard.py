@@ -1,8 +1,8 @@
-"""A dashboard on another host: `orch run --on ENGINE --dashboard` shows what its agents and their workers measure.
+"""Configuration that sends a remote agent's telemetry to the dashboard of `orch run --on ENGINE --dashboard`.
 
-They send it themselves, to a port of the dashboard that takes the job's certificates only. The agent says so in
-OpenTelemetry's own variables, which its workers inherit: any exporter understands them, and queues, timeouts and
-the count of what is dropped are those that it has for every receiver.
+Agents and workers export directly to a dashboard port that accepts only the job's credentials. The agent configures
+this with the standard OpenTelemetry variables, which its workers inherit. Any exporter understands them, and applies
+the same queues, timeouts and counts of dropped data as for any other receiver.
 """
 
 import os
@@ -15,12 +15,15 @@ from orch_core.cli.job_dashboard import OTLP, SIGNALS, sending_to
 from orch_core.local.atomic import write_atomically
 from orch_core.network.authority import identity
 
-RECEIVER = "ORCH_DASHBOARD"  # what the command that launches an agent tells it: `Dashboard.receiver_for_hosts`
+RECEIVER = "ORCH_DASHBOARD"  # set for an agent by its launcher, to `Dashboard.receiver_for_hosts()`
 FILES = {"CERTIFICATE": "authority.pem", "CLIENT_KEY": "key.pem", "CLIENT_CERTIFICATE": "certificate.pem"}
 
 
 def send_to_dashboard(folder: Path, token: str) -> bool:
-    """From this process and all that it starts. `folder`: the job's, for certificates. False: there is no dashboard."""
+    """Direct the telemetry of this process and its children to the launching host's dashboard, if there is one.
+
+    Certificates are written to `folder`, the job folder. Returns whether there is a dashboard.
+    """
     receiver = os.environ.get(RECEIVER, "")
     if receiver:
         os.environ.update(variables(receiver, folder, token, os.environ))
@@ -28,7 +31,11 @@ def send_to_dashboard(folder: Path, token: str) -> bool:
 
 
 def variables(receiver: str, folder: Path, token: str, environment: Mapping[str, str]) -> dict[str, str]:
-    """Those of signals that have no endpoint of their own."""
+    """Return the OTLP variables that send telemetry to `receiver` with the job's credentials.
+
+    For an https receiver, certificate files are written to `folder`; otherwise the token is sent in a header. Signals
+    that have their own endpoint in `environment` keep it.
+    """
     if receiver.startswith("https:"):
         known = identity(token)
         for name, text in zip(FILES.values(), (known.authority, known.key, known.certificate), strict=True):
@@ -46,7 +53,10 @@ def variables(receiver: str, folder: Path, token: str, environment: Mapping[str,
 
 
 def _way_to(host: str, environment: Mapping[str, str]) -> dict[str, str]:
-    """gRPC would ask the proxy that is meant for the internet."""
+    """Return the gRPC proxy variables for reaching `host`: through orch's proxy if one is set, otherwise directly.
+
+    By default, gRPC would use the proxy that is configured for the internet.
+    """
     if proxy := network.proxy():
         return {"grpc_proxy": f"http://{proxy}"}
     spared = environment.get("no_grpc_proxy") or environment.get("no_proxy") or environment.get("NO_PROXY")

@@ -1,7 +1,7 @@
-"""Options of `orch run` that were typed after the script.
+"""Hints about `orch run` options that were typed after the script's name.
 
-They are the script's there, which may have flags of the same names, so they are never taken away from it. A hint comes
-only where the script seems not to know them: its text does not have the name, or it has ended as argument parsers do.
+Those arguments always go to the script, which may have flags with the same names. A hint is printed only if the script
+does not seem to know an option: its source does not contain the name, or it exited the way argument parsers do.
 """
 
 import re
@@ -14,11 +14,11 @@ import click
 from orch_core.cli.options.run_options import RunCommand, RunOptions, script_words
 from orch_core.contracts.cluster_state import Failure
 
-REFUSED = "sys.exit(2)"  # how argparse and click end a script that was given an unknown option
+REFUSED = "sys.exit(2)"  # how argparse and click exit on an unknown option
 
 
 def unknown(options: RunOptions) -> list[str]:
-    """What to say when the job starts."""
+    """Return a startup hint if the script's arguments include orch options that its source never mentions."""
     try:
         text = "" if options.asked.module else Path(options.asked.script).read_text(errors="replace")
     except OSError:
@@ -32,7 +32,7 @@ def unknown(options: RunOptions) -> list[str]:
 
 
 def refused(options: RunOptions, failure: Failure | None) -> list[str]:
-    """What to say when the script has ended."""
+    """Return a hint if the script exited with a usage error and its arguments include orch options."""
     is_parsers = failure is not None and failure.step is None and REFUSED in failure.message
     return _hint(options, lambda _: True) if is_parsers else []
 

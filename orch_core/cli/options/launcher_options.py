@@ -1,4 +1,4 @@
-"""The options of `orch run --on ENGINE`, which starts a job's agents on other hosts."""
+"""The options of `orch run --on`, which starts a job's agents on other hosts through a launcher backend."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,19 +9,19 @@ import click
 from orch_core import plugins
 from orch_core.cli.options import run_checks as checks
 
-NEEDED = ("on_options", "per_host", "host", "insecure", "dry_run")  # they mean nothing without --on
+NEEDED = ("on_options", "per_host", "host", "insecure", "dry_run")  # options that require --on
 NAMES = ("on", *NEEDED)
 
 
 @dataclass(frozen=True, slots=True)
 class On:
-    """Where a job's workers run, if not here."""
+    """The validated `--on` options: which launcher backend starts the job's agents, and how."""
 
-    engine: str  # the plugin's name
-    target: str  # what follows it: `h1,h2` of `ssh:h1,h2`
+    engine: str  # the name of the launcher plugin
+    target: str  # the text after the colon: `h1,h2` in `ssh:h1,h2`
     options: Mapping[str, str]
-    per_host: int | None  # workers; None: the engine decides
-    host: str | None  # at which other hosts reach this one; None: the one on the way there
+    per_host: int | None  # workers per host; None lets the backend decide
+    host: str | None  # address at which other hosts reach this one; None derives it from the route
     insecure: bool
     dry_run: bool
 
@@ -63,9 +63,9 @@ def on_options() -> list[click.Parameter]:
 
 
 def read(given: Mapping[str, Any]) -> On | None:
-    """From checked values."""
+    """Build an `On` from click's parsed parameters, or return None if `--on` was not given."""
     if "on" not in given:
-        return None  # `orch coordinator` has an --insecure of its own
+        return None  # `orch coordinator` has no --on, but has its own --insecure
     if not given["on"]:
         unused = next((name for name in NEEDED if given.get(name)), None)
         if unused is not None:

@@ -1,4 +1,7 @@
-"""Everything that can be wrong with the values of `orch run`, each as one sentence with the wrong value, and exit 2."""
+"""Validators for the option values of `orch run`.
+
+Each error is one sentence that quotes the value, with exit code 2.
+"""
 
 import difflib
 import os
@@ -26,7 +29,7 @@ JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 def worker_numbers(workers: int | None, low: int | None, high: int | None) -> tuple[int, int, int]:
-    """(workers, min, max). What is not given bends to what is."""
+    """Validate the worker counts and return (workers, minimum, maximum), with defaults that fit the given values."""
     for option, value in (("--workers", workers), ("--min-workers", low), ("--max-workers", high)):
         if value is not None:
             at_least(option, value, 1)
@@ -45,7 +48,7 @@ def worker_numbers(workers: int | None, low: int | None, high: int | None) -> tu
 
 
 def cuts(option: str, text: str) -> Reshardings:
-    """Of `--shards`: a number, or several with the steps from which on they count."""
+    """Parse `--shards`: a shard count, optionally followed by later counts with their first steps, as in `3,5@120`."""
     try:
         found = read_cuts(text)
     except ValueError as error:
@@ -80,7 +83,7 @@ def job_name(option: str, name: str) -> str:
 
 
 def script_to_run(script: str | None, *, module: bool) -> str:
-    """A file that can be read, or a module that can be found, without running any of it."""
+    """Check that the script is a readable file, or with `module` a module that can be found, without running it."""
     if not script:
         refuse("name a module after -m" if module else "name the script to run: orch run [OPTIONS] SCRIPT [ARGS]")
     if module:
@@ -101,8 +104,11 @@ def script_to_run(script: str | None, *, module: bool) -> str:
 
 
 def _module_to_run(module: str) -> None:
-    """Looks for each part of its name in the one before. A package that changes its own path, or that an import hook
-    finds, may have more than that: it gets the benefit of the doubt."""
+    """Raise a usage error if `python -m` could not find the module, without importing it or its parent packages.
+
+    A package that changes its `__path__`, or that an import hook finds, may contain more than this search sees. Any
+    name inside such a package is accepted.
+    """
     path: list[str] | None = ["", *sys.path]
     name = ""
     for part in module.split("."):
@@ -111,7 +117,7 @@ def _module_to_run(module: str) -> None:
         name = f"{name}.{part}" if name else part
         try:
             spec = PathFinder.find_spec(name, path)
-        except KeyError:  # a folder without __init__.py in one that is not imported
+        except KeyError:  # a namespace package inside a package that is not imported
             is_package = True
         else:
             if spec is None and name == part and find_spec(part) is not None:
@@ -136,7 +142,7 @@ def _changes_its_path(origin: str | None) -> bool:
 
 
 def summary_file(option: str, path: Path) -> Path:
-    """Found out now, not after a day of training."""
+    """Return the absolute path of the summary file after checking, before training starts, that it can be written."""
     try:
         if path.is_dir():
             refuse(f"{option} {str(path)!r} is a folder; name a file")
@@ -160,7 +166,7 @@ def sync_options(option: str, texts: Sequence[str]) -> dict[str, str]:
 
 
 def page_url(option: str, text: str) -> str:
-    """With a slash at its end, from which the page's own addresses are found."""
+    """Validate an http(s) URL and return it with a trailing slash, which the page's relative links need."""
     try:
         parts = urlsplit(text)
         is_page = parts.scheme in ("http", "https") and bool(parts.hostname) and not parts.query and not parts.fragment
@@ -186,7 +192,7 @@ def from_1(option: str, value: int) -> int:
 
 
 def interval(option: str, text: str) -> tuple[int, float]:
-    """Steps, or else seconds."""
+    """Parse a checkpoint interval into (steps, seconds). The seconds apply if the number of steps is 0."""
     try:
         return read_interval(text)
     except ValueError as error:
@@ -211,7 +217,7 @@ def refuse(sentence: str) -> NoReturn:
 
 
 def visible_processes() -> None:
-    """The job's processes are watched, and also ended, by what /proc says of them."""
+    """Raise a usage error unless /proc shows this PID namespace. orch uses /proc to monitor and kill processes."""
     if not proc.is_ours():
         refuse(
             "/proc is missing here, or shows another container's processes: mount this one's with `mount -t proc proc"
@@ -224,7 +230,7 @@ def default_workers() -> int:
 
 
 def gpus() -> int:
-    """NVIDIA devices that this process may see, without loading torch (1.4 s)."""
+    """Count the NVIDIA GPUs that are visible to this process, without importing torch (which takes 1.4 s)."""
     try:
         there = len(os.listdir("/proc/driver/nvidia/gpus"))
     except OSError:

@@ -1,7 +1,8 @@
-"""The options of `orch run`, each with its help, its default and its check.
+"""The declarations of the options of `orch run`, with their help texts, defaults and validators.
 
-One whose name is a field of :class:`JobSpec` has its default from there, and its value goes there. So a new option is a
-field and an entry here, unless its value depends on others: :mod:`orch_core.cli.options.run_options` works those out.
+An option that is named after a field of :class:`JobSpec` takes its default from that field and is stored in it. A new
+option therefore needs a field and an entry here. Values that depend on other options are computed in
+:mod:`orch_core.cli.options.run_options`.
 """
 
 from collections.abc import Callable
@@ -19,7 +20,7 @@ from orch_core.contracts.job import JobSpec
 DEFAULTS = JobSpec(JobName(""))
 COORDINATORS = 3
 
-Check = Callable[[str, Any], Any]  # takes the option as it was given, and its value
+Check = Callable[[str, Any], Any]  # (flag or variable name, value) -> validated value
 
 
 def declared() -> list[click.Parameter]:
@@ -210,7 +211,10 @@ def _option(name: str, metavar: str, text: str, **more: Any) -> click.Option:
 def _stored(
     name: str, metavar: str, text: str, check: Check | None = None, *, field: str | None = None, **more: Any
 ) -> click.Option:
-    """One that is stored with the job as it is given. `field`: of :class:`JobSpec`, if that has another name."""
+    """Declare an option whose value is stored directly in a :class:`JobSpec` field, which also supplies its default.
+
+    `field` names the field if it differs from the option's name.
+    """
     field = field or name.removeprefix("--").replace("-", "_")
     default = getattr(DEFAULTS, field)
     if default not in (None, ""):
@@ -228,12 +232,12 @@ def _checked_by(check: Check) -> Callable[[click.Context, click.Parameter, Any],
 
 
 def is_default(ctx: click.Context, name: str | None) -> bool:
-    """Nobody has given this option."""
+    """Return whether an option has its default value because the user did not set it."""
     return name is not None and ctx.get_parameter_source(name) is click.core.ParameterSource.DEFAULT
 
 
 def as_given(ctx: click.Context, param: click.Parameter) -> str:
-    """The option, or the variable that its value came from."""
+    """Return the name under which the user set a parameter: its flag or its environment variable."""
     assert param.name is not None
     is_variable = ctx.get_parameter_source(param.name) is click.core.ParameterSource.ENVIRONMENT
     return str(param.envvar) if is_variable else param.opts[0]

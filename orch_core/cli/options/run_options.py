@@ -1,8 +1,8 @@
-"""What `orch run` understands, read in two phases.
+"""The two-phase parser for the command line of `orch run`.
 
-Phase one finds where orch's own options end: at SCRIPT, at `-m MODULE` or at `--`. Nothing after that is read,
-so a script may have flags of any name. Phase two gives the part before it to click, exact names only, and then asks
-the chosen plugins whether their options are right. Everything wrong is one sentence with the wrong value, and exit 2.
+Phase one finds where orch's own options end: at SCRIPT, at `-m MODULE` or at `--`. Nothing after that is parsed, so a
+script may have flags with any name. Phase two passes orch's part to click, which accepts exact names only, and then has
+the chosen plugins validate their options. Each error is one sentence that quotes the value, with exit code 2.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -39,35 +39,36 @@ OF_TORCHRUN = {
     "--rdzv-id": _SEVERAL,
     "--standalone": "leave it out",
 }
-STORED = frozenset(DEFAULTS.__dataclass_fields__) - {"resume", "auto_resume", "per_worker_batches"}  # other types there
+# These three options have the names of `JobSpec` fields, but different types.
+STORED = frozenset(DEFAULTS.__dataclass_fields__) - {"resume", "auto_resume", "per_worker_batches"}
 WAYS_TO_RESUME = ("--resume", "--resume-from", "--auto-resume")
-DASHBOARD_TELEMETRY = "otlp"  # what feeds a dashboard
+DASHBOARD_TELEMETRY = "otlp"  # the telemetry plugin that the dashboard needs
 
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
-    """One checked `orch run` command line, defaults filled in."""
+    """A validated `orch run` command line, with defaults filled in."""
 
-    asked: JobSpec  # what is stored with the job, but for its name
-    typed: tuple[str, ...] = ()  # everything before the script, as it was typed
+    asked: JobSpec  # the job's spec, except for its name
+    typed: tuple[str, ...] = ()  # the arguments before the script, as typed
     coordinators: int = COORDINATORS
-    job: str | None = None  # None: the agent makes a name up
+    job: str | None = None  # None generates a name
     summary: Path | None = None  # absolute
     dashboard_port: int | None = None  # None: no dashboard
     dashboard_host: str = DASHBOARD_HOST
-    dashboard_url: str = ""  # where a proxy shows it
-    resumed: "Resumed | None" = None  # the job that goes on
-    auto_resume: bool = False  # or there is nothing to continue from
-    on: On | None = None  # where its workers run; None: here
+    dashboard_url: str = ""  # the dashboard's URL behind a reverse proxy
+    resumed: "Resumed | None" = None  # the job to resume, if any
+    auto_resume: bool = False  # start a new job if there is nothing to resume
+    on: On | None = None  # where the workers run; None means on this host
 
     def spec(self, name: str) -> JobSpec:
-        """What is stored with the job of this name."""
+        """Return the `JobSpec` that these options give a job with this name."""
         return replace(self.asked, name=JobName(name))
 
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """The three parts of a command line."""
+    """An `orch run` command line split into orch's own options, the script or module, and the script's arguments."""
 
     own: tuple[str, ...]
     script: str | None
@@ -76,12 +77,15 @@ class Split:
 
 
 def run_command(execute: Callable[[RunOptions], int]) -> click.Command:
-    """The verb `run`: `execute` gets checked options and returns the exit code."""
+    """Build the `run` subcommand, which calls `execute` with the validated options to get its exit code."""
     return RunCommand(execute)
 
 
 def parse_run(argv: Sequence[str]) -> RunOptions:
-    """The arguments after `orch run`. Raises click.UsageError, PluginError, and click's Exit for `--help`."""
+    """Parse and validate the arguments that follow `orch run`, without starting a job.
+
+    Raises click.UsageError or PluginError for invalid arguments, and click's Exit for `--help`.
+    """
     seen: list[RunOptions] = []
 
     def keep(options: RunOptions) -> int:
@@ -95,7 +99,7 @@ def parse_run(argv: Sequence[str]) -> RunOptions:
 
 
 class RunCommand(click.Command):
-    """`orch run [OPTIONS] SCRIPT [ARGS]...`, where everything after SCRIPT is for the script."""
+    """The click command for `orch run [OPTIONS] SCRIPT [ARGS]...`, which leaves everything after SCRIPT unparsed."""
 
     def __init__(self, execute: Callable[[RunOptions], int]) -> None:
         super().__init__(
@@ -145,14 +149,17 @@ class RunCommand(click.Command):
         try:
             declared = plugins.installed().options("sync", name)
         except PluginError:
-            return  # help must always come
+            return  # --help must work even if the plugin cannot be loaded
         if declared:
             with formatter.section(f"Options of --sync {name}, as --sync-opt NAME=VALUE"):
                 formatter.write_dl([(option.name, f"{option.help}  [{option.default}]") for option in declared])
 
 
 def split_run(argv: Sequence[str], takes_value: frozenset[str]) -> Split:
-    """Phase one. `takes_value`: the options whose value may be the next word."""
+    """Split a command line into orch's own options, the script, and the script's arguments.
+
+    `takes_value` contains the options that consume the following word as their value.
+    """
     at = 0
     while at < len(argv):
         word = argv[at]
@@ -169,14 +176,14 @@ def split_run(argv: Sequence[str], takes_value: frozenset[str]) -> Split:
 
 
 def script_words(script: str, args: Sequence[str], *, module: bool) -> tuple[str, ...]:
-    """The script and what comes after it."""
+    """Return the end of an `orch run` command line: the script or `-m MODULE`, followed by its arguments."""
     if module:
         return ("-m", script, *args)
     return (*(["--"] if script.startswith("-") else []), script, *args)
 
 
 def _checked(ctx: click.Context, split: Split) -> RunOptions:
-    """Phase two, after click has converted and checked each value for itself."""
+    """Build `RunOptions` from click's parsed values, checking the options against each other and the plugins."""
     given: dict[str, Any] = ctx.params
     installed = plugins.installed()
     script = checks.script_to_run(_script(split), module=split.module)
@@ -189,7 +196,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
         seed = resumed.seed if is_default(ctx, "seed") else asked.seed
         asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)
     asked = _with_batches(asked, given, resumed)
-    if on is not None and (given["resume"] or given["auto_resume"]):  # each host looks for what it has
+    if on is not None and (given["resume"] or given["auto_resume"]):  # each host searches its own checkpoints
         asked = replace(asked, resume=(NEWEST,), auto_resume=given["auto_resume"])
     if given.get("dashboard"):
         asked = replace(asked, telemetry=asked.telemetry or DASHBOARD_TELEMETRY)
@@ -218,7 +225,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
 
 
 def _workers(given: Mapping[str, Any]) -> dict[str, Any]:
-    """How many, and into how many shards batches are cut for them."""
+    """Return the `JobSpec` fields for the number of workers and the shard count."""
     workers, low, high = checks.worker_numbers(given["workers"], given["min_workers"], given["max_workers"])
     fixed = given["shards"] is not None
     cuts = given["shards"] if fixed else ((0, workers),)
@@ -233,7 +240,7 @@ def _workers(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _with_batches(spec: JobSpec, given: Mapping[str, Any], resumed: "Resumed | None") -> JobSpec:
-    """Apply --per-worker-batches, which fixes the number of shards for all runs of a job."""
+    """Apply `--per-worker-batches` to a spec. The flag fixes the shard count for all runs of a job."""
     wanted = spec.shards if given["per_worker_batches"] else 0
     count = wanted if resumed is None else resumed.per_worker_batches
     if wanted and not count:
@@ -246,7 +253,11 @@ def _with_batches(spec: JobSpec, given: Mapping[str, Any], resumed: "Resumed | N
 
 
 def _checkpoints(ctx: click.Context, location: str) -> dict[str, Any]:
-    """Where, when, and which of them stay. Whoever gives a number of them counts on the space that they need."""
+    """Return the `JobSpec` fields for the location, interval and retention of checkpoints.
+
+    With `--keep-last`, no older checkpoints are kept by default, because the user has planned disk space for that
+    number.
+    """
     given = ctx.params
     if given["keep_best"] and given["checkpoint"] == "off":
         checks.refuse("--keep-best has no effect with --checkpoint off: leave one of them out")
@@ -263,7 +274,7 @@ def _checkpoints(ctx: click.Context, location: str) -> dict[str, Any]:
 
 
 def _script(split: Split) -> str | None:
-    """As typed. A number after --dashboard is meant as its port."""
+    """Return the script's name, but reject a number that directly follows `--dashboard`: it was meant as a port."""
     if split.own and split.own[-1] == "--dashboard" and split.script is not None and split.script.isdigit():
         checks.refuse(f"--dashboard takes no port: use --dashboard --dashboard-port {split.script} instead")
     return split.script
@@ -272,7 +283,10 @@ def _script(split: Split) -> str | None:
 def _resumed(
     given: Mapping[str, Any], job: str | None, script: str, args: tuple[str, ...], location: str
 ) -> "Resumed | None":
-    """`location`: for new checkpoints. Those of the job are there, too, if --checkpoint has named it."""
+    """Find the job and checkpoints that a resume option selects, or return None if a new job starts.
+
+    `location` is where new checkpoints are written. It is also searched if it was given with `--checkpoint`.
+    """
     ways = [way for way in WAYS_TO_RESUME if given.get(way.removeprefix("--").replace("-", "_"))]
     if not ways:
         return None
@@ -293,7 +307,10 @@ def _resumed(
 
 
 def _location(given: str | None) -> str:
-    """Without the plugin for folders, checkpoints are written only if --checkpoint is given."""
+    """Resolve the value of `--checkpoint` to a location, or to "" if checkpoints are disabled.
+
+    Without the option, checkpoints go to the job folder if the local checkpoint plugin is installed.
+    """
     if given is None:
         available = plugins.installed().available()
         known = any((plugin.kind, plugin.name) == ("checkpoint", "local") for plugin in available)

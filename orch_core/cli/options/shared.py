@@ -1,4 +1,4 @@
-"""Options that several verbs share."""
+"""Options and defaults that several subcommands share."""
 
 import click
 
@@ -23,8 +23,10 @@ location_option = click.option(
 
 
 def location_of(given: str) -> str:
-    """Where checkpoints are, as a URL or an absolute path. Raises ConfigurationError, and PluginError if there is no
-    plugin for it."""
+    """Normalize a checkpoint location to a URL or an absolute path.
+
+    Raises ConfigurationError if it is invalid, and PluginError if no installed plugin handles it.
+    """
     from orch_core import plugins
     from orch_core.contracts.checkpoint import scheme_of
 

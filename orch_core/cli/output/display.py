@@ -1,9 +1,9 @@
-"""What `orch run` shows: workers' lines as they come, a live line below them, and one screen at the end.
+"""The terminal output of `orch run`: worker output as it arrives, a live status line, and a final summary.
 
-A thread of its own does all the writing, so that a terminal that is stopped (Ctrl-S, a slow link, a pager) never holds
-up the supervision of the job. What waits for it is bounded: then the oldest output is left out, and said to be.
-Workers' output goes to stdout, everything that orch says itself to stderr. Where stderr is no terminal there are plain
-lines: at events, and every few seconds.
+A dedicated thread does all the writing, so a blocked terminal (Ctrl-S, a slow link, a pager) never delays the
+supervision of the job. Its queue is bounded: when the queue is full, the oldest output is dropped and a message reports
+that. Worker output goes to stdout and orch's own messages go to stderr. If stderr is not a terminal, plain lines are
+printed instead of the live line: at each event, and every few seconds.
 """
 
 import io
@@ -29,12 +29,12 @@ from orch_core.contracts.summary import Summary
 from orch_core.local.priority import lower_priority
 from orch_core.protocol.time_estimate import remaining_s
 
-OUTPUT_LIMIT = 64 * 1024 * 1024  # characters of workers' output that wait for the terminal
-ENTRY_SIZE = 256  # what a piece of it costs besides its text
+OUTPUT_LIMIT = 64 * 1024 * 1024  # maximum number of characters of worker output queued for the terminal
+ENTRY_SIZE = 256  # overhead that is counted for each queue entry
 REFRESH_S = 0.25
 PLAIN_S = 5.0
-STILL_S = 3.0  # without a step: from then on the last speed says nothing any more
-BLOCKED_S = 10.0  # at the end: a terminal that takes nothing for so long is given up
+STILL_S = 3.0  # after this long without a step, the last measured speed is no longer shown
+BLOCKED_S = 10.0  # on close, give up on a terminal that accepts no output for this long
 WRITE_SIZE = 64 * 1024
 WIDEST = 110
 SAMPLES_SHOWN = 20
@@ -42,11 +42,11 @@ MEANS_SHOWN = 3
 LOG_TAIL, LAST_LINES = 8192, 10
 QUIET_EVENTS = frozenset(
     {"formed", "ended", "exited", "failed", "finished"}
-)  # the summary has them, or they are of no interest
+)  # these are in the summary, or of no interest
 
 
 class Display:
-    """An :class:`orch_core.agent.report.job_display.JobDisplay` that writes to the standard streams. `since`: see Story."""
+    """A `JobDisplay` that writes to stdout and stderr. Events up to the Unix time `since` are not printed."""
 
     def __init__(
         self, folder: Path, out: TextIO | None = None, own: TextIO | None = None, *, since: float = 0.0
@@ -98,7 +98,7 @@ class Display:
         self._thread.start()
 
     def close(self, last_words: str = "") -> None:
-        """Write what waits, then `last_words`, and stop; but do not wait for ever for a terminal that takes nothing."""
+        """Write the queued output and then `final_text`, and stop the thread. Give up if the terminal stays blocked."""
         with self._work:
             self._closing = True
             self._last_words = last_words
@@ -169,7 +169,7 @@ class Display:
 
 
 class Weight(IntEnum):
-    """What goes first where the live line is too narrow: the highest."""
+    """The kinds of item in the status line. If the line is too long, items with the highest value are dropped first."""
 
     STEP = auto()
     MEAN = auto()
@@ -186,19 +186,21 @@ Part = tuple[Weight, str]
 
 
 class Story:
-    """What has been shown of a job already, and the sentences for what is new. `since`: Unix time; what has happened
-    until then is old."""
+    """A formatter of a job's events and status line that remembers what it has already reported.
+
+    Events up to the Unix time `since` are skipped.
+    """
 
     def __init__(self, since: float = 0.0) -> None:
         self._since = since
         self._events = 0
         self._recoveries = 0
-        self._saved_at = float("-inf")  # of the last checkpoint that was shown
-        self._doing: dict[WorkerId, tuple[str, float]] = {}  # worker -> what it does, since when
-        self._step: tuple[int, float] | None = None  # the newest one, and since when
+        self._saved_at = float("-inf")  # time of the last checkpoint that was printed
+        self._doing: dict[WorkerId, tuple[str, float]] = {}  # worker -> (activity, start time)
+        self._step: tuple[int, float] | None = None  # (latest step, time when it was first seen)
 
     def tell(self, picture: Picture) -> list[str]:
-        """Sentences about what has happened since the last time."""
+        """Return messages for the events and recoveries that are new since the previous call."""
         cluster_state = picture.cluster_state
         if cluster_state is None:
             return []
@@ -213,7 +215,11 @@ class Story:
         return told
 
     def _is_news(self, event: Event, job: JobSpec) -> bool:
-        """Short epochs each end with a checkpoint. People hear of about as many as they have asked for."""
+        """Return whether an event should be printed.
+
+        Every epoch ends with a checkpoint, so short epochs produce many. With a time-based checkpoint interval, at most
+        one checkpoint per half interval is printed.
+        """
         if event.kind == "checkpoint" and not job.checkpoint_every_steps:
             if event.at < self._saved_at + job.checkpoint_every_s / 2:
                 return False
@@ -221,7 +227,10 @@ class Story:
         return event.kind not in QUIET_EVENTS and event.at > self._since
 
     def line(self, picture: Picture, now: float, width: int | None = None) -> str:
-        """One line, without control characters, in ASCII as far as it is ours. `width`: characters; None: any."""
+        """Return the status line, at most `width` characters long, or of any length if `width` is None.
+
+        The line has no control characters, and orch's own part of it is ASCII.
+        """
         parts = _numbers(picture, self._still_s(picture, now), time.time())
         parts += [(Weight.WAIT, wait) for wait in self._waits(picture, now)]
         if picture.stopping or (picture.cluster_state is not None and picture.cluster_state.stop):
@@ -229,7 +238,7 @@ class Story:
         return _fitting(parts or [(Weight.STEP, "starting")], width)
 
     def _still_s(self, picture: Picture, now: float) -> float:
-        """For how long no step has been done."""
+        """Return the number of seconds since the step number last changed."""
         step = int(picture.progress.step) if picture.progress is not None else 0
         if self._step is None or self._step[0] != step:
             self._step = (step, now)
@@ -286,7 +295,7 @@ def _numbers(picture: Picture, still_s: float, wall: float) -> list[Part]:
 
 
 def _fitting(parts: Sequence[Part], width: int | None) -> str:
-    """As many parts as there is room for, in their order."""
+    """Join the parts of the status line in order, dropping the least important ones until the line fits `width`."""
     kept = list(parts)
     while width is not None and len(kept) > 1 and len(_joined(kept)) > width:
         heaviest = max(weight for weight, _ in kept)
@@ -312,7 +321,7 @@ def recovery_text(recovery: Recovery) -> str:
 
 
 def summary_text(summary: Summary, folder: Path, width: int) -> str:
-    """One screen, at the end."""
+    """Format the table that is printed when a job ends."""
     how = {
         JobStatus.FINISHED: "finished",
         JobStatus.STOPPED: "was stopped",
@@ -348,7 +357,8 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
 
 def _views(summary: Summary) -> str:
     views = summary.views
-    count = views[0].number - 1 + len(views) if views else 0  # numbers are skipped when a single coordinator forgets
+    # view numbers are skipped if a sole coordinator loses its log
+    count = views[0].number - 1 + len(views) if views else 0
     last = f", the last with {_who(views[-1].members)}" if views else ""
     restarts = f", {_count(summary.restarts, 'restart')}" if summary.restarts else ""
     leaders = f", {_count(summary.leader_changes, 'change')} of the leader" if summary.leader_changes else ""
@@ -363,7 +373,10 @@ def _recoveries(summary: Summary) -> str:
 
 
 def failure_text(failure: Failure, log: Path) -> str:
-    """The first failure. It comes last on the screen, because what scrolled by before are its consequences."""
+    """Format a job's first failure with its traceback, step, shard and samples.
+
+    The text is printed last, because the earlier output mostly shows consequences of this failure.
+    """
     lines = []
     traceback = _clean_lines(failure.traceback).strip("\n")
     if traceback and failure.kind != "configuration":
@@ -388,7 +401,7 @@ def failure_text(failure: Failure, log: Path) -> str:
 
 
 def _last_lines(log: Path) -> list[str]:
-    """What a worker said last: all that is known of one that ended without an exception."""
+    """Return the last non-empty lines of a worker's log, the only evidence if it exited without an exception."""
     try:
         with log.open("rb") as file:
             file.seek(max(0, log.stat().st_size - LOG_TAIL))
@@ -399,7 +412,7 @@ def _last_lines(log: Path) -> list[str]:
 
 
 def render(rows: Sequence[tuple[str, str]], width: int) -> str:
-    """Two columns, without lines around them, so that every locale can show it."""
+    """Format rows as two columns without borders, so that the table displays in any locale."""
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -415,7 +428,7 @@ def render(rows: Sequence[tuple[str, str]], width: int) -> str:
 
 
 def lasted(seconds: float) -> str:
-    """A duration for people."""
+    """Format a duration in the largest suitable unit, such as `45 s` or `3 h`."""
     for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
@@ -423,7 +436,7 @@ def lasted(seconds: float) -> str:
 
 
 def short_id(worker: str) -> str:
-    """``w2`` for a first life, ``w2.3`` for a later one."""
+    """Abbreviate a worker ID for display: ``w2.1`` becomes ``w2``, and later incarnations such as ``w2.3`` stay."""
     try:
         place, life = slot_and_incarnation(worker)
     except ValueError:
@@ -454,7 +467,7 @@ def _number(value: float | None) -> str:
 
 
 class _Stream:
-    """Bytes to a descriptor, whatever is at its other end: a full pipe, a closed one, one that does not block."""
+    """A writer to a stream's file descriptor that tolerates full, closed and non-blocking pipes."""
 
     def __init__(self, stream: TextIO | None) -> None:
         self.written = 0
@@ -466,7 +479,7 @@ class _Stream:
                 self._fd = stream.fileno()
         except (OSError, ValueError):
             pass
-        self._dead = self._fd < 0  # closed, or a notebook's
+        self._dead = self._fd < 0  # the stream is closed, or has no descriptor, as in a notebook
         self.is_terminal = not self._dead and os.isatty(self._fd) and os.environ.get("TERM", "dumb") != "dumb"
 
     def write(self, text: str) -> None:
@@ -480,7 +493,7 @@ class _Stream:
                 select.select([], [self._fd], [], 1.0)
                 continue
             except OSError:
-                self._dead = True  # the reader is gone; training goes on
+                self._dead = True  # the reader has closed the pipe; training continues
                 return
             self.written += done
             data = data[done:]

@@ -1,7 +1,7 @@
-"""What has happened to a training since it began, over all runs that have continued it: for whoever was asleep.
+"""A condensed history of a job, across all the runs that have resumed it, for `orch status`.
 
-Of a night with hundreds of events a dozen lines matter. So what is routine is left out, and what happened again and
-again is told once.
+A night of training produces hundreds of events, of which about a dozen matter. Routine events are omitted, and
+consecutive events of the same kind are merged into one entry.
 """
 
 import json
@@ -19,25 +19,27 @@ from orch_core.checkpoints import manifests
 from orch_core.cli.output import job_outcome
 from orch_core.cli.output.job_outcome import KILLED, End
 
-BEGAN, ENDED = "began", "over"  # kinds beside those of events
+BEGAN, ENDED = "began", "over"  # entry kinds in addition to the event kinds
 TOLD: Final = frozenset(
     {
         "died", "stuck", "lost", "restart", "waiting", "partition", "healed", "refused", "recalled",
         "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict",
     }
 )  # fmt: skip
-LIMIT = 50  # the oldest go first
+LIMIT = 50  # maximum number of entries; the oldest are dropped
 LONGEST = 300  # characters
 _KIND: Final = re.compile(r'"kind": ?"([a-z-]+)"')
 
 
 @dataclass(frozen=True, slots=True)
 class Happening:
+    """One entry in a job's history: an event, a series of similar events, or the start or end of a run."""
+
     at: float  # Unix time, seconds
-    kind: str  # an event's, BEGAN or ENDED
+    kind: str  # an event kind, BEGAN or ENDED
     text: str
-    more: int = 0  # how many more of this kind followed
-    until: float | None = None  # when the last one of them was
+    more: int = 0  # number of further events that were merged into this entry
+    until: float | None = None  # time of the last merged event
 
     def json(self) -> dict[str, Any]:
         return asdict(self)
@@ -48,19 +50,21 @@ class Happening:
 
 
 def read(path: Path) -> list[Happening]:
-    """Of the training to which the run in this folder belongs, but for how this run has ended. Raises
-    ConfigurationError."""
+    """Return the history of the run in the folder `path` and of the runs that it resumed, without this run's end.
+
+    Raises ConfigurationError if the job's files cannot be read.
+    """
     earlier, found = _earlier(path)
     return [*found, *_run(path, earlier)][-LIMIT:]
 
 
 def before(path: Path) -> list[Happening]:
-    """Of the runs that this one continues. Raises ConfigurationError."""
+    """Return the history of the earlier runs that the run in the folder `path` resumed. Raises ConfigurationError."""
     return _earlier(path)[1][-LIMIT:]
 
 
 def continued(path: Path) -> Iterator[Path]:
-    """The folders of the runs that this one continues, the newest first. Raises ConfigurationError."""
+    """Yield the folders of the earlier runs that the run in `path` resumed, newest first. Raises ConfigurationError."""
     numbers = sorted((int(one.name.partition("-")[2]) for one in path.glob(f"{PREVIOUS}-*")), reverse=True)
     run = path
     for earlier in (path / PREVIOUS, *(path / f"{PREVIOUS}-{number}" for number in numbers)):
@@ -72,7 +76,7 @@ def continued(path: Path) -> Iterator[Path]:
 
 
 def _earlier(path: Path) -> tuple[End | None, list[Happening]]:
-    """How the last of them has ended, and what happened in all of them."""
+    """Return how the latest of the resumed earlier runs ended, and the combined history of all of them."""
     ended: End | None = None
     found: list[Happening] = []
     for run in reversed([*continued(path)]):
@@ -93,7 +97,10 @@ def _run(path: Path, earlier: End | None) -> Iterator[Happening]:
 
 
 def _begun_at(path: Path, resume: Sequence[str]) -> int | None:
-    """The step. On several hosts only the workers know which checkpoint is the newest. None: they have not said it."""
+    """Return the step at which a run started, or None if it is unknown.
+
+    On several hosts only the workers know which checkpoint is newest, so the step is read from the first view event.
+    """
     if (step := manifests.step_of(resume[-1]) if resume else 0) is not None:
         return step
     with suppress(OSError, ValueError), (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
@@ -118,13 +125,13 @@ def _last(ended: End) -> Happening:
 
 
 def _events(path: Path) -> Iterator[Happening]:
-    """As the run's agent has written them down."""
+    """Yield the noteworthy events from the event log of the run in the folder `path`."""
     hung = None
     with suppress(OSError), (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
         for line in lines:
             if (kind := _KIND.search(line)) is None or kind[1] not in TOLD:
                 continue
-            with suppress(ValueError, LookupError, TypeError):  # the last one may be cut off
+            with suppress(ValueError, LookupError, TypeError):  # the last line may be truncated
                 event = json.loads(line)
                 if kind[1] == "stuck":
                     hung = event["worker"]
@@ -134,7 +141,7 @@ def _events(path: Path) -> Iterator[Happening]:
 
 
 def _merged(happenings: Iterable[Happening]) -> Iterator[Happening]:
-    """Neighbours of one kind are one."""
+    """Merge consecutive history entries of the same kind into one entry with a count."""
     open_one = None
     for one in happenings:
         if open_one is not None and _sort(open_one) == _sort(one):
@@ -148,7 +155,10 @@ def _merged(happenings: Iterable[Happening]) -> Iterator[Happening]:
 
 
 def _sort(one: Happening) -> tuple[str, bool]:
-    """A checkpoint that was late must not hide that the next one could not be written."""
+    """Return the key by which consecutive history entries are merged.
+
+    Failed checkpoint writes get their own key, so that a warning about a late checkpoint does not hide them.
+    """
     return one.kind, "could not write" in one.text
 
 

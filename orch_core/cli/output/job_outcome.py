@@ -1,7 +1,7 @@
-"""What people want to know of a job that is over: why it ended, after which step, what is saved, and what continues it.
+"""The outcome of an ended job: why it ended, at which step, what was saved, and which command resumes it.
 
-A job that was killed as a whole has no summary. What is known of it then stands in files that outlive any process: the
-notes of its workers, its events and its checkpoints.
+A job whose processes were all killed has no summary. Its outcome is then reconstructed from the files that outlive any
+process: the workers' crash notes, the event log and the checkpoints.
 """
 
 import json
@@ -24,37 +24,40 @@ from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.local.crash_note import last_step
 
-KILLED = "killed"  # all of its processes on this host, before they could say why
-LEFT = "left"  # only this host has
+KILLED = "killed"  # all of the job's processes on this host died before writing a summary
+LEFT = "left"  # only this host has left the job
 COORDINATOR, LAUNCHER = "coordinator", "launcher"
-TRACES = ("notes/*", "logs/*", EVENTS, "agent.log", "coordinator.log", SUMMARY)  # who lives writes there
+# Files that a running job writes. The latest modification time among them counts as the job's end.
+TRACES = ("notes/*", "logs/*", EVENTS, "agent.log", "coordinator.log", SUMMARY)
 
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """What a resumed job goes on from."""
+    """The checkpoint from which an ended job would resume."""
 
     name: str
     step: int | None
-    earlier: bool = False  # an earlier run has written it, and this one did not begin with it
-    planned: int | None = None  # steps of the whole training
+    earlier: bool = False  # written by an earlier run, and this run did not resume from it
+    planned: int | None = None  # total number of steps planned
 
 
 @dataclass(frozen=True, slots=True)
 class End:
+    """A record of how a job ended on this host and how to resume it. `orch status --json` prints it as `end`."""
+
     how: str  # KILLED, LEFT, or a JobStatus
-    why: str  # a sentence; "": `how` says it all
-    step: int | None  # steps that were made
+    why: str  # the reason, or "" if `how` needs no explanation
+    step: int | None  # global steps completed
     at: float  # Unix time, seconds
     checkpoint: Saved | None
-    command: str  # what to type to go on; "": there is nothing left to do
-    part: str = ""  # of a job on several hosts, this folder is that of an "agent", a "coordinator" or the "launcher"
+    command: str  # the command that resumes the job, or "" if it finished
+    part: str = ""  # in a multi-host job, the folder's owner: "agent", "coordinator" or "launcher"
 
     def json(self) -> dict[str, Any]:
         return asdict(self)
 
     def words(self) -> list[str]:
-        """How to go on."""
+        """Return the lines that show the user what was saved and how to resume; none if the job finished."""
         if self.how == JobStatus.FINISHED:
             return []
         if self.how == KILLED and self.part == LAUNCHER:
@@ -65,13 +68,16 @@ class End:
         if self.checkpoint is not None:
             whose = ", by an earlier run of this job" if self.checkpoint.earlier else ""
             saved, way = f"saved: step {self.checkpoint.step}{whose}", "to continue"
-        if self.part:  # another host may have more
+        if self.part:  # another host may have newer checkpoints
             way = "to continue, once its coordinators run with --resume" if self.part == "agent" else "to continue"
         return [*([saved] if self.checkpoint is not None or not self.part else []), f"{way}: {self.command}"]
 
 
 def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
-    """Of the job in this folder, which is over. `summary`: if it is known already. Raises ConfigurationError."""
+    """Return the outcome of the ended job in the folder `path`, with its checkpoint and resume command.
+
+    `summary` is read from the folder if it is not given. Raises ConfigurationError.
+    """
     described = folder.read_description(path)
     ended = outcome(path, summary)
     saved = None if ended.how == LEFT else _saved(path, described)
@@ -81,7 +87,10 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
 
 
 def outcome(path: Path, summary: Mapping[str, Any] | None = None) -> End:
-    """The same without how to go on, for which checkpoints have to be read."""
+    """Return how the job in the folder `path` ended, without the checkpoint and resume command.
+
+    Unlike `read`, this does not access the checkpoint store.
+    """
     described = folder.read_description(path)
     summary = read_summary(path) if summary is None else summary
     how, why = _why(described, summary, path)
@@ -95,8 +104,10 @@ def outcome(path: Path, summary: Mapping[str, Any] | None = None) -> End:
 
 
 def ended_launcher(path: Path) -> Path | None:
-    """The folder of the `orch run --on` that has started this job, if that has ended. `path`: it, or the folder of an
-    agent on a file system that they share."""
+    """Return the folder of the `orch run --on` command that launched a job if that command has exited, else None.
+
+    `path` is that folder, or the folder of one of the job's agents on a shared file system.
+    """
     own = path.with_name(folder.job_of(path))
     with suppress(ConfigurationError):
         if folder.read_description(own).on and not folder.is_living(own):
@@ -105,19 +116,22 @@ def ended_launcher(path: Path) -> Path | None:
 
 
 def tell(path: Path) -> list[str]:
-    """All of it, for a verb that shows something else of the job."""
+    """Return lines that describe an ended job's outcome and how to resume it, for `orch logs` and `orch dashboard`."""
     end = read(path)
     return [f"job {folder.job_of(path)}: {end.how}" + _after(end.step), *because(end), *end.words()]
 
 
 def because(end: End) -> list[str]:
-    """When, and why."""
+    """Return a line that states when and why the job ended."""
     when = time.strftime("%d %b %H:%M", time.localtime(end.at))
     return [f"it ended {lasted(time.time() - end.at)} ago ({when})" + (f": {end.why}" if end.why else "")]
 
 
 def read_summary(path: Path) -> Mapping[str, Any] | None:
-    """As a program has written it that may be older. Raises ConfigurationError."""
+    """Return the job's summary as raw JSON, because an older release may have written it, or None if there is none.
+
+    Raises ConfigurationError if the file cannot be read.
+    """
     file = path / (OUTCOME if (path / OUTCOME).exists() else SUMMARY)
     try:
         found = json.loads(file.read_bytes())
@@ -129,7 +143,7 @@ def read_summary(path: Path) -> Mapping[str, Any] | None:
 
 
 def last_events(path: Path, count: int, kind: str = "") -> list[dict[str, Any]]:
-    """As the job's agent has written them down, the newest last. `kind`: "": any."""
+    """Return the last `count` events in the job's event log, oldest first, and only those of `kind` if it is given."""
     wanted = f'"kind": "{kind}' + '"' * bool(kind)
     try:
         with (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
@@ -138,7 +152,7 @@ def last_events(path: Path, count: int, kind: str = "") -> list[dict[str, Any]]:
         return []
     found = []
     for line in newest:
-        with suppress(ValueError):  # the last one may be cut off
+        with suppress(ValueError):  # the last line may be truncated
             found.append(json.loads(line))
     return found
 
@@ -168,7 +182,7 @@ def _why(described: JobFile, summary: Mapping[str, Any] | None, path: Path) -> t
 
 
 def _failure(summary: Mapping[str, Any], path: Path) -> str:
-    """Summaries of earlier releases do not have it, but the events do."""
+    """Return a failed job's error message from its summary, or from its events if an older release wrote the summary."""
     failure = summary.get("failure")
     if isinstance(failure, dict):
         return f"{failure.get('worker')}: {failure.get('message')}"
@@ -176,8 +190,10 @@ def _failure(summary: Mapping[str, Any], path: Path) -> str:
 
 
 def _saved(path: Path, described: JobFile) -> Saved | None:
-    """The checkpoint that `--resume` takes. One in a bucket is known by its event: a network may have to be waited
-    for."""
+    """Return the checkpoint that `--resume` would use, or None.
+
+    A checkpoint in a remote store is identified from the event log, to avoid waiting for the network.
+    """
     if scheme_of(described.spec.checkpoint):
         words = "".join(str(event.get("text", "")) for event in last_events(path, 1, "checkpoint")).split()
         names = [word for word in words if manifests.step_of(word) is not None] or described.spec.resume[-1:]
@@ -185,7 +201,7 @@ def _saved(path: Path, described: JobFile) -> Saved | None:
     try:
         left = next((left for left in search.of_folder(path) if left.resumed() is not None), None)
     except (OrchError, OSError):
-        return None  # the plugin is gone, or the disk
+        return None  # the plugin or the disk is unavailable
     if left is None or (found := left.resumed()) is None or found.has_finished:
         return None
     name = found.names[-1]

@@ -1,4 +1,4 @@
-"""How far a verb is that reads gigabytes: one line on stderr, on a terminal only, and once it has taken a second."""
+"""A progress line for subcommands that read large checkpoints. It appears on a terminal's stderr after one second."""
 
 import os
 import sys
@@ -12,7 +12,7 @@ CLEAR = "\r\x1b[2K"
 
 
 class Progress:
-    """A context manager; call it with the number of bytes that have been read since the last call."""
+    """A context manager that shows a progress line. Call it with the number of bytes read since the previous call."""
 
     def __init__(self, what: str, whole: int) -> None:
         self._what, self._whole = what, whole
@@ -37,7 +37,7 @@ class Progress:
         if self._is_terminal and now - self._shown_at >= REFRESH_S:
             self._shown_at, self._is_shown = now, True
             speed = self._done / (now - self._began)
-            # The last bytes are read before they are written and on the disk, so 100 % may stand there for a while.
+            # Bytes are counted when read, before they are written and flushed, so 100 % may be shown for a while.
             share = self._done / max(1, self._whole)
             self._write(f"{CLEAR}\x1b[2m{self._what}: {share:.0%} of {sized(self._whole)}, {sized(speed)}/s\x1b[0m")
 
@@ -46,7 +46,7 @@ class Progress:
 
 
 def sized(size: float) -> str:
-    """Bytes, as people read them."""
+    """Format a number of bytes in kB, MB or GB."""
     for unit, bytes_ in (("GB", 1e9), ("MB", 1e6)):
         if size >= bytes_:
             return f"{size / bytes_:,.1f} {unit}"

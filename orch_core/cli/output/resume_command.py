@@ -1,4 +1,4 @@
-"""The command that goes on with a job: as it was typed, with what makes it a resumption."""
+"""Construction of the command line that resumes a job, from the command line that started it."""
 
 import os
 import shlex
@@ -17,18 +17,21 @@ REPLACED = {"--resume": 0, "--auto-resume": 0, "--resume-from": 1, "--job": 1}  
 
 
 def resumed(verb: str, options: RunOptions, job: str) -> tuple[str, ...]:
-    """What to type after `orch`. It names the job, because by then the script may have a newer one."""
+    """Return the arguments after `orch` that resume a job started with these options.
+
+    They include `--job`, because the same script may have a newer job by the time they are used.
+    """
     script = script_words(options.asked.script, options.asked.args, module=options.asked.module)
     return (verb, RESUME, "--job", job, *_kept(options.typed), *script)
 
 
 def as_typed() -> tuple[str, ...]:
-    """The same for `orch agent` and `orch worker`, which take up their job when they are started again."""
+    """Return the current command's arguments. Repeating them makes `orch agent` or `orch worker` rejoin its job."""
     return tuple(click.get_current_context().find_root().obj or ())
 
 
 def typed(job: JobFile, *, resumes: bool = True) -> str:
-    """For people to copy. `resumes`: there is something to go on from."""
+    """Return a shell command that resumes a job, for the user to copy. If `resumes` is false, omit `--resume`."""
     spec = job.spec
     words = job.again or ("run", RESUME, "--job", spec.name, *script_words(spec.script, spec.args, module=spec.module))
     if not resumes:
@@ -53,6 +56,6 @@ def _kept(words: Sequence[str]) -> Iterator[str]:
 
 
 def _program() -> str:
-    """How the present command was called, because the next one can be, too."""
+    """Return the program name for a suggested command: `orch`, or the path by which this `orch` was invoked."""
     called = sys.argv[0]
     return called if Path(called).name == "orch" and shutil.which("orch") != called else "orch"

@@ -1,8 +1,8 @@
-"""``--auto-resume``: one command for the first start of a job and for every later one.
+"""The implementation of ``--auto-resume``, with which the same command both starts and resumes a job.
 
-It is for platforms that repeat a command without knowing whether anything is there. So a job begins only where it is
-certain that there is nothing to continue from. A store that does not answer, a disk that is not mounted and damaged
-files look like nothing at first; here they end the command, and the next start tries again.
+The flag is for platforms that repeat a command without knowing whether checkpoints exist. A new job therefore starts
+only if it is certain that there is nothing to resume. An unreachable store, an unmounted disk and damaged files can all
+look like an empty store. Here they make the command fail, and the next start tries again.
 """
 
 from collections.abc import Iterator, Sequence
@@ -19,13 +19,16 @@ from orch_core.cli.resume import search
 from orch_core.cli.resume.search import Left, Resumed
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 
-BACK_S = 300.0  # for a store: after a power cut the network may come back later than this host
+BACK_S = 300.0  # how long to wait for a store; after a power cut the network may return later than this host
 AGAIN_S = 5.0  # between two attempts
 
 
 def find(root: Path, location: str | None, job: str | None, script: str, args: Sequence[str]) -> Resumed | None:
-    """What to continue from; None: nothing has begun yet. `location`: what ``--checkpoint`` names. `job`: None: the
-    newest one of the same command. Raises ConfigurationError, Unreachable."""
+    """Return the job and checkpoints to resume, or None if a new job should start.
+
+    `location` is the value of ``--checkpoint``, if given. If `job` is None, the newest jobs with the same script and
+    arguments are considered. Raises ConfigurationError, or Unreachable if the store does not respond within `BACK_S`.
+    """
     patiently = Retrying(
         retry=retry_if_exception_type(Unreachable),
         wait=wait_fixed(AGAIN_S),
@@ -59,7 +62,7 @@ def _find(root: Path, location: str | None, job: str | None, script: str, args: 
 def _everything(
     location: str | None, job: str | None, script: str, args: tuple[str, ...], paths: Sequence[Path]
 ) -> Iterator[Left]:
-    """In the location that is named, and where the jobs of this host have had theirs."""
+    """Yield the stored runs of the matching jobs: first from `location`, then from those of the job folders `paths`."""
     if location is not None:
         above, jobs = search.jobs_in(location)
         if above != location:
@@ -87,13 +90,13 @@ def _in_its_location(resumed: Resumed, location: str | None) -> Resumed:
 
 
 def _names(resumed: Resumed) -> tuple[str, str]:
-    """How --checkpoint may call its location."""
+    """Return the two ``--checkpoint`` values that denote a resumed job's location: without and with the job's name."""
     there = resumed.checkpoint.rstrip("/")
     return there, f"{there}/{resumed.job}"
 
 
 def _has_saved(path: Path) -> bool:
-    """Whether a run of this job has completed a checkpoint."""
+    """Return whether the event logs in a job folder show that any run completed a checkpoint."""
     for events in (path / EVENTS, *path.glob(f"{PREVIOUS}*/{EVENTS}")):
         with suppress(OSError), events.open(encoding="utf-8") as lines:
             if any('"kind": "checkpoint"' in line for line in lines):

@@ -1,4 +1,4 @@
-"""What a job's checkpoints are worth, and which one somebody means: by its name, its step, or as the best one."""
+"""Listing of a job's checkpoints, and selection of one by name, by step or by best metric."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -18,7 +18,10 @@ Manifests = Mapping[str, Mapping[str, Any]]
 
 
 def listed(store: CheckpointStore, complain: Callable[[str], None]) -> list[dict[str, Any]]:
-    """A row for each, the newest one last: those of the run that goes on come after all others."""
+    """Return a row of details for each checkpoint, oldest first, with those of the run to be resumed at the end.
+
+    A checkpoint whose manifest is damaged is skipped and reported to `complain`.
+    """
     found: dict[str, Mapping[str, Any]] = {}
     meant = runs.read(store).meant
     for name in sorted(manifests.found(store), key=lambda name: meant is not None and meant.contains(name)):
@@ -31,7 +34,10 @@ def listed(store: CheckpointStore, complain: Callable[[str], None]) -> list[dict
 
 
 def choose(store: CheckpointStore, wanted: str | None) -> str:
-    """`wanted`: as below; None: the newest one that training has not spoilt. Raises ConfigurationError."""
+    """Return the name of the checkpoint that `wanted` selects: a name, a step or `best`.
+
+    None selects the newest checkpoint whose weights are finite. Raises ConfigurationError if nothing matches.
+    """
     names, found = manifests.found(store), runs.read(store)
     if not names:
         raise ConfigurationError(NONE_YET)
@@ -46,7 +52,10 @@ def choose(store: CheckpointStore, wanted: str | None) -> str:
 
 
 def find_one(store: CheckpointStore, found: runs.Runs, wanted: str) -> str | None:
-    """`found`: in this store. `wanted`: a name, or a step or BEST of the run that goes on."""
+    """Return the name of the checkpoint that `wanted` selects, or None.
+
+    `wanted` is a checkpoint's name, or a step or `best` within the run to be resumed. `found` holds the store's runs.
+    """
     names = manifests.found(store)
     if wanted in names:
         return wanted
@@ -57,19 +66,21 @@ def find_one(store: CheckpointStore, found: runs.Runs, wanted: str) -> str | Non
 
 
 def is_unique(wanted: str | None) -> bool:
-    """It is the name of a checkpoint or a run, and not a word that fits any job."""
+    """Return whether `wanted` looks like the name of a checkpoint or run, unlike a step or `best`, which fit any job."""
     return wanted is not None and RUN.match(wanted) is not None
 
 
 def _best(found: Manifests) -> str | None:
-    """By what the newest one says. `found`: the newest one last."""
+    """Return the name of the best checkpoint by the metric that the newest one records. `found` is ordered oldest
+    first.
+    """
     metric = manifests.metric([*found.values()][-1]) if found else None
     one = best((manifests.known(name, manifest) for name, manifest in found.items()), metric)
     return None if one is None else one.name
 
 
 def _row(name: str, manifest: Mapping[str, Any]) -> dict[str, Any]:
-    """`finite` None: an earlier release has written it."""
+    """Summarize a checkpoint for `orch checkpoint ls`. `finite` is None if an older release wrote the checkpoint."""
     sizes = [part["bytes"] for part in manifest["parts"]]
     known = {"step": manifests.known(name, manifest).step}
     known |= {key: manifest[key] for key in ("job", "seed", "written_at")}

@@ -1,7 +1,7 @@
-"""Which run of which job goes on, and from which of its checkpoints: ``--resume`` and ``--resume-from``.
+"""The search for the job, run and checkpoints that ``--resume`` and ``--resume-from`` select.
 
-They are found by the job's folder, or where that is lost, such as in a new cluster, by the location that
-``--checkpoint`` names: a manifest has everything that a job needs to go on.
+Checkpoints are found through the job folder. If the folder is lost, as in a new cluster, they are found at the location
+that ``--checkpoint`` names: a manifest contains everything that a job needs to resume.
 """
 
 from collections.abc import Iterator, Sequence
@@ -21,15 +21,18 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 
-MOST = 100  # checkpoints that a job gets to know, to try one after the other
+MOST = 100  # maximum number of checkpoints that a resumed job tries in turn
 JOBS_COMPARED = 10
 BEGINS = "--auto-resume begins a job that has none"
 
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """`checkpoint`: where they are, as in :class:`JobSpec`. `names`: those to try, the best one last. `further`:
-    another run that has come further, but has not finished."""
+    """The job to resume and the checkpoints to resume it from.
+
+    `checkpoint` is their location, as in :class:`JobSpec`. `names` lists the checkpoints to try, the preferred one
+    last. `further` is another unfinished run that reached a later step, if there is one.
+    """
 
     job: str
     seed: int
@@ -37,14 +40,14 @@ class Resumed:
     names: tuple[str, ...]
     step: int
     has_finished: bool = False
-    spoilt: str = ""  # a weight that is not finite in newer ones
+    spoilt: str = ""  # name of a weight that is not finite in newer checkpoints
     further: Run | None = None
     per_worker_batches: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Left:
-    """What the runs of a job have left in one location. `checkpoint`: that location, as in :class:`JobSpec`."""
+    """The runs of one job that have checkpoints in one location. `checkpoint` is that location, as in `JobSpec`."""
 
     job: str
     checkpoint: str
@@ -52,7 +55,11 @@ class Left:
     store: CheckpointStore
 
     def resumed(self, which: str | None = None) -> Resumed | None:
-        """`which`: a run, or a checkpoint as :mod:`orch_core.cli.resume.checkpoint_choice` has it; None: the one that goes on."""
+        """Return what to resume among these runs, or None if nothing matches.
+
+        `which` is a run ID, a checkpoint's name, a step or `best`. None selects the run that a plain ``--resume``
+        takes.
+        """
         run = self.runs.next if which is None else self.runs.named(which)
         if run is None and which is not None and (name := find_one(self.store, self.runs, which)) is not None:
             run = self.runs.named(name)
@@ -67,9 +74,10 @@ class Left:
 
 
 def find(root: Path, job: str | None, script: str, which: str | None = None) -> Resumed:
-    """`job`: its name, or None for the newest one of this script that has a checkpoint. `which`: see :class:`Left`.
+    """Find the checkpoints to resume through the job folders in `root`.
 
-    Raises ConfigurationError.
+    If `job` is None, the newest jobs of `script` that have a checkpoint are considered. `which` selects a run or a
+    checkpoint, as in `StoredRuns.resumed`. Raises ConfigurationError if there is nothing to resume.
     """
     if job is not None:
         try:
@@ -91,7 +99,10 @@ def find(root: Path, job: str | None, script: str, which: str | None = None) -> 
 
 
 def find_in(location: str, job: str | None, script: str, which: str | None = None) -> Resumed:
-    """The same in a `location`, as :func:`jobs_in` takes it."""
+    """Find the checkpoints to resume directly in a checkpoint location, without using job folders.
+
+    `location` is as for :func:`jobs_in`, and the other arguments and errors are as for :func:`find`.
+    """
     above, jobs = jobs_in(location)
     if above != location:
         job = job or jobs[0]
@@ -110,8 +121,10 @@ def find_in(location: str, job: str | None, script: str, which: str | None = Non
 
 
 def best(found: Iterator[Left]) -> Resumed | None:
-    """`found`: of several jobs, the newest first. If nobody has named them, the same command again is another job: they
-    are compared as the runs of one."""
+    """Choose what to resume among several jobs, given newest first, by comparing them as if they were runs of one job.
+
+    This is needed because repeating a command without ``--job`` creates a new job each time.
+    """
     compared: list[Left] = []
     for left in found:
         if (run := left.runs.next) is not None:
@@ -124,13 +137,19 @@ def best(found: Iterator[Left]) -> Resumed | None:
 
 
 def of_folder(path: Path) -> Iterator[Left]:
-    """What the job in this folder has left. Raises what a store raises."""
+    """Yield the stored runs of the job in the folder `path`, for each of its checkpoint locations.
+
+    Errors of the checkpoint store propagate.
+    """
     for spec in locations(path):
         yield _read(path, spec.name, spec.checkpoint)
 
 
 def locations(path: Path) -> Iterator[JobSpec]:
-    """Where its newest run had its checkpoints, where the run before had them, and where they are by default."""
+    """Yield a `JobSpec` for each checkpoint location of the job in the folder `path`.
+
+    The order is the latest run's location, the previous run's, and the default one.
+    """
     folder.bring_back(path)
     specs = []
     for each in (path, path / PREVIOUS):
@@ -145,7 +164,7 @@ def locations(path: Path) -> Iterator[JobSpec]:
 
 
 def in_location(location: str, job: str) -> Left:
-    """`location`: of several jobs."""
+    """Return the stored runs of one job in a location that has a subfolder for each job."""
     return _read(Path(), job, location)
 
 
@@ -157,7 +176,7 @@ def _read(path: Path, job: str, location: str) -> Left:
 
 @contextmanager
 def readable(location: str) -> Iterator[None]:
-    """What a disk refuses is one sentence."""
+    """Convert an OSError raised while reading checkpoints into a ConfigurationError with a one-sentence message."""
     try:
         yield
     except OSError as error:
@@ -166,15 +185,21 @@ def readable(location: str) -> Iterator[None]:
 
 
 def store_of(path: Path, spec: JobSpec) -> CheckpointStore:
-    """The checkpoints of the job in this folder. Raises ConfigurationError, PluginError."""
+    """Open the checkpoint store that `spec` names for the job in the folder `path`.
+
+    Raises ConfigurationError or PluginError.
+    """
     if not spec.checkpoint:
         raise ConfigurationError(f"job {spec.name} has no checkpoints: it ran with --checkpoint off")
     return plugins.installed().make_checkpoint_store(spec.checkpoint_url(str(path.parent)))
 
 
 def jobs_in(location: str) -> tuple[str, list[str]]:
-    """Whose checkpoints are in a location, the newest ones first. `location`: a URL or an absolute path, either for the
-    checkpoints of several jobs, which is the first thing returned, or of one job in it."""
+    """Return the parent location of the jobs' checkpoint folders, and the names of the jobs in it, newest first.
+
+    `location` is a URL or an absolute path. It is either that parent location, or the folder of a single job, in which
+    case only that job is listed.
+    """
     store = plugins.installed().make_checkpoint_store(location)
     with readable(location):
         if jobs := manifests.jobs(store):
@@ -185,14 +210,17 @@ def jobs_in(location: str) -> tuple[str, list[str]]:
 
 
 def _parted(location: str) -> tuple[str, str]:
-    """What is above the last folder, or "", and that folder's name."""
+    """Split a path or URL into its parent ("" if it has none) and its last component."""
     root = f"{scheme}://" if (scheme := scheme_of(location)) else ""
     above, slash, name = location.removeprefix(root).rstrip("/").rpartition("/")
     return (f"{root}{above.rstrip('/') or slash}" if slash else "", name)
 
 
 def store_in(location: str, job: str | None) -> CheckpointStore:
-    """The checkpoints of a job, or of the newest one. `location`: as above. Raises ConfigurationError, PluginError."""
+    """Open the checkpoint store of `job`, or of the newest job, in a location as :func:`jobs_in` accepts it.
+
+    Raises ConfigurationError or PluginError.
+    """
     above, jobs = jobs_in(location)
     if not jobs or (job is not None and job not in jobs):
         raise _lacking(location, job, jobs)
@@ -200,7 +228,7 @@ def store_in(location: str, job: str | None) -> CheckpointStore:
 
 
 def is_of(path: Path, script: str, args: Sequence[str] | None = None) -> bool:
-    """`args`: None: any."""
+    """Return whether the job in the folder `path` ran `script`, and with exactly `args` unless that is None."""
     try:
         spec = folder.read_description(path).spec
     except ConfigurationError:
@@ -218,7 +246,7 @@ def _lacking(location: str, job: str | None, jobs: Sequence[str], which: str | N
 
 
 def _stuck(found: Sequence[Left], which: str | None) -> str:
-    """Why a job cannot go on although it has checkpoints; "" if that is not so."""
+    """Explain why a job cannot resume although it has checkpoints, or return "" if that is not the case."""
     if which is not None or any(left.runs.next for left in found):
         return ""
     return next(
