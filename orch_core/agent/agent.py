@@ -20,12 +20,12 @@ from dataclasses import dataclass
 from orch_core import telemetry
 from orch_core.agent.coordinators import Coordinators, coordinator_program
 from orch_core.agent.coordinators import Program as CoordinatorProgram
-from orch_core.agent.fleet import Engine, Fleet
+from orch_core.agent.fleet import Fleet, LauncherBackend
 from orch_core.agent.folder import JobFolder
-from orch_core.agent.leader_connection import Connect, Uplink
+from orch_core.agent.leader_connection import Connect, LeaderConnection
 from orch_core.agent.report.event_reporter import EventReporter
-from orch_core.agent.report.job_display import JobDisplay, Picture
-from orch_core.agent.report.remote_logs import Outputs
+from orch_core.agent.report.job_display import JobDisplay, JobSnapshot
+from orch_core.agent.report.remote_logs import RemoteLogs
 from orch_core.agent.report.status import EventLog, Reporter, first_failure, stamped
 from orch_core.agent.spawn.environment import (
     COLD_START,
@@ -99,7 +99,7 @@ class Agent:
         coordinator: CoordinatorProgram = coordinator_program,
         connect: Connect = LeaderStream,
         part: Part | None = None,
-        engine: Engine | None = None,
+        backend: LauncherBackend | None = None,
     ) -> None:
         """Set up the agent without starting a process. With `backend`, it launches remote agents instead of workers."""
         self._folder, self._job, self._display, self._part, self._connect = folder, job, display, part, connect
@@ -109,16 +109,16 @@ class Agent:
         leaders = {c.address: str(c.id) for c in job.coordinators}
         ids = [c.id for c in job.coordinators] if part is None else []
         self._spawner = Spawner(folder.path)
-        self._pump = LogPump(display.output, display.say)
+        self._pump = LogPump(display.output, display.announce)
         if part is not None:
             self._reporter = Reporter(part.host, part.agent, part.offer)
         else:
-            self._reporter = Reporter(offer=None if engine is None else Offer(0))
-        self._id = None if part is None and engine is None else self._reporter.agent  # None if there is no other agent
+            self._reporter = Reporter(offer=None if backend is None else Offer(0))
+        self._id = None if part is None and backend is None else self._reporter.agent  # None if there is no other agent
         self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, shared, self.changed)
         self._fork_server: ForkServer | None = None
         if (
-            engine is None and worker is worker_program and COLD_START not in shared
+            backend is None and worker is worker_program and COLD_START not in shared
         ):  # the fork server can start only orch's own worker program
             self._fork_server = ForkServer(
                 self._spawner,
@@ -128,7 +128,9 @@ class Agent:
                 fork_server_environment(shared, job.spec),
                 self.changed,
             )
-        self._uplink = Uplink(self._reporter, leaders, None if part is None else part.cluster_state)
+        self._leader_connection = LeaderConnection(
+            self._reporter, leaders, None if part is None else part.cluster_state
+        )
         self._workers = Workers(
             folder,
             job,
@@ -142,16 +144,16 @@ class Agent:
             () if part is None else inherited(part.cluster_state, self._reporter.agent, time.monotonic()),
         )
         self._closing = Closing(job.spec.grace_s, leaders.values(), part is not None, time.monotonic())
-        events = EventLog(folder.path / "events.jsonl", display.say)
-        tells = True if engine is not None and engine.is_watched else None
+        events = EventLog(folder.path / "events.jsonl", display.announce)
+        exports = True if backend is not None and backend.is_watched else None
         self._event_reporter = EventReporter(
-            job, events, self._id, False if part is not None and part.is_watched else tells
+            job, events, self._id, False if part is not None and part.is_watched else exports
         )
         self._fleet: Fleet | None = None
-        if engine is not None:
-            outputs = Outputs(folder.outputs, folder.log_of, display.output)
-            self._fleet = Fleet(engine, outputs, display.say, self._fleet_fails)
-        self._hinted = asyncio.Event()
+        if backend is not None:
+            outputs = RemoteLogs(folder.outputs, folder.log_of, display.output)
+            self._fleet = Fleet(backend, outputs, display.announce, self._fleet_fails)
+        self._wakeup = asyncio.Event()
         self._refreshed_at = float("-inf")
 
     async def run(self) -> Outcome:
@@ -169,13 +171,13 @@ class Agent:
             telemetry.add_source(self._workers.journals.drain)
             priority = raise_priority(inherit=True)
             logger.info("event=started job=%s pid=%d priority=%s", self._job.job, os.getpid(), priority)
-            self._event_reporter.tell_hooks("orch_run_started", job=self._job.spec, folder=self._folder.path)
+            self._event_reporter.call_hooks("orch_run_started", job=self._job.spec, folder=self._folder.path)
             addresses = [c.address for c in self._job.coordinators]
             who = "agent" if self._part is None else str(self._part.agent)
             job = self._job
             async with self._connect(addresses, job.token, who, job.tls_token, job.whereabouts) as line:
-                self._uplink.line = line
-                listener = asyncio.create_task(self._uplink.listen(self._hear), name="listen-to-leader")
+                self._leader_connection.line = line
+                listener = asyncio.create_task(self._leader_connection.listen(self._on_update), name="listen-to-leader")
                 fits = asyncio.create_task(self._check_fit(addresses, who), name="check-fit")
                 try:
                     await self._supervise(listener)
@@ -187,7 +189,7 @@ class Agent:
                 await asyncio.to_thread(self._fleet.close)  # agents learn from the coordinators that the job has ended
             await self._end_coordinators()
         finally:
-            self._leave_nothing()
+            self._clean_up()
             for number in numbers:
                 loop.remove_signal_handler(number)
                 signal.signal(number, signal.SIG_IGN)  # only the summary is left to print
@@ -201,27 +203,27 @@ class Agent:
 
     def changed(self) -> None:
         """Wake the main loop so that it reconciles immediately."""
-        self._hinted.set()
+        self._wakeup.set()
 
     def failed(self, failure: Failure, *, own: bool) -> None:
         """Record a failure of the job. `own` is true if only the agent can report it, because no worker can."""
         self._closing.fail(stamped(failure, time.time()), time.monotonic(), own=own)
 
-    def say(self, sentence: str) -> None:
-        self._display.say(sentence)
+    def announce(self, sentence: str) -> None:
+        self._display.announce(sentence)
 
-    def aside(self, task: Callable[..., object], *arguments: object) -> None:
+    def in_background(self, task: Callable[..., object], *arguments: object) -> None:
         """Queue a call on a background thread that is allowed to block on the disk."""
-        self._event_reporter.chores.do(task, *arguments)
+        self._event_reporter.tasks.do(task, *arguments)
 
-    def _hear(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
+    def _on_update(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
         """Handle a new cluster state or progress report from the leader."""
         if cluster_state is not None:
-            self._event_reporter.hear(cluster_state, self._workers.processes)
+            self._event_reporter.on_update(cluster_state, self._workers.processes)
         if progress is not None:
-            self._event_reporter.measure(self._uplink.cluster_state, progress)
+            self._event_reporter.measure(self._leader_connection.cluster_state, progress)
         if self._fleet is not None:
-            self._fleet.hear(self._uplink.cluster_state, progress)
+            self._fleet.on_update(self._leader_connection.cluster_state, progress)
         self.changed()
 
     def _fleet_fails(self, failure: Failure) -> None:
@@ -234,7 +236,7 @@ class Agent:
             if self._part is not None:
                 self._reporter.withdraw()
                 how = "the workers of this host leave, and the job continues (orch stop ends it)"
-            self.say(f"interrupted: {how}; press Ctrl-C again to kill everything at once")
+            self.announce(f"interrupted: {how}; press Ctrl-C again to kill everything at once")
         self.changed()
 
     async def _check_fit(self, addresses: Sequence[str], who: str) -> None:
@@ -245,63 +247,63 @@ class Agent:
         """
         while self._part is not None:
             await asyncio.sleep(FIT_S)
-            if not self._uplink.is_led:
+            if not self._leader_connection.is_led:
                 try:
                     await check_fit(addresses, self._job.token, self._job.tls_token, who)
                 except ConfigurationError as error:
-                    self.say(str(error))
+                    self.announce(str(error))
                     return
 
-    def _tell_event(self, kind: str, text: str, took_s: float | None) -> None:
+    def _report_event(self, kind: str, text: str, took_s: float | None) -> None:
         """Print and record an event that only this agent has observed."""
-        self.say(text)
-        self._event_reporter.tell(kind, text, self._uplink.step, took_s)
+        self.announce(text)
+        self._event_reporter.report_local(kind, text, self._leader_connection.step, took_s)
 
     # ---------------------------------------------------------------- the loop
 
     async def _supervise(self, listener: asyncio.Task[None]) -> None:
         while True:
-            self._hinted.clear()
+            self._wakeup.clear()
             if listener.done() and not listener.cancelled() and (error := listener.exception()) is not None:
                 raise error
             now = time.monotonic()
             looks = self._look(now)
             busy = self._workers.busy or (self._fleet is not None and self._fleet.busy)
-            if self._closing.is_over(self._uplink.cluster_state, now, busy=busy):
+            if self._closing.is_over(self._leader_connection.cluster_state, now, busy=busy):
                 self._report(now)
                 return
             try:
                 async with asyncio.timeout(max(0.0, min(looks) - now)):
-                    await self._hinted.wait()
+                    await self._wakeup.wait()
             except TimeoutError:
                 pass
 
     def _look(self, now: float) -> list[float]:
         """Run one round of reconciliation, and return the monotonic times at which another round is due."""
-        closing, workers, cluster_state = self._closing, self._workers, self._uplink.cluster_state
+        closing, workers, cluster_state = self._closing, self._workers, self._leader_connection.cluster_state
         if now - self._refreshed_at >= HEARTBEAT_S:
             self._refreshed_at = now
             workers.refresh(now)
-        if self._uplink.is_led:
+        if self._leader_connection.is_led:
             closing.led_at = now
-        self._uplink.look(now, self._tell_event)
+        self._leader_connection.look(now, self._report_event)
         dues = [
             now + HEARTBEAT_S,
             None if self._fork_server is None else self._fork_server.reconcile(now),
             self._coordinators.reconcile(now),
-            workers.observe(cluster_state, self._uplink.step or GlobalStep(0), now),
+            workers.observe(cluster_state, self._leader_connection.step or GlobalStep(0), now),
         ]
         self._judge_coordinators(now)
         intent = closing.intent(cluster_state, now)
         if self._fleet is not None and intent in (Intent.END, Intent.KILL):
-            self._fleet.send_away()
+            self._fleet.stop_agents()
         verdict = reconcile(
             cluster_state,
             self._job.spec,
             workers.processes,
             now,
             intent,
-            self._uplink.heard_at,
+            self._leader_connection.heard_at,
             self._id,
             closing.until,
         )
@@ -309,15 +311,15 @@ class Agent:
             self.failed(verdict.failure, own=True)
         workers.carry_out(verdict.actions, now)
         self._report(now)
-        self._display.show(self._picture())
+        self._display.show(self._snapshot())
         return [due for due in (*dues, verdict.next_look) if due is not None]
 
     def _judge_coordinators(self, now: float) -> None:
-        cluster_state = self._uplink.cluster_state
+        cluster_state = self._leader_connection.cluster_state
         failure = self._coordinators.failure(begun=cluster_state is not None)
         is_news, fails = self._closing.judge_coordinators(failure, cluster_state, now)
         if failure is not None and is_news:
-            self.say(f"{failure.message}; training continues, but dead workers cannot be replaced")
+            self.announce(f"{failure.message}; training continues, but dead workers cannot be replaced")
         if failure is not None and fails:
             self.failed(failure, own=True)
 
@@ -325,16 +327,16 @@ class Agent:
         stop = "interrupted" if self._closing.is_asked and self._part is None else ""
         elsewhere = () if self._fleet is None else self._fleet.dead
         self._reporter.coming = 0 if self._fleet is None else self._fleet.coming
-        self._uplink.report((*self._workers.processes, *elsewhere), self._closing.reported, stop, now)
+        self._leader_connection.report((*self._workers.processes, *elsewhere), self._closing.reported, stop, now)
 
-    def _picture(self) -> Picture:
-        return Picture(
+    def _snapshot(self) -> JobSnapshot:
+        return JobSnapshot(
             spec=self._job.spec,
             started_at=self._job.started_at,
-            cluster_state=self._uplink.cluster_state,
-            progress=self._uplink.progress,
-            term=self._uplink.term,
-            leader=self._uplink.leader,
+            cluster_state=self._leader_connection.cluster_state,
+            progress=self._leader_connection.progress,
+            term=self._leader_connection.term,
+            leader=self._leader_connection.leader,
             processes=self._workers.processes,
             stopping=self._closing.is_asked,
             importing=self._fork_server is not None and self._fork_server.is_warming(time.monotonic()),
@@ -346,14 +348,14 @@ class Agent:
         self._coordinators.signal(signal.SIGTERM)
         until = time.monotonic() + COORDINATORS_S
         while self._coordinators.alive and time.monotonic() < until and not self._closing.is_killed:
-            self._hinted.clear()
+            self._wakeup.clear()
             try:
                 async with asyncio.timeout(max(0.0, until - time.monotonic())):
-                    await self._hinted.wait()
+                    await self._wakeup.wait()
             except TimeoutError:
                 break
 
-    def _leave_nothing(self) -> None:
+    def _clean_up(self) -> None:
         self._coordinators.signal(signal.SIGKILL)
         self._workers.close()
         self._spawner.close()
@@ -361,18 +363,18 @@ class Agent:
         self._event_reporter.close()
 
     def _outcome(self) -> Outcome:
-        cluster_state, closing = self._uplink.cluster_state, self._closing
+        cluster_state, closing = self._leader_connection.cluster_state, self._closing
         failure = first_failure(cluster_state, closing.failures)
         status = closing.status(cluster_state, failure)
-        goes_on = cluster_state is not None and not cluster_state.status.final
+        job_continues = cluster_state is not None and not cluster_state.status.final
         summary = summarize(
             self._job.spec,
             cluster_state,
-            self._uplink.progress,
+            self._leader_connection.progress,
             status,
             self._job.started_at,
             time.time(),
             failure=failure if status is JobStatus.FAILED else None,
-            left=self._part is not None and closing.is_asked and goes_on,
+            left=self._part is not None and closing.is_asked and job_continues,
         )
         return Outcome(summary, failure if status is JobStatus.FAILED else None, exit_code(status, failure))

@@ -11,7 +11,7 @@ from orch_core.local.priority import lower_priority
 WAITING_LIMIT = 10_000  # maximum number of queued tasks; beyond it the thread must be hung, and tasks are dropped
 
 P = ParamSpec("P")
-Chore = Callable[[], object]
+Task = Callable[[], object]
 
 logger = logging.getLogger(__name__)
 
@@ -20,16 +20,16 @@ class BackgroundExecutor:
     """A thread that runs queued tasks in order. It is a daemon thread, so a hanging task does not block the exit."""
 
     def __init__(self, name: str) -> None:
-        self._waiting: queue.Queue[Chore | None] = queue.Queue(WAITING_LIMIT)
+        self._waiting: queue.Queue[Task | None] = queue.Queue(WAITING_LIMIT)
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
-    def do(self, chore: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> None:
+    def do(self, task: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> None:
         """Queue a task without blocking. If the queue is full, drop the task and log a warning."""
         try:
-            self._waiting.put_nowait(lambda: chore(*args, **kwargs))
+            self._waiting.put_nowait(lambda: task(*args, **kwargs))
         except queue.Full:
             logger.warning("event=chore-lost thread=%s", self._thread.name)
 
@@ -45,8 +45,8 @@ class BackgroundExecutor:
 
     def _run(self) -> None:
         lower_priority()
-        while (chore := self._waiting.get()) is not None:
+        while (task := self._waiting.get()) is not None:
             try:
-                chore()
+                task()
             except Exception:
                 logger.exception("event=chore-failed thread=%s", self._thread.name)

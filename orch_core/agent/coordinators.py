@@ -178,5 +178,5 @@ class Coordinators:
                 lines = file.read().decode("utf-8", "replace").strip().splitlines()
         except OSError:
             lines = []
-        said = clean(lines[-1]).removeprefix("orch coordinator: ") if lines else "it said nothing"
-        return f"{said} (its log is {path})"
+        reason = clean(lines[-1]).removeprefix("orch coordinator: ") if lines else "it printed nothing"
+        return f"{reason} (its log is {path})"

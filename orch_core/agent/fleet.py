@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from orch_core.agent.report.remote_logs import Outputs
+from orch_core.agent.report.remote_logs import RemoteLogs
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import WorkerId
@@ -24,13 +24,13 @@ from orch_core.protocol.agent.fleet import Hired, observe, pause_s, reconcile
 READ_S = 0.2
 LOOK_S = 1.0
 QUEUE_S = 10.0  # agents that wait longer than this for a host are reported to the user
-FAREWELL_S = 10.0  # time for agents to exit by themselves after the job
+EXIT_WAIT_S = 10.0  # time for agents to exit by themselves after the job
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Engine:
+class LauncherBackend:
     """A launcher backend with its settings for one job. `name` is the value of `--on` as the user typed it."""
 
     name: str
@@ -50,18 +50,22 @@ class Fleet:
     """
 
     def __init__(
-        self, engine: Engine, outputs: Outputs, say: Callable[[str], None], fail: Callable[[Failure], None]
+        self,
+        backend: LauncherBackend,
+        outputs: RemoteLogs,
+        announce: Callable[[str], None],
+        fail: Callable[[Failure], None],
     ) -> None:
-        self._engine, self._launcher, self._outputs = engine, engine.launcher, outputs
-        self._say, self._fail = say, fail
+        self._backend, self._launcher, self._outputs = backend, backend.launcher, outputs
+        self._announce, self._fail = announce, fail
         self._cluster_state: ClusterState | None = None
-        self._heard: Mapping[str, AgentProgress] = {}
-        self._hired: Mapping[str, Hired] = {}
+        self._connected: Mapping[str, AgentProgress] = {}
+        self._agents: Mapping[str, Hired] = {}
         self._has_met = False  # whether any agent has ever connected
         self._failures = 0  # consecutive failed starts
         self._start_at = 0.0
         self._queueing = 0
-        self._sends_away = self._sent_away = self._is_crowded = False
+        self._stop_requested = self._stopped = self._is_crowded = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="fleet", daemon=True)
         self.dead: Sequence[Process] = ()  # workers that died with their agents, which cannot report them
@@ -71,22 +75,22 @@ class Fleet:
     def busy(self) -> bool:
         """Whether remote workers may still be alive, so that the job's shutdown has to wait for them."""
         cluster_state = self._cluster_state
-        if self._sent_away or cluster_state is None or cluster_state.status.final:
+        if self._stopped or cluster_state is None or cluster_state.status.final:
             return False
-        return any(place.state is not IncarnationState.GONE for place in cluster_state.places)
+        return any(slot.state is not IncarnationState.GONE for slot in cluster_state.places)
 
     def start(self) -> None:
         self._thread.start()
 
-    def hear(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
+    def on_update(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
         """Record the leader's latest cluster state and its list of connected agents."""
         self._cluster_state = cluster_state
         if progress is not None:
-            self._heard = {agent.host: agent for agent in progress.agents}
+            self._connected = {agent.host: agent for agent in progress.agents}
 
-    def send_away(self) -> None:
+    def stop_agents(self) -> None:
         """Request that all remote agents be stopped, although the job has not ended."""
-        self._sends_away = True
+        self._stop_requested = True
 
     def close(self) -> None:
         """Wait briefly for the agents to exit, stop those that remain, and read their final output. Blocks."""
@@ -104,16 +108,16 @@ class Fleet:
                 self._safely(self._look)
                 look_at = time.monotonic() + LOOK_S
             self._closing.wait(READ_S)
-        hears = (
-            self._cluster_state is not None or not self._engine.begins_with
+        has_leader = (
+            self._cluster_state is not None or not self._backend.begins_with
         )  # otherwise no leader exists to notify them of the end
-        until = time.monotonic() + (FAREWELL_S if hears else 0.0)
+        until = time.monotonic() + (EXIT_WAIT_S if has_leader else 0.0)
         while self._safely(self._is_awaited) and time.monotonic() < until:
             self._read()
             time.sleep(READ_S)
         self._safely(self._launcher.close)
         self._read()
-        self._tell_who_is_left()
+        self._warn_about_unreachable()
 
     def _read(self) -> None:
         while self._safely(self._outputs.read):
@@ -134,12 +138,12 @@ class Fleet:
 
     def _look(self) -> None:
         cluster_state, now = self._cluster_state, time.monotonic()
-        wanted = self._engine.begins_with if cluster_state is None else len(cluster_state.seats)
+        wanted = self._backend.begins_with if cluster_state is None else len(cluster_state.seats)
         if not wanted:
             return
-        if self._sends_away:
+        if self._stop_requested:
             self._dismiss(self._launcher.agents())
-            self._sent_away = True
+            self._stopped = True
             return
         ends = cluster_state is not None and bool(
             cluster_state.status.final
@@ -150,32 +154,32 @@ class Fleet:
         try:
             self._take_stock(now)
         except OrchError as error:
-            if ends or self._has_met or self._heard or self.busy:
+            if ends or self._has_met or self._connected or self.busy:
                 raise  # the backend will be asked again, and the workers keep training meanwhile
-            self._came_to_nothing(self._engine.name, str(error), now)
+            self._start_failed(self._backend.name, str(error), now)
             return
         if cluster_state is not None:
             self.dead = self._lost_workers(cluster_state, now)
-            self._tell_crowding(cluster_state)
+            self._warn_if_one_machine(cluster_state)
         if ends:
             return
-        wish = reconcile(wanted, self._engine.room, tuple(self._hired.values()), now)
-        for name in wish.hand_back:
-            self._say(f"{name} is not needed any more, and is handed back")
-        self._dismiss(wish.hand_back)
-        if wish.start and now >= self._start_at:
-            self._start(wish.start, now)
+        plan = reconcile(wanted, self._backend.room, tuple(self._agents.values()), now)
+        for name in plan.hand_back:
+            self._announce(f"{name} is not needed any more, and is handed back")
+        self._dismiss(plan.hand_back)
+        if plan.start and now >= self._start_at:
+            self._start(plan.start, now)
 
     def _start(self, count: int, now: float) -> None:
         logger.info("event=agents-asked-for count=%d", count)
         self._start_at = now + pause_s(max(1, self._failures))
         try:
-            self._launcher.start(count, self._engine.room)
+            self._launcher.start(count, self._backend.room)
         except OrchError as error:
-            self._came_to_nothing(self._engine.name, str(error), now)
+            self._start_failed(self._backend.name, str(error), now)
         except Exception as error:  # plugin code
             logger.exception("event=engine-failed task=start")
-            self._came_to_nothing(self._engine.name, f"this engine has failed: {error!r}", now)
+            self._start_failed(self._backend.name, f"the launcher has failed: {error!r}", now)
         else:
             self._take_stock(now)  # an agent may exit before the next round
 
@@ -192,58 +196,60 @@ class Fleet:
     # ---------------------------------------------------------------- tracking the agents
 
     def _take_stock(self, now: float) -> None:
-        """Update the list of agents from the backend and the leader, and handle agents that exited before connecting."""
-        before, named, heard = self._hired, self._launcher.agents(), self._heard
-        self._hired = observe(before, named, heard, now)
+        """Update the list of agents from the backend and the leader, and handle any that exited before connecting."""
+        before, named, heard = self._agents, self._launcher.agents(), self._connected
+        self._agents = observe(before, named, heard, now)
         for name in heard.keys() - named.keys():
             self._launcher.follow(name)
         if any(name not in before or before[name].heard_at is None for name in heard):
             self._has_met, self._failures = True, 0
-        ended = [agent for name, agent in before.items() if name not in self._hired and agent.heard_at is None]
+        ended = [agent for name, agent in before.items() if name not in self._agents and agent.heard_at is None]
         if ended:
             self._read()
         for agent in ended:
-            self._came_to_nothing(agent.name, self._outputs.last_words(agent.name) or "it has ended silently", now)
-        self.coming = sum(agent.is_coming(now) for agent in self._hired.values())
-        self._tell_queue(sum(agent.is_pending and now - agent.since >= QUEUE_S for agent in self._hired.values()))
+            self._start_failed(agent.name, self._outputs.last_line(agent.name) or "it has ended silently", now)
+        self.coming = sum(agent.is_coming(now) for agent in self._agents.values())
+        self._report_queue(sum(agent.is_pending and now - agent.since >= QUEUE_S for agent in self._agents.values()))
 
-    def _tell_queue(self, size: int) -> None:
+    def _report_queue(self, size: int) -> None:
         if size > self._queueing:
             waiting = "1 agent waits" if size == 1 else f"{size} agents wait"
             why = self._safely(self._launcher.why_pending)
-            self._say(f"{waiting} for a host of {self._engine.name}" + (f": {why}" if why else ""))
+            self._announce(f"{waiting} for a host of {self._backend.name}" + (f": {why}" if why else ""))
         self._queueing = size
 
-    def _tell_crowding(self, cluster_state: ClusterState) -> None:
+    def _warn_if_one_machine(self, cluster_state: ClusterState) -> None:
         """Warn once if all agents run on one machine, although several agents suggest several machines."""
         hosts = cluster_state.addresses_of_hosts
         is_whole = len(cluster_state.living_members) >= len(cluster_state.seats)
         if is_whole and len(hosts) > 1 and len(machines := {*hosts.values()}) == 1 and not self._is_crowded:
             self._is_crowded = True
-            self._say(
-                f"{self._engine.name} has put all agents on one machine ({machines.pop()}), so training stops if that "
+            self._announce(
+                f"{self._backend.name} has put all agents on one machine ({machines.pop()}), so training stops if that "
                 f"is lost: with --on-opt ask for more than half of a machine for each"
             )
 
-    def _tell_who_is_left(self) -> None:
+    def _warn_about_unreachable(self) -> None:
         """Warn about hosts that a network partition kept from learning that the job has ended."""
         if (cluster_state := self._cluster_state) is None:
             return
         cut_off = {partition.ends for partition in cluster_state.partitions}
         hosts = {p.host for p in cluster_state.places if (p.id,) in cut_off and p.state is IncarnationState.MEMBER}
-        for host in sorted(host for host in hosts if host not in self._heard):
-            self._say(f"{host} cannot be reached, and may train on: see that it has ended before you continue this job")
+        for host in sorted(host for host in hosts if host not in self._connected):
+            self._announce(
+                f"{host} cannot be reached, and may train on: see that it has ended before you continue this job"
+            )
 
     def _lost_workers(self, cluster_state: ClusterState, now: float) -> Sequence[Process]:
         return [
-            Process(place.worker, 0, now, exited_at=now, exit_code=-signal.SIGKILL)
-            for place in cluster_state.places
-            if place.state is not IncarnationState.GONE
-            and place.host not in self._hired
-            and self._launcher.is_dead(place.host)
+            Process(slot.worker, 0, now, exited_at=now, exit_code=-signal.SIGKILL)
+            for slot in cluster_state.places
+            if slot.state is not IncarnationState.GONE
+            and slot.host not in self._agents
+            and self._launcher.is_dead(slot.host)
         ]
 
-    def _came_to_nothing(self, name: str, why: str, now: float) -> None:
+    def _start_failed(self, name: str, why: str, now: float) -> None:
         """Count a failed agent start, delay the next attempt, and report the reason.
 
         If the attempts are used up and no agent has ever connected, fail the job: the command is most likely wrong.
@@ -251,7 +257,7 @@ class Fleet:
         self._failures += 1
         self._start_at = now + pause_s(self._failures)
         logger.warning("event=agent-lost agent=%s why=%r", name, why)
-        if self._has_met or self._hired or self._failures < self._launcher.attempts():
-            self._say(f"{name}: {why}")
+        if self._has_met or self._agents or self._failures < self._launcher.attempts():
+            self._announce(f"{name}: {why}")
         else:
             self._fail(Failure(WorkerId(name), "configuration", why, exit_code=2))

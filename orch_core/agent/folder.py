@@ -49,10 +49,10 @@ class InUse(ConfigurationError):
 class JobFolder:
     """A job folder that this process has locked. Create one with :func:`claim`."""
 
-    def __init__(self, path: Path, lock: int, previous_runs: Path | None = None, *, goes_on: bool = False) -> None:
+    def __init__(self, path: Path, lock: int, previous: Path | None = None, *, is_reattached: bool = False) -> None:
         self.path = path
-        self.goes_on = goes_on  # whether this agent took over a job that had not ended
-        self.previous = previous_runs  # where the previous run's files were moved
+        self.is_reattached = is_reattached  # whether this agent took over a job that had not ended
+        self.previous = previous  # where the previous run's files were moved
         self._lock = lock
         self._ports: list[socket.socket] = []
 
@@ -196,7 +196,7 @@ def claim_part(root: Path, job: JobName, host: str) -> JobFolder:
         ) from error
 
 
-def claim(root: Path, name: JobName, *, goes_on: Callable[[Path], bool] = lambda _: False) -> JobFolder:
+def claim(root: Path, name: JobName, *, is_unfinished: Callable[[Path], bool] = lambda _: False) -> JobFolder:
     """Create and lock a job's folder, moving the files of any previous run aside.
 
     If `is_unfinished(path)` returns true, this agent reattaches to the job in the folder, and only the logs are
@@ -214,11 +214,11 @@ def claim(root: Path, name: JobName, *, goes_on: Callable[[Path], bool] = lambda
                 os.pread(lock, NAMESPACE_BYTES, IDENTITY_BYTES).decode("ascii", "replace"),
             )
         _sign(lock)
-        if goes_on(path):
+        if is_unfinished(path):
             shutil.rmtree(path / LOGS, ignore_errors=True)  # rebuilt from the remote agents' output
             (path / LOGS).mkdir(mode=0o700, exist_ok=True)
-            return JobFolder(path, lock, goes_on=True)
-        before = previous_runs.make_way(
+            return JobFolder(path, lock, is_reattached=True)
+        before = previous_runs.archive_last_run(
             path, LOCK, [*(path / name for name in SUBFOLDERS), *path.glob("coordinator-*")]
         )
         for each in SUBFOLDERS:

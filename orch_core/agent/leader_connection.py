@@ -35,11 +35,11 @@ class Line(Protocol):
 
 
 Connect = Callable[[Sequence[str], str, str, str, str], AbstractAsyncContextManager[Line]]
-News = Callable[[ClusterState | None, Progress | None], None]  # receives what the leader has just sent
-Tell = Callable[[str, str, float | None], None]  # (event kind, text, duration in seconds)
+OnUpdate = Callable[[ClusterState | None, Progress | None], None]  # receives what the leader has just sent
+OnEvent = Callable[[str, str, float | None], None]  # (event kind, text, duration in seconds)
 
 
-class Uplink:
+class LeaderConnection:
     """The agent's side of its connection to the leader, with the latest cluster state and progress received.
 
     `leaders` maps the coordinators' addresses to their IDs. `cluster_state` is the initial state, used until a leader
@@ -73,7 +73,7 @@ class Uplink:
         """The latest global step that the leader has reported, or None before its first progress report."""
         return None if self.progress is None else self.progress.step
 
-    async def listen(self, news: News) -> None:
+    async def listen(self, on_update: OnUpdate) -> None:
         assert self.line is not None
         async for update in self.line.updates():
             cluster_state = progress = None
@@ -81,14 +81,14 @@ class Uplink:
                 if update.cluster_state is not None:
                     cluster_state = self.cluster_state = codec.decode(ClusterState, update.cluster_state)
                 if update.progress is not None:
-                    progress = self.progress = _remembering(self.progress, codec.decode(Progress, update.progress))
+                    progress = self.progress = _merge_progress(self.progress, codec.decode(Progress, update.progress))
             except MalformedMessage as error:
                 logger.warning("event=leader-unreadable why=%r", str(error))
                 continue
             self.term, self.heard_at = update.term, time.monotonic()
-            news(cluster_state, progress)
+            on_update(cluster_state, progress)
 
-    def look(self, now: float, tell: Tell) -> None:
+    def look(self, now: float, on_event: OnEvent) -> None:
         """Call `on_event` when the leader becomes unreachable, is reachable again, or has lost the job's state.
 
         The agent reports these events itself, because coordinators without a quorum cannot commit them.
@@ -97,16 +97,16 @@ class Uplink:
             return
         match self._absence.look(self.line.leader is not None, now):
             case Missed():
-                tell("partition", absence.WITHOUT, None)
+                on_event("partition", absence.WITHOUT, None)
             case Back(took_s):
-                tell("healed", f"{absence.AGAIN} after {took_s:.1f} s", took_s)
+                on_event("healed", f"{absence.AGAIN} after {took_s:.1f} s", took_s)
         if not self.line.has_forgotten:
             self._forgotten_at = None
         elif self._forgotten_at is None:
             self._forgotten_at = now
         elif now - self._forgotten_at >= absence.FORGOTTEN_S:
             self._forgotten_at = math.inf  # report it only once
-            tell("refused", absence.FORGOTTEN, None)
+            on_event("refused", absence.FORGOTTEN, None)
 
     def report(self, processes: Iterable[Process], failure: Failure | None, stop: str, now: float) -> None:
         """Send the agent's status to the leader if it has changed or a heartbeat is due."""
@@ -118,7 +118,7 @@ class Uplink:
             self._sent, self._sent_at = status, now
 
 
-def _remembering(old: Progress | None, new: Progress) -> Progress:
+def _merge_progress(old: Progress | None, new: Progress) -> Progress:
     """Fill the gaps in a new progress report from the previous one.
 
     Some values come only from live workers, but remain valid after the last worker has exited.

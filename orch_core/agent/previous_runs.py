@@ -23,7 +23,7 @@ OUTCOME = "outcome.json"  # the summary as far as an `orch coordinator` process 
 PREVIOUS, LEAVING = "previous", "previous.new"
 
 
-def make_way(path: Path, lock: str, made: Iterable[Path]) -> Path | None:
+def archive_last_run(path: Path, lock: str, made: Iterable[Path]) -> Path | None:
     """Move the last run's files to ``previous/``, and return that path, or None if there was no run.
 
     This can safely be interrupted and repeated. ``job.json`` is copied, so it stays until a new one replaces it. `lock`
@@ -66,11 +66,11 @@ def bring_back(path: Path) -> None:
 
 def _merge(source: Path, target: Path) -> None:
     for entry in [entry for entry in source.iterdir() if _has_checkpoints(entry)]:
-        place = target / entry.name
-        if not place.exists():
-            os.replace(entry, place)
+        destination = target / entry.name
+        if not destination.exists():
+            os.replace(entry, destination)
         elif not (entry / MANIFEST).exists():
-            _merge(entry, place)
+            _merge(entry, destination)
 
 
 def _has_checkpoints(entry: Path) -> bool:

@@ -17,11 +17,11 @@ SETTLE_S = 0.05  # a dump is complete when its file has not grown for this long
 
 logger = logging.getLogger(__name__)
 
-Heard = Callable[[Stuck, Stacks], None]
+OnStacks = Callable[[Stuck, Stacks], None]
 
 
 @dataclass(slots=True)
-class _Question:
+class _Request:
     step: Step
     shard: Shard | None
     asked_at: float
@@ -31,15 +31,15 @@ class _Question:
     answered: bool = False
 
 
-class Witness:
+class StackCollector:
     """A collector that signals stuck workers to dump their stacks, and reads the dumps.
 
     `on_stacks(entry, stacks)` is called once for each `Stuck` entry, with empty stacks if the worker does not respond.
     """
 
-    def __init__(self, folder: Path, heard: Heard) -> None:
-        self._folder, self._heard = folder, heard
-        self._questions: dict[WorkerId, _Question] = {}
+    def __init__(self, folder: Path, on_stacks: OnStacks) -> None:
+        self._folder, self._on_stacks = folder, on_stacks
+        self._requests: dict[WorkerId, _Request] = {}
 
     def look(self, stuck: Iterable[Stuck], children: Mapping[WorkerId, Child], now: float) -> float | None:
         """Request dumps from newly stuck workers and read finished dumps. Return when to call this again, if needed.
@@ -48,31 +48,31 @@ class Witness:
         """
         due = None
         entries = {entry.worker: entry for entry in stuck if entry.worker in children}
-        self._questions = {w: q for w, q in self._questions.items() if w in entries}
+        self._requests = {w: q for w, q in self._requests.items() if w in entries}
         for worker, entry in entries.items():
-            question = self._questions.get(worker)
-            if question is None or (question.step, question.shard) != (entry.step, entry.shard):
-                question = self._questions[worker] = self._ask(entry, children[worker], now)
-            if not question.answered and not self._is_answered(entry, question, now):
+            request = self._requests.get(worker)
+            if request is None or (request.step, request.shard) != (entry.step, entry.shard):
+                request = self._requests[worker] = self._ask(entry, children[worker], now)
+            if not request.answered and not self._is_answered(entry, request, now):
                 due = now + SETTLE_S
         return due
 
-    def _ask(self, entry: Stuck, child: Child, now: float) -> _Question:
+    def _ask(self, entry: Stuck, child: Child, now: float) -> _Request:
         size = stacks.size(stacks.path_of(self._folder, entry.worker))
         if stacks.answers(child.pid):
             child.signal(stacks.SIGNAL)
         logger.info("event=worker-stuck worker=%s step=%d shard=%s", entry.worker, entry.step, entry.shard)
-        return _Question(entry.step, entry.shard, now, size, size, now)
+        return _Request(entry.step, entry.shard, now, size, size, now)
 
-    def _is_answered(self, entry: Stuck, question: _Question, now: float) -> bool:
+    def _is_answered(self, entry: Stuck, request: _Request, now: float) -> bool:
         path = stacks.path_of(self._folder, entry.worker)
-        if (size := stacks.size(path)) != question.size:
-            question.size, question.grew_at = size, now
-        settled = question.size > question.began and now - question.grew_at >= SETTLE_S
-        if not settled and now - question.asked_at < ANSWER_S:
+        if (size := stacks.size(path)) != request.size:
+            request.size, request.grew_at = size, now
+        settled = request.size > request.began and now - request.grew_at >= SETTLE_S
+        if not settled and now - request.asked_at < ANSWER_S:
             return False
-        question.answered = True
+        request.answered = True
         note = read_note(self._folder / "notes" / entry.worker)
-        frame, text = stacks.read(path, question.began)
-        self._heard(entry, Stacks(entry.step, entry.shard, note, frame, text))
+        frame, text = stacks.read(path, request.began)
+        self._on_stacks(entry, Stacks(entry.step, entry.shard, note, frame, text))
         return True

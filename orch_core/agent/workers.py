@@ -16,11 +16,11 @@ from orch_core.agent.report.status import LastWords, Reporter, read_failure
 from orch_core.agent.spawn import guardian
 from orch_core.agent.spawn.deathwatch import DeathWatch
 from orch_core.agent.spawn.environment import worker_environment
-from orch_core.agent.spawn.fork_client import Birth, ForkServer
+from orch_core.agent.spawn.fork_client import ForkServer, PendingFork
 from orch_core.agent.spawn.local_indices import LocalIndices
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Child, Spawner
-from orch_core.agent.stack_dumps import Witness
+from orch_core.agent.stack_dumps import StackCollector
 from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
@@ -46,10 +46,10 @@ class Supervisor(Protocol):
     def failed(self, failure: Failure, *, own: bool) -> None:
         """Record a failure of the job. `own` is true if only the agent can report it, because no worker can."""
 
-    def say(self, sentence: str) -> None:
+    def announce(self, sentence: str) -> None:
         """Show a message to the user."""
 
-    def aside(self, task: Callable[..., object], *arguments: object) -> None:
+    def in_background(self, task: Callable[..., object], *arguments: object) -> None:
         """Queue a call on a background thread that is allowed to block on the disk."""
 
 
@@ -73,17 +73,17 @@ class Workers:
         self._folder, self._job, self._program, self._environment = folder, job, program, environment
         self._spawner, self._pump, self._fork_server = spawner, pump, fork_server
         self._reporter, self._supervisor = reporter, supervisor
-        self._births: dict[WorkerId, Birth] = {}
+        self._forks: dict[WorkerId, PendingFork] = {}
         self._children: dict[WorkerId, Child] = {}
         self._watches: dict[WorkerId, DeathWatch] = {}
-        self._slots = LocalIndices()
-        self._witness = Witness(folder.path, self._captured)
+        self._local_indices = LocalIndices()
+        self._stack_collector = StackCollector(folder.path, self._captured)
         self.journals = Journals(job.job, job.started_at)
 
     @property
     def busy(self) -> bool:
         """Whether any worker is alive or is being forked."""
-        return bool(self._children or self._births)
+        return bool(self._children or self._forks)
 
     # ---------------------------------------------------------------- process records
 
@@ -102,7 +102,7 @@ class Workers:
 
         Returns the time at which to call this again if a dump is pending, otherwise None.
         """
-        due = self._witness.look(cluster_state.stuck if cluster_state is not None else (), self._children, now)
+        due = self._stack_collector.look(cluster_state.stuck if cluster_state is not None else (), self._children, now)
         self.processes = observe(self.processes, cluster_state, step, now)
         return due
 
@@ -135,8 +135,8 @@ class Workers:
 
     def close(self) -> None:
         """Kill all workers and the fork server, and cancel pending forks."""
-        for birth in self._births.values():
-            birth.cancel()
+        for pending in self._forks.values():
+            pending.cancel()
         if self._fork_server is not None:
             self._fork_server.close()
         for child in self._children.values():
@@ -148,19 +148,19 @@ class Workers:
     # ---------------------------------------------------------------- starting a worker
 
     def _start(self, worker: WorkerId, now: float) -> None:
-        if worker in self._births or (self._fork_server is not None and self._fork_server.is_warming(now)):
+        if worker in self._forks or (self._fork_server is not None and self._fork_server.is_warming(now)):
             return  # `reconcile` will request this start again
         program = self._program(self._job.spec)
         env = worker_environment(self._environment, self._job.spec, worker)
-        env["ORCH_SLOT"] = str(self._slots.give(worker, {*self._births, *self._children}))
+        env["ORCH_SLOT"] = str(self._local_indices.give(worker, {*self._forks, *self._children}))
         if (lifeline := _lifeline()) is not None:
             env[LIFELINE] = lifeline.path
         if (journal := self.journals.open(worker)) is not None:
             env[JOURNAL] = journal
         output = self._open_log(worker)
 
-        def born(child: Child | None) -> None:
-            self._births.pop(worker, None)
+        def on_forked(child: Child | None) -> None:
+            self._forks.pop(worker, None)
             try:
                 self._started(worker, child or self._spawner.spawn(worker, program, env, output), lifeline)
             except ConfigurationError as error:
@@ -171,17 +171,19 @@ class Workers:
             finally:
                 os.close(output)
 
-        birth = self._fork_server.bear(worker, program, env, output, born) if self._fork_server is not None else None
-        if birth is None:
-            born(None)
+        pending = (
+            self._fork_server.fork(worker, program, env, output, on_forked) if self._fork_server is not None else None
+        )
+        if pending is None:
+            on_forked(None)
         else:
-            self._births[worker] = birth
+            self._forks[worker] = pending
 
     def _open_log(self, worker: WorkerId) -> int:
         try:
             return self._pump.open(worker, self._folder.log_of(worker))
         except OSError as error:
-            self._supervisor.say(f"the output of {worker} is lost: its log cannot be opened ({error.strerror})")
+            self._supervisor.announce(f"the output of {worker} is lost: its log cannot be opened ({error.strerror})")
             return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
     def _started(self, worker: WorkerId, child: Child, lifeline: Lifeline | None) -> None:
@@ -203,13 +205,13 @@ class Workers:
         Only the next incarnation of its slot has to wait until the process is reaped.
         """
         child.kill()  # and the processes that it has started
-        process, _ = self._last_words(child)
+        process, _ = self._read_exit_files(child)
         self._change(process, dying_of=number, dying_at=time.monotonic())
         self._supervisor.changed()
 
     def _ended(self, child: Child) -> None:
         worker = WorkerId(child.name)
-        process, failure = self._last_words(child)
+        process, failure = self._read_exit_files(child)
         if failure is not None and child.exit_code != 0:
             self._supervisor.failed(failure, own=False)
         self._change(process, exited_at=time.monotonic(), exit_code=child.exit_code, failed=failure is not None)
@@ -218,12 +220,12 @@ class Workers:
         self._spawner.forget(child)
         self._pump.ended(worker)
         del self._children[worker]
-        self._supervisor.aside(guardian.sweep, str(self._folder.path), worker)
+        self._supervisor.in_background(guardian.sweep, str(self._folder.path), worker)
         logger.info("event=worker-ended worker=%s exit_code=%s", worker, child.exit_code)
         self._supervisor.changed()
 
-    def _last_words(self, child: Child) -> tuple[Process, Failure | None]:
-        """Read a dead worker's crash note and failure record for the status report, and return its process and failure."""
+    def _read_exit_files(self, child: Child) -> tuple[Process, Failure | None]:
+        """Read a dead worker's crash note and failure record for the status, and return its process and failure."""
         worker = WorkerId(child.name)
         process = next(p for p in self.processes if p.worker == worker)
         self.journals.ended(worker)

@@ -16,7 +16,7 @@ from orch_core.contracts.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from orch_core.agent.agent import Outcome, Part
-    from orch_core.agent.fleet import Engine
+    from orch_core.agent.fleet import LauncherBackend
     from orch_core.agent.folder import JobFolder
     from orch_core.contracts.cluster_state import Failure
     from orch_core.contracts.job import JobFile
@@ -38,7 +38,7 @@ def run_agent(
     part: "Part | None" = None,
     words: Sequence[str] = (),
     *,
-    engine: "Engine | None" = None,
+    backend: "LauncherBackend | None" = None,
     hint: "Callable[[Failure | None], list[str]]" = lambda _: [],
     run: "Callable[[Coroutine[Any, Any, Outcome]], Outcome]" = asyncio.run,
 ) -> int:
@@ -65,38 +65,36 @@ def run_agent(
     sys.setswitchinterval(SWITCH_S)
     display = Display(folder.path, since=_known_until(folder, part))
     display.start()
-    last_words = ""
+    final_text = ""
     try:
         workers = f"{job.spec.workers} worker{'' if job.spec.workers == 1 else 's'}"
-        what = f"{workers} on {engine.name}" if engine is not None else workers
+        what = f"{workers} on {backend.name}" if backend is not None else workers
         what = what if part is None else f"{part.offer.workers} of {workers} can run here"
-        display.say(f"job {job.job}: {job.spec.script}, {what}, folder {folder.path}")
+        display.announce(f"job {job.job}: {job.spec.script}, {what}, folder {folder.path}")
         if folder.previous is not None:
-            display.say(f"the files of the run before are now in {folder.previous}")
-        here = 0 if engine is not None else job.spec.workers if part is None else part.offer.workers
+            display.announce(f"the files of the previous run are now in {folder.previous}")
+        here = 0 if backend is not None else job.spec.workers if part is None else part.offer.workers
         if here > 1 and peer_memory.is_forbidden():
-            display.say(SLOWER)
+            display.announce(SLOWER)
         for word in words:
-            display.say(word)
-        host = Agent(folder, job, display, part=part, engine=engine)
+            display.announce(word)
+        host = Agent(folder, job, display, part=part, backend=backend)
         with plugins.exporting(exporter, FLUSH_S):
             outcome = run(host.run())
             for path in filter(None, (folder.path / "summary.json", summary_path)):
                 try:
                     write_summary(outcome.summary, path)
                 except ConfigurationError as error:
-                    display.say(str(error))
+                    display.announce(str(error))
         host.close(outcome.summary)
-        last_words = summary_text(outcome.summary, folder.path, display.width)
+        final_text = summary_text(outcome.summary, folder.path, display.width)
         if outcome.failure is not None:
-            last_words += failure_text(outcome.failure, folder.log_of(outcome.failure.worker))
-        if engine is None or outcome.exit_code != 2 or outcome.summary.views:  # otherwise the command itself is wrong
-            how_to_go_on = (
-                hint(outcome.failure) or job_outcome.read(folder.path, codec.to_json(outcome.summary)).words()
-            )
-            last_words += "".join(f"orch: {line}\n" for line in how_to_go_on)
+            final_text += failure_text(outcome.failure, folder.log_of(outcome.failure.worker))
+        if backend is None or outcome.exit_code != 2 or outcome.summary.views:  # otherwise the command itself is wrong
+            advice = hint(outcome.failure) or job_outcome.read(folder.path, codec.to_json(outcome.summary)).words()
+            final_text += "".join(f"orch: {line}\n" for line in advice)
     finally:
-        display.close(last_words)
+        display.close(final_text)
     return outcome.exit_code
 
 
@@ -104,7 +102,7 @@ def _known_until(folder: "JobFolder", part: "Part | None") -> float:
     """Return the Unix time, by the leader's clock, up to which events predate this command and are not printed."""
     if part is not None:
         return max((event.at for event in part.cluster_state.events), default=0.0)
-    return time.time() if folder.goes_on else 0.0
+    return time.time() if folder.is_reattached else 0.0
 
 
 @contextlib.contextmanager

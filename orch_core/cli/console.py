@@ -5,8 +5,8 @@ import sys
 
 def main() -> None:
     try:
-        from orch_core.cli import main as verbs
+        from orch_core.cli import main as cli
 
-        verbs.main()
+        cli.main()
     except KeyboardInterrupt:
         sys.exit(130)  # the same as `orch_core.cli.main.INTERRUPTED`

@@ -10,26 +10,26 @@ import signal
 import sys
 
 PASSED_ON = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-_HEARD = (signal.SIGCHLD, *PASSED_ON)
+_AWAITED = (signal.SIGCHLD, *PASSED_ON)
 _FROM_KERNEL = 0x80  # si_code, see sigaction(2)
 
 
-def make_way() -> None:
+def fork_under_init() -> None:
     """Fork, and return only in the child, which continues as the command.
 
     The parent reaps orphans, forwards signals to the child, and exits with the child's exit code.
     """
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _HEARD)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
     child = os.fork()
     if child == 0:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
         return
     while True:
-        heard = signal.sigwaitinfo(_HEARD)
-        if heard.si_signo == signal.SIGCHLD:
+        received = signal.sigwaitinfo(_AWAITED)
+        if received.si_signo == signal.SIGCHLD:
             _reap(child)
-        elif heard.si_code != _FROM_KERNEL:  # the terminal's signals already reach the child
-            os.kill(child, heard.si_signo)
+        elif received.si_code != _FROM_KERNEL:  # the terminal's signals already reach the child
+            os.kill(child, received.si_signo)
 
 
 def _reap(child: int) -> None:

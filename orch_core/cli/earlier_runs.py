@@ -18,19 +18,19 @@ from orch_core.checkpoints.runs import Run
 from orch_core.cli.options.run_options import RunOptions
 from orch_core.cli.output.progress import sized
 from orch_core.cli.resume import search
-from orch_core.cli.resume.search import Left, Resumed
+from orch_core.cli.resume.search import Resumed, StoredRuns
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import OrchError
 
 
-def told(options: RunOptions) -> list[str]:
+def startup_messages(options: RunOptions) -> list[str]:
     """Return startup messages about the checkpoint being resumed, or about unfinished runs that could be resumed."""
     if options.resumed is not None:
         return _about(options.resumed)
     if options.auto_resume:
         return ["training begins: there is nothing to continue from yet"]
     try:
-        waiting = {run.id: (run, left.job) for left in _left(options) for run in left.runs.unfinished}
+        waiting = {run.id: (run, stored.job) for stored in _stored_runs(options) for run in stored.runs.unfinished}
     except (OrchError, OSError):
         return []  # a store may be slow or broken; the job reports that itself
     if not waiting:
@@ -66,7 +66,7 @@ def _tidy(store: CheckpointStore, resumed: Resumed | None) -> None:
             manifests.delete(store, name)
 
 
-def _left(options: RunOptions) -> Iterator[Left]:
+def _stored_runs(options: RunOptions) -> Iterator[StoredRuns]:
     """Yield the stored runs of the job that is about to start.
 
     For an unnamed job, yield those of recent jobs with the same script and arguments, stopping at one that finished.
@@ -79,10 +79,10 @@ def _left(options: RunOptions) -> Iterator[Left]:
         return
     same = (path for path in folder.newest_first(root) if search.is_of(path, options.asked.script, options.asked.args))
     for path in islice((path for path in same if not folder.is_living(path)), search.JOBS_COMPARED):
-        for left in search.of_folder(path):
-            if left.runs.meant is not None and left.runs.meant.has_finished:
+        for stored in search.of_folder(path):
+            if stored.runs.meant is not None and stored.runs.meant.has_finished:
                 return
-            yield left
+            yield stored
 
 
 def _about(resumed: Resumed) -> list[str]:

@@ -52,7 +52,7 @@ def _check_launcher(path: Path) -> None:
         )
 
 
-def life(path: Path, worker: str) -> str:
+def current_incarnation(path: Path, worker: str) -> str:
     """Resolve a slot such as `w2` to its current incarnation, such as `w2.3`. Other names are returned unchanged.
 
     A command that is delivered twice then refers to the same process both times.

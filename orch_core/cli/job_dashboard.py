@@ -21,7 +21,7 @@ PATIENCE_MS = "10000"  # the dashboard has a lower priority than training, so it
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class DashboardInfo:
     """The startup messages and remote telemetry address of a job's dashboard.
 
     Both are empty if there is no dashboard.
@@ -32,30 +32,30 @@ class Shown:
 
 
 @contextlib.contextmanager
-def show_dashboard(options: RunOptions, folder: "JobFolder", job: "JobFile") -> Iterator[Shown]:
+def show_dashboard(options: RunOptions, folder: "JobFolder", job: "JobFile") -> Iterator[DashboardInfo]:
     """Run the job's dashboard in a separate process during the `with` block, if `--dashboard` was given.
 
     Unless the user has set an OTLP endpoint, `os.environ` is updated so that the job's processes on this host send
     their telemetry to the dashboard.
     """
     if options.dashboard_port is None:
-        yield Shown()
+        yield DashboardInfo()
         return
     where = options.dashboard_port, options.dashboard_host, options.dashboard_url
     dashboard = plugins.installed().make_dashboard(DASHBOARD_PLUGIN, job.spec, folder.path, *where)
     if dashboard is None:
-        yield Shown()
+        yield DashboardInfo()
         return
     try:
         words = [f"dashboard: {dashboard.start()}", *filter(None, [dashboard.note])]
-        told = {name: os.environ[name] for name in _endpoints() if os.environ.get(name)}
+        configured = {name: os.environ[name] for name in _endpoints() if os.environ.get(name)}
         words += [
             f"telemetry is sent to {to} because {name} is set; unset it to see this job in the dashboard"
-            for name, to in told.items()
+            for name, to in configured.items()
         ]
-        if ENDPOINT not in told and (receiver := dashboard.receiver()):
+        if ENDPOINT not in configured and (receiver := dashboard.receiver()):
             os.environ.update(sending_to(receiver, os.environ))
-        yield Shown(words, dashboard.receiver_for_hosts())
+        yield DashboardInfo(words, dashboard.receiver_for_hosts())
     finally:
         dashboard.close()
 
@@ -69,14 +69,14 @@ def sending_to(receiver: str, environment: Mapping[str, str]) -> dict[str, str]:
 
     A signal that has its own endpoint in `environment` keeps that endpoint and its protocol.
     """
-    told = {name: value for name, value in environment.items() if value}  # an empty variable counts as unset
-    changed = {ENDPOINT: receiver, PROTOCOL: "grpc", TIMEOUT: told.get(TIMEOUT, PATIENCE_MS)}
+    configured = {name: value for name, value in environment.items() if value}  # an empty variable counts as unset
+    changed = {ENDPOINT: receiver, PROTOCOL: "grpc", TIMEOUT: configured.get(TIMEOUT, PATIENCE_MS)}
     for signal in SIGNALS:
         own = f"{OTLP}{signal}_PROTOCOL"
-        if f"{OTLP}{signal}_ENDPOINT" in told:
-            changed[own] = told.get(own) or told.get(PROTOCOL, "grpc")
-        elif own in told:
+        if f"{OTLP}{signal}_ENDPOINT" in configured:
+            changed[own] = configured.get(own) or configured.get(PROTOCOL, "grpc")
+        elif own in configured:
             changed[own] = "grpc"
-    if f"{OTLP}METRICS_ENDPOINT" not in told:
-        changed[HISTOGRAMS] = told.get(HISTOGRAMS, EXPONENTIAL)
+    if f"{OTLP}METRICS_ENDPOINT" not in configured:
+        changed[HISTOGRAMS] = configured.get(HISTOGRAMS, EXPONENTIAL)
     return changed

@@ -18,7 +18,7 @@ from orch_core import __version__
 from orch_core.cli import container_init
 from orch_core.contracts.errors import ConfigurationError, OrchError
 
-VERBS: Mapping[str, tuple[str, str]] = {  # name -> (module, summary in `orch --help`)
+SUBCOMMANDS: Mapping[str, tuple[str, str]] = {  # name -> (module, summary in `orch --help`)
     "run": ("orch_core.cli.commands.run", "Train a script on several workers, here or on other hosts."),
     "status": ("orch_core.cli.commands.status", "Show how a job is doing."),
     "scale": ("orch_core.cli.commands.scale", "Change the number of workers while a job runs."),
@@ -37,24 +37,27 @@ VERBS: Mapping[str, tuple[str, str]] = {  # name -> (module, summary in `orch --
 FAILED, USAGE, INTERRUPTED = 1, 2, 130
 
 
-class Verbs(click.Group):
+class LazyGroup(click.Group):
     """A click group that imports each subcommand on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*VERBS, *_plugin_verbs()]
+        return [*SUBCOMMANDS, *_plugin_subcommands()]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in VERBS:
+        if cmd_name not in SUBCOMMANDS:
             return _plugin_command(cmd_name)
-        command: click.Command = import_module(VERBS[cmd_name][0]).command
+        command: click.Command = import_module(SUBCOMMANDS[cmd_name][0]).command
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(verb, about) for verb, (_, about) in VERBS.items()] + [*_plugin_verbs().items()])
+            formatter.write_dl(
+                [(subcommand, about) for subcommand, (_, about) in SUBCOMMANDS.items()]
+                + [*_plugin_subcommands().items()]
+            )
 
 
-def _plugin_verbs() -> dict[str, str]:
+def _plugin_subcommands() -> dict[str, str]:
     """Return the subcommands of installed plugins, each with its package's description, without importing them."""
     from importlib.metadata import entry_points
 
@@ -62,23 +65,23 @@ def _plugin_verbs() -> dict[str, str]:
     return {
         entry.name: _sentence(str(entry.dist.metadata.json.get("summary", ""))) + "." if entry.dist else ""
         for entry in found
-        if entry.name not in VERBS
+        if entry.name not in SUBCOMMANDS
     }
 
 
-def _plugin_command(verb: str) -> click.Command | None:
+def _plugin_command(subcommand: str) -> click.Command | None:
     """Load a plugin's subcommand, or return None if the name is unknown.
 
     Raises PluginError if loading fails, or if the subcommand belongs to one of orch's plugins that is not installed.
     """
     from orch_core import plugins
 
-    if verb in _plugin_verbs() or ("command", verb) in plugins.EXTRAS:
-        return plugins.installed().make_command(verb)
+    if subcommand in _plugin_subcommands() or ("command", subcommand) in plugins.EXTRAS:
+        return plugins.installed().make_command(subcommand)
     return None
 
 
-@click.group(cls=Verbs, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})
+@click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})
 @click.version_option(__version__, "--version", "-V", prog_name="orch", message="%(prog)s %(version)s")
 def orch() -> None:
     """Train PyTorch models on machines that fail.
@@ -90,7 +93,7 @@ def orch() -> None:
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the command line and exit with 0 (success), 1 (failure), 2 (usage or configuration) or 130 (interrupted)."""
     if os.getpid() == 1:
-        container_init.make_way()
+        container_init.fork_under_init()
     sys.exit(_run(list(sys.argv[1:] if argv is None else argv)))
 
 

@@ -108,7 +108,7 @@ class Printer:
     def show(self, snapshot):
         pass
 
-    def say(self, sentence):
+    def announce(self, sentence):
         print("orch:", sentence, flush=True)
 
 

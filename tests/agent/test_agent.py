@@ -150,7 +150,7 @@ def test_a_used_up_job_ends_without_any_leader(run):
     assert "exit code 17" in outcome["failure"]
 
 
-def test_a_killed_worker_is_replaced_by_the_next_life(run):
+def test_a_killed_worker_is_replaced_by_the_next_incarnation(run):
     job = run(worker=WAITS, leader="starts")
     job.wait_for_files("up-w0.1", "up-w1.1")
     victim = next(pid for pid in job.living() if worker_of(pid) == "w0.1")
@@ -312,7 +312,7 @@ def worker_of(pid):
     return next((e[12:].decode() for e in environ if e.startswith(b"ORCH_WORKER=")), "")
 
 
-def test_training_goes_on_when_the_coordinators_cannot_live_any_more(run):
+def test_training_continues_when_the_coordinators_cannot_live_any_more(run):
     job = run(
         worker=FINISHES,
         coordinator="""
@@ -329,19 +329,19 @@ sys.exit("no space for a vote")
     assert "no space for a vote" in text
 
 
-def nursery_of(job):
+def fork_server_of(job):
     return next((pid for pid, command in job.living().items() if "orch_core.worker.fork_server" in command), None)
 
 
-def test_workers_that_were_forked_outlive_the_nursery_and_are_replaced_like_any(run):
+def test_workers_that_were_forked_outlive_the_fork_server_and_are_replaced_like_any(run):
     job = run(script=WAITS, leader="starts")
     job.wait_for_files("up-w0.1", "up-w1.1")
     forked = {worker_of(pid): pid for pid in job.living() if worker_of(pid).startswith("w")}
-    first = nursery_of(job)
+    first = fork_server_of(job)
     os.kill(first, signal.SIGKILL)
     os.kill(forked["w0.1"], signal.SIGKILL)
     job.wait_for_files("up-w0.2")
-    job.wait_until(lambda: nursery_of(job) not in (None, first), "no other nursery came")
+    job.wait_until(lambda: fork_server_of(job) not in (None, first), "no other fork server came")
     assert forked["w1.1"] in job.living()
     assert not (job.folder / "up-w1.2").exists()
     job.process.send_signal(signal.SIGINT)
@@ -353,7 +353,7 @@ def test_workers_that_were_forked_outlive_the_nursery_and_are_replaced_like_any(
 
 @pytest.mark.cold  # the delays assume a fork server that has to import torch
 @pytest.mark.parametrize("delay_s", [0.2, 1.0, 2.0, 3.0, None])
-def test_kill_9_of_the_agent_leaves_no_nursery_and_nobody_born_there(run, delay_s):
+def test_kill_9_of_the_agent_leaves_no_fork_server_and_no_forked_worker(run, delay_s):
     job = run(script=HELPERS + WAITS, leader="starts", workers=3)
     if delay_s is None:
         job.wait_for_files("up-w0.1", "up-w1.1", "up-w2.1")
@@ -366,9 +366,9 @@ def test_kill_9_of_the_agent_leaves_no_nursery_and_nobody_born_there(run, delay_
 
 
 @pytest.mark.cold
-def test_ctrl_c_while_the_nursery_imports_ends_at_once(run):
+def test_ctrl_c_while_the_fork_server_imports_ends_at_once(run):
     job = run(script=WAITS, leader="starts")
-    job.wait_until(lambda: nursery_of(job), "no nursery")
+    job.wait_until(lambda: fork_server_of(job), "no fork server")
     job.process.send_signal(signal.SIGINT)
     began = time.monotonic()
     assert job.end()[0]["exit_code"] == 130

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from orch_core.agent import fleet as module
-from orch_core.agent.fleet import Engine, Fleet
-from orch_core.agent.report.remote_logs import Outputs
+from orch_core.agent.fleet import Fleet, LauncherBackend
+from orch_core.agent.report.remote_logs import RemoteLogs
 from orch_core.contracts.cluster_state import (
     Cause,
     ClusterState,
@@ -73,16 +73,19 @@ class Job:
     def __init__(self, folder: Path, begins_with: int = 0) -> None:
         self.hosts, self.said, self.failures = Hosts(), list[str](), list[Failure]()
         self.folder = folder
-        outputs = Outputs(folder, lambda worker: folder / worker, lambda worker, text: None)
+        outputs = RemoteLogs(folder, lambda worker: folder / worker, lambda worker, text: None)
         self.fleet = Fleet(
-            Engine("here", self.hosts, 1, begins_with=begins_with), outputs, self.said.append, self.failures.append
+            LauncherBackend("here", self.hosts, 1, begins_with=begins_with),
+            outputs,
+            self.said.append,
+            self.failures.append,
         )
         self.cluster_state = ClusterState(JobSpec(JobName("job"), workers=2), 0.0, wanted=2)
 
-    def hear(self, *agents: str, idle: tuple[str, ...] = ()) -> None:
+    def on_update(self, *agents: str, idle: tuple[str, ...] = ()) -> None:
         """Report to the fleet that `agents` run workers, and that the `idle` agents run none."""
         rows = [AgentProgress(name, 1, int(name not in idle)) for name in (*agents, *idle)]
-        self.fleet.hear(self.cluster_state, Progress(agents=tuple(rows)))
+        self.fleet.on_update(self.cluster_state, Progress(agents=tuple(rows)))
 
     def until(self, truth: Callable[[], object]) -> None:
         deadline = time.monotonic() + 20
@@ -93,7 +96,7 @@ class Job:
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in (("READ_S", 0.005), ("LOOK_S", 0.01), ("FAREWELL_S", 0.05)):
+    for name, value in (("READ_S", 0.005), ("LOOK_S", 0.01), ("EXIT_WAIT_S", 0.05)):
         monkeypatch.setattr(module, name, value)
     monkeypatch.setattr("orch_core.protocol.agent.fleet.FIRST_PAUSE_S", 0.01)
     monkeypatch.setattr("orch_core.protocol.agent.fleet.IDLE_S", 0.05)
@@ -110,15 +113,15 @@ def job(tmp_path: Path, quick: None) -> Iterator[Job]:
 
 
 def test_as_many_agents_as_the_job_wants_come_and_go(job: Job) -> None:
-    job.hear()
+    job.on_update()
     job.until(lambda: [*job.hosts.running] == ["a0", "a1"])
-    job.hear("a0", "a1")
+    job.on_update("a0", "a1")
     job.cluster_state = replace(job.cluster_state, wanted=3)
-    job.hear("a0", "a1")
+    job.on_update("a0", "a1")
     job.until(lambda: "a2" in job.hosts.running)
-    job.hear("a0", "a1", "a2")
+    job.on_update("a0", "a1", "a2")
     job.cluster_state = replace(job.cluster_state, wanted=2)
-    job.hear("a0", "a1", idle=("a2",))
+    job.on_update("a0", "a1", idle=("a2",))
     job.until(lambda: [*job.hosts.running] == ["a0", "a1"])
     assert job.said == ["a2 is not needed any more, and is handed back"]
 
@@ -132,21 +135,21 @@ def test_the_agents_of_a_new_job_start_before_it_has_a_leader(tmp_path: Path, qu
     assert job.hosts.started == 2
 
 
-def test_a_lost_host_is_replaced_although_the_engine_does_not_know_yet(job: Job) -> None:
-    job.hear()
-    job.until(lambda: len(job.fleet._hired) == 2)
-    job.hear("a0", "a1")
-    job.until(lambda: job.fleet._hired["a1"].heard_at)
+def test_a_lost_host_is_replaced_although_the_backend_does_not_know_yet(job: Job) -> None:
+    job.on_update()
+    job.until(lambda: len(job.fleet._agents) == 2)
+    job.on_update("a0", "a1")
+    job.until(lambda: job.fleet._agents["a1"].heard_at)
     assert job.fleet.coming == 0
-    job.hear("a0")
+    job.on_update("a0")
     job.until(lambda: "a2" in job.hosts.running)
     job.until(lambda: job.fleet.coming == 1)
     assert "a1" in job.hosts.running
 
 
 def test_a_job_fails_if_no_agent_ever_starts_and_says_why(job: Job) -> None:
-    job.hear()
-    job.until(lambda: len(job.fleet._hired) == 2)
+    job.on_update()
+    job.until(lambda: len(job.fleet._agents) == 2)
     for name in [*job.hosts.running]:
         (job.folder / f"{name}.out").write_text("orch: there is no script 'train.py'\n")
         del job.hosts.running[name]
@@ -157,16 +160,16 @@ def test_a_job_fails_if_no_agent_ever_starts_and_says_why(job: Job) -> None:
 def test_a_job_begins_on_another_host_if_the_first_one_is_lost(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job.hosts, "attempts", lambda: 3)
     job.cluster_state = replace(job.cluster_state, wanted=1)
-    job.hear()
+    job.on_update()
     for name in ("a0", "a1"):
-        job.until(lambda name=name: name in job.fleet._hired)  # type: ignore[misc]
+        job.until(lambda name=name: name in job.fleet._agents)  # type: ignore[misc]
         del job.hosts.running[name]
     job.until(lambda: "a2" in job.hosts.running)
     assert not job.failures
 
 
-def test_what_an_engine_refuses_ends_no_job_that_trains(job: Job) -> None:
-    job.hear("x0")
+def test_what_a_backend_refuses_ends_no_job_that_trains(job: Job) -> None:
+    job.on_update("x0")
     job.until(lambda: job.hosts.started == 1)
     job.hosts.refusal = "no partition is called gpu"
     job.hosts.running.clear()
@@ -175,12 +178,12 @@ def test_what_an_engine_refuses_ends_no_job_that_trains(job: Job) -> None:
     assert job.hosts.followed == {"x0"}
 
 
-def test_a_job_fails_if_its_engine_does_not_answer_but_not_while_it_trains(job: Job) -> None:
+def test_a_job_fails_if_its_backend_does_not_answer_but_not_while_it_trains(job: Job) -> None:
     job.hosts.is_silent = True
-    job.hear("x0")
+    job.on_update("x0")
     time.sleep(0.05)
     assert not job.failures
-    job.hear()
+    job.on_update()
     job.until(lambda: job.failures)
     assert job.failures[0].message == "no answer"
 
@@ -188,7 +191,7 @@ def test_a_job_fails_if_its_engine_does_not_answer_but_not_while_it_trains(job: 
 def test_people_hear_why_agents_wait(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "QUEUE_S", 0.0)
     job.hosts.running["a7"] = AgentState.PENDING
-    job.hear("x0")
+    job.on_update("x0")
     job.until(lambda: job.said)
     assert job.said == ["1 agent waits for a host of here: all hosts are busy"]
 
@@ -196,14 +199,14 @@ def test_people_hear_why_agents_wait(job: Job, monkeypatch: pytest.MonkeyPatch) 
 def test_workers_die_with_an_agent_that_has_ended_for_certain(job: Job) -> None:
     places = [Slot(SlotId(f"w{i}"), WorkerId(f"w{i}.1"), IncarnationState.MEMBER, host) for i, host in enumerate("axb")]
     job.cluster_state = replace(job.cluster_state, places=tuple(places))
-    job.hear("x")
+    job.on_update("x")
     job.until(lambda: job.fleet.dead)
     assert [process.worker for process in job.fleet.dead] == ["w0.1"]
 
 
 def test_an_ended_job_starts_nothing(job: Job) -> None:
     job.cluster_state = replace(job.cluster_state, status=JobStatus.FINISHED)
-    job.hear()
+    job.on_update()
     time.sleep(0.1)
     assert not job.hosts.started
     assert not job.fleet.busy
@@ -225,7 +228,7 @@ def training_at(cluster_state: ClusterState, *addresses: str) -> ClusterState:
 def test_people_hear_once_that_all_agents_share_a_machine(tmp_path: Path, other: str, said: int) -> None:
     job = Job(tmp_path)
     job.cluster_state = training_at(job.cluster_state, "10.0.0.7:1", other)
-    job.hear("x0", "x1")
+    job.on_update("x0", "x1")
     for _ in range(3):
         job.fleet._look()
     assert ["all agents on one machine (10.0.0.7)" in one for one in job.said] == [True] * said
@@ -233,6 +236,6 @@ def test_people_hear_once_that_all_agents_share_a_machine(tmp_path: Path, other:
 
 def test_people_hear_of_a_host_that_does_not_know_that_the_job_has_ended(job: Job) -> None:
     job.cluster_state = replace(training_at(job.cluster_state, "a:1", "b:1"), partitions=(Partition(("w1",), 0.0),))
-    job.hear("x0", "y0")
+    job.on_update("x0", "y0")
     job.fleet.close()
     assert job.said == ["x1 cannot be reached, and may train on: see that it has ended before you continue this job"]

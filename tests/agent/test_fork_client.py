@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.agent.spawn import fork_client as nurseries
+from orch_core.agent.spawn import fork_client
 from orch_core.agent.spawn.environment import (
     fork_server_environment,
     fork_server_program,
@@ -93,7 +93,7 @@ class Bench:
         born = asyncio.get_running_loop().create_future()
         try:
             if warm:
-                birth = self.fork_server.bear(worker, worker_program(self.spec), env, fd, born.set_result)
+                birth = self.fork_server.fork(worker, worker_program(self.spec), env, fd, born.set_result)
                 child = None if birth is None else await born
             else:
                 child = self.spawner.spawn(worker, worker_program(self.spec), env, fd)
@@ -138,7 +138,7 @@ exec(compile(code, "<code>", "exec"))
 def patience():
     """Raise the warm-up timeout, because these tests are about forked workers and not about import speed."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(nurseries, "WARMING_S", HANG_S)
+        patch.setattr(fork_client, "WARMING_S", HANG_S)
         yield
 
 
@@ -191,7 +191,7 @@ told = {
     "hash": hash("orch"), "limit": sys.getrecursionlimit(), "level": logging.getLogger().level,
     "seen": sorted(e.decode() for e in own if e.startswith((b"ORCH_WORKER=", b"ORCH_JOB_FOLDER="))),
     "cmdline": os.fsdecode(open("/proc/self/cmdline", "rb").read().rstrip(b"\\0")).split("\\0"),
-    "modules": sorted(m for m in sys.modules if m.startswith(("orch_core.worker.n", "orch_core.agent"))),
+    "modules": sorted(m for m in sys.modules if m.startswith(("orch_core.worker.fork_server", "orch_core.agent"))),
 }
 print(json.dumps(told))
 """
@@ -215,7 +215,7 @@ def test_a_forked_worker_is_what_a_cold_start_makes(own_bench):
     assert warm["death"] == signal.SIGKILL
 
 
-def test_nothing_that_the_nursery_or_the_agent_has_open_is_inherited(bench):
+def test_nothing_that_the_fork_server_or_the_agent_has_open_is_inherited(bench):
     async def run():
         await bench.decided()
         code = "import time\nos.mkdir('ready')\ntime.sleep(600)"  # at once, and with nothing open
@@ -305,7 +305,7 @@ def test_what_a_worker_forks_is_known_by_its_id(bench):
     bench.runner.run(run())
 
 
-def test_a_newborn_hears_its_word_although_the_nursery_speaks_after_it():
+def test_a_forked_worker_gets_its_go_although_the_fork_server_speaks_after_it():
     """On a busy machine, the fork server's message can arrive after the child has reported that it is ready."""
 
     async def run():
@@ -313,7 +313,7 @@ def test_a_newborn_hears_its_word_although_the_nursery_speaks_after_it():
         ours.setblocking(False)
         born = asyncio.get_running_loop().create_future()
         with theirs:
-            nurseries.Birth("w0.1", ours, Adopter(), born.set_result, lambda _: None)
+            fork_client.PendingFork("w0.1", ours, Adopter(), born.set_result, lambda _: None)
             theirs.send(b"ready 17")
             theirs.send(b"pid 17")
             assert await born == ("w0.1", 17)
@@ -327,14 +327,14 @@ class Adopter:
         return worker, pid
 
 
-def test_a_frozen_nursery_costs_half_a_second_and_leaves_no_process(bench):
+def test_a_frozen_fork_server_costs_half_a_second_and_leaves_no_process(bench):
     async def run():
         await bench.decided()
         os.kill(bench.fork_server._child.pid, signal.SIGSTOP)
         began = time.monotonic()
         child, _ = await bench.begin("w0.1", True)
         assert child is None
-        assert time.monotonic() - began < 5 * nurseries.SLOW_S
+        assert time.monotonic() - began < 5 * fork_client.SLOW_S
         os.kill(bench.fork_server._child.pid, signal.SIGCONT)
         child, path = await bench.begin("w1.1", True, "print('later')")
         assert await bench.end(child) == 0
@@ -344,7 +344,7 @@ def test_a_frozen_nursery_costs_half_a_second_and_leaves_no_process(bench):
     assert bench.folder.joinpath("w0.1.out").read_text() == ""
 
 
-def test_the_death_of_the_nursery_is_not_its_workers_and_another_one_comes(tmp_path):
+def test_the_death_of_the_fork_server_is_not_its_workers_and_another_one_comes(tmp_path):
     script = """
 import os, time
 name = os.environ["ORCH_JOB_FOLDER"] + "/" + os.environ["ORCH_WORKER"]
@@ -364,7 +364,7 @@ os._exit(21)
             began = time.monotonic()
             nothing, _ = await bench.begin("w1.1", True)
             assert nothing is None
-            assert time.monotonic() - began < 2 * nurseries.SLOW_S
+            assert time.monotonic() - began < 2 * fork_client.SLOW_S
             await bench.until(lambda: bench.fork_server._child is None)
             bench.fork_server._due_at = 0.0
             bench.fork_server.reconcile(time.monotonic())

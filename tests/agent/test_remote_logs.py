@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.agent.report.remote_logs import Outputs
+from orch_core.agent.report.remote_logs import RemoteLogs
 
 
 class Job:
@@ -12,8 +12,8 @@ class Job:
         self.folder, self.shown = folder, list[tuple[str, str]]()
         (folder / "agents").mkdir()
 
-    def outputs(self) -> Outputs:
-        return Outputs(self.folder / "agents", self.log, lambda worker, text: self.shown.append((worker, text)))
+    def outputs(self) -> RemoteLogs:
+        return RemoteLogs(self.folder / "agents", self.log, lambda worker, text: self.shown.append((worker, text)))
 
     def log(self, worker: str) -> Path:
         return self.folder / f"{worker}.log"
@@ -41,12 +41,12 @@ def test_each_workers_lines_go_to_its_log(job: Job) -> None:
 
 def test_an_agents_last_line_says_why_it_has_ended(job: Job) -> None:
     outputs = job.outputs()
-    assert outputs.last_words("h1") == ""
+    assert outputs.last_line("h1") == ""
     job.print("h1", "ssh: Could not resolve hostname h1\n")
     job.print("h2", "orch: there is no script 'x.py'.\nw0 | bye\n\n")
     outputs.read()
-    assert outputs.last_words("h1") == "ssh: Could not resolve hostname h1"
-    assert outputs.last_words("h2") == "there is no script 'x.py'"
+    assert outputs.last_line("h1") == "ssh: Could not resolve hostname h1"
+    assert outputs.last_line("h2") == "there is no script 'x.py'"
 
 
 def test_a_command_that_is_started_again_shows_only_what_is_new(job: Job) -> None:

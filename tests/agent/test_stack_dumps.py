@@ -3,7 +3,7 @@
 import pytest
 
 from orch_core.agent import stack_dumps
-from orch_core.agent.stack_dumps import ANSWER_S, SETTLE_S, Witness
+from orch_core.agent.stack_dumps import ANSWER_S, SETTLE_S, StackCollector
 from orch_core.contracts.cluster_state import Stuck
 from orch_core.contracts.ids import Shard, Step, WorkerId
 from orch_core.contracts.status import Note
@@ -33,7 +33,7 @@ def child(monkeypatch):
 def asked(tmp_path, child):
     """Provide a function that polls the collector at a given time, the list of received dumps, and the dump file."""
     heard = []
-    one = Witness(tmp_path, lambda entry, told: heard.append((entry, told)))
+    one = StackCollector(tmp_path, lambda entry, told: heard.append((entry, told)))
     path = stacks.path_of(tmp_path, W)
     path.parent.mkdir()
     path.write_text("of before")

@@ -35,7 +35,7 @@ def dead(worker):
     return Process(worker, 10, 0.0, exited_at=1.0, exit_code=-9)
 
 
-def test_a_death_is_repeated_until_the_document_shows_it():
+def test_a_death_is_repeated_until_the_cluster_state_shows_it():
     lives = (dead("w0.1"), Process("w0.2", 11, 2.0))
     assert unburied(lives, None) == lives
     assert unburied(lives, cluster_state(("w0.1", IncarnationState.MEMBER))) == lives
@@ -43,7 +43,7 @@ def test_a_death_is_repeated_until_the_document_shows_it():
     assert unburied(lives, cluster_state(("w0.2", IncarnationState.STARTING))) == lives[1:]
 
 
-def test_the_newest_life_of_a_place_is_always_told():
+def test_the_newest_incarnation_of_a_slot_is_always_told():
     """The leader needs that report to detect the end of the job."""
     assert unburied((dead("w0.1"),), cluster_state(("w0.1", IncarnationState.GONE))) == (dead("w0.1"),)
 
@@ -107,9 +107,9 @@ def test_an_agent_that_takes_up_a_job_writes_only_what_is_missing(tmp_path):
 def test_one_agent_of_a_job_tells_telemetry_of_its_events_and_each_of_its_own(tmp_path, monkeypatch):
     told = []
     monkeypatch.setattr(telemetry, "event", lambda kind, text, **facts: told.append((kind, text, facts)))
-    for tells in (True, False):
+    for exports in (True, False):
         log = EventLog(tmp_path / "events.jsonl", print)
-        log.append(cluster_state(events=(Event(1.0, "died", "w1.1 died", "w1.1"),), events_total=7), tells=tells)
+        log.append(cluster_state(events=(Event(1.0, "died", "w1.1 died", "w1.1"),), events_total=7), exports=exports)
         log.add(Event(2.0, "healed", "a leader again", took_s=3.5))
     died = ("died", "w1.1 died", {"at_s": 1.0, "number": 6, "worker": "w1.1"})
     healed = ("healed", "a leader again", {"at_s": 2.0, "number": None, "took_s": 3.5})

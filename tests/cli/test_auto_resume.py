@@ -51,10 +51,10 @@ def options(*words: str) -> RunOptions:
 def test_a_job_of_which_there_is_nothing_begins(place: list[str], name: list[str]) -> None:
     begun = options(*place, *name, "train.py")
     assert begun.resumed is None
-    assert earlier_runs.told(begun) == ["training begins: there is nothing to continue from yet"]
+    assert earlier_runs.startup_messages(begun) == ["training begins: there is nothing to continue from yet"]
 
 
-def test_one_that_was_cut_off_goes_on_and_one_that_had_saved_nothing_begins_anew(home: Path) -> None:
+def test_one_that_was_cut_off_continues_and_one_that_had_saved_nothing_begins_anew(home: Path) -> None:
     start(home)
     assert options("--job", "mine", "train.py").resumed is None
     start(home, saves=10)
@@ -99,7 +99,7 @@ def test_checkpoints_of_which_none_is_good_are_no_reason_to_begin_anew(home: Pat
     assert resumed.step == 5
 
 
-def test_a_place_that_is_empty_although_the_job_has_written_there_is_taken_for_a_disk_that_is_not_mounted(
+def test_a_location_that_is_empty_although_the_job_has_written_there_is_taken_for_a_disk_that_is_not_mounted(
     home: Path,
 ) -> None:
     start(home, saves=10, checkpoint=str(home.parent / "mounted"))
@@ -113,7 +113,7 @@ def test_a_place_that_is_empty_although_the_job_has_written_there_is_taken_for_a
             options("--job", "mine", *words, "train.py")
 
 
-def test_a_place_that_cannot_be_read_is_not_empty(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_location_that_cannot_be_read_is_not_empty(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scandir = os.scandir
 
     def refuse(path: Any = ".") -> Any:
@@ -129,7 +129,7 @@ def test_a_place_that_cannot_be_read_is_not_empty(home: Path, monkeypatch: pytes
 
 def test_a_job_that_has_its_checkpoints_elsewhere_is_not_begun_anew(home: Path) -> None:
     start(home, saves=10)
-    with pytest.raises(ConfigurationError, match="job mine has come to step 10, but its checkpoints are not in .*kept"):
+    with pytest.raises(ConfigurationError, match="job mine has reached step 10, but its checkpoints are not in .*kept"):
         options("--checkpoint", "kept", "--job", "mine", "train.py")
 
 
@@ -162,10 +162,10 @@ def test_a_store_that_does_not_answer_is_waited_for(
         options("--checkpoint", "kept", "--job", "mine", "train.py")
 
 
-def test_a_job_that_has_finished_goes_on_in_case_its_script_has_more_epochs_now(home: Path) -> None:
+def test_a_job_that_has_finished_continues_in_case_its_script_has_more_epochs_now(home: Path) -> None:
     path = start(home, saves=10)
     write_empty(LocalStore(path / "checkpoints"), FIRST, 30, header={"over": "steps"})
-    assert earlier_runs.told(options("--job", "mine", "train.py"))[1].startswith(
+    assert earlier_runs.startup_messages(options("--job", "mine", "train.py"))[1].startswith(
         "this job has finished: it trains on only if"
     )
 

@@ -55,7 +55,7 @@ def test_what_training_has_spoilt_is_taken_only_if_somebody_names_it(store: Memo
     assert [(row["finite"], row["metrics"]) for row in listed(store, print)] == [(None, {}), (False, {})]
 
 
-def test_a_job_goes_on_from_whichever_checkpoint_is_named(tmp_path: Path) -> None:
+def test_a_job_continues_from_whichever_checkpoint_is_named(tmp_path: Path) -> None:
     place = LocalStore(tmp_path / "train")
     best, other, bad = (write_empty(place, FIRST, s, **measured(v)) for s, v in ((10, 0.9), (20, 0.8), (30, 0.1)))
     write_empty(place, FIRST, 30, **measured(0.1, **spoilt(bad)))

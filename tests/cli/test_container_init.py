@@ -19,7 +19,7 @@ import ctypes, os, signal, sys
 from orch_core.cli import container_init
 PR_SET_CHILD_SUBREAPER = 36
 ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-first_process.make_way()
+container_init.fork_under_init()
 """
 ORPHANS = """
 if os.fork() == 0:

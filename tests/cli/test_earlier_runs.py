@@ -30,22 +30,22 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalStore:
     return LocalStore(folder.path / "checkpoints")
 
 
-def told(*words: str) -> list[str]:
-    return earlier_runs.told(parse_run([*words, "train.py"]))
+def startup_messages(*words: str) -> list[str]:
+    return earlier_runs.startup_messages(parse_run([*words, "train.py"]))
 
 
 @pytest.mark.parametrize("name", [[], ["--job", "mine"]])
 def test_a_start_says_how_to_continue_a_run_that_did_not_finish(store: LocalStore, name: list[str]) -> None:
-    assert told(*name) == []
+    assert startup_messages(*name) == []
     first = manifests.run_of(write_empty(store, 1000, 50))
-    [words] = told(*name)
+    [words] = startup_messages(*name)
     assert "an earlier run of job mine came to step 50" in words
     assert parse_run(["--resume-from", first, *name, "train.py"]).spec("").resume[-1].startswith(first)
     write_empty(store, 2000, 10)
-    words, *more = told(*name)
+    words, *more = startup_messages(*name)
     assert f"--resume-from {first} continues it" in words
     assert [line.partition(":")[0] for line in more] == ["2 such runs keep 0.0 kB"] * bool(name)
-    assert told("--resume", "--job", "mine")[1].startswith("another run of this job came to step 50")
+    assert startup_messages("--resume", "--job", "mine")[1].startswith("another run of this job came to step 50")
 
 
 def test_jobs_that_nobody_has_named_are_compared_like_runs_of_one(store: LocalStore) -> None:
@@ -68,18 +68,18 @@ def test_jobs_that_nobody_has_named_are_compared_like_runs_of_one(store: LocalSt
     assert (resumed.job, resumed.step) == ("third", 20), "what was started after the end of training is a new one"
 
 
-def test_what_is_in_a_place_of_its_own_is_told_once(store: LocalStore) -> None:
+def test_what_is_in_a_location_of_its_own_is_told_once(store: LocalStore) -> None:
     start = ["--checkpoint", "kept", "--job", "other"]
     folder = folders.claim(Path(".orch").absolute(), JobName("other"))
     folder.describe(parse_run([*start, "train.py"]).spec("other"), 1)
     folder.close()
     write_empty(LocalStore(Path("kept/other")), 1000, 50)
-    assert len(told(*start)) == 1
+    assert len(startup_messages(*start)) == 1
 
 
 def test_a_run_that_has_finished_is_no_news(store: LocalStore) -> None:
     write_empty(store, 1000, 60, FINISHED)
-    assert told("--job", "mine") == []
+    assert startup_messages("--job", "mine") == []
 
 
 def test_only_finished_runs_are_deleted_and_the_newest_of_these_stays(store: LocalStore) -> None:
@@ -98,7 +98,7 @@ def test_only_finished_runs_are_deleted_and_the_newest_of_these_stays(store: Loc
     assert finished[-1] not in manifests.found(store)
 
 
-def test_the_verbs_take_the_best_one_and_list_it_last(store: LocalStore, orch: Orch) -> None:
+def test_the_subcommands_take_the_best_one_and_list_it_last(store: LocalStore, orch: Orch) -> None:
     same = {"source": "script", "args": "arguments"}
     best, short = write_empty(store, 1000, 50, **same), write_empty(store, 2000, 10, **same)
     _, listed, _ = orch("checkpoint", "ls", "--job", "mine")
@@ -117,7 +117,9 @@ def test_what_a_run_has_left_can_be_deleted_at_once(store: LocalStore, orch: Orc
     assert manifests.found(store) == [kept]
     for word in ("10", "best"):
         code, _, why = orch("checkpoint", "rm", word, "--job", "mine")
-        assert (code, f"{word} is no name of a checkpoint or a run" in why) == (2, True), "other runs have that, too"
+        assert (code, f"{word} is not the name of a checkpoint or a run" in why) == (2, True), (
+            "other runs have that, too"
+        )
     code, _, why = orch("checkpoint", "rm", first[0], "--job", "mine")
     assert (code, f"there is no checkpoint '{first[0]}'" in why) == (2, True)
     assert manifests.found(store) == [kept]

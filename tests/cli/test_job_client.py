@@ -30,7 +30,7 @@ def sent(folder, monkeypatch):
         (["stop"], ("stop", {})),
     ],
 )
-def test_a_command_reaches_the_leader_and_names_a_life(sent, orch, argv, command):
+def test_a_command_reaches_the_leader_and_names_a_incarnation(sent, orch, argv, command):
     code, out, err = orch(*argv)
     assert (code, err) == (0, "")
     assert len(out.splitlines()) == 1

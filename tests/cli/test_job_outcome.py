@@ -115,11 +115,11 @@ def test_a_host_that_has_left_says_so_and_how_to_take_part_again(mine, orch):
     mine("demo@a", {"status": "interrupted", "steps": 12, "left": True})
     _, out, _ = orch("status", "--job", "demo")
     assert out.startswith("job demo@a: left, step 12\n")
-    assert "which goes on where others can run its workers" in out
+    assert "which continues if other hosts can run its workers" in out
     assert "to take part again: orch run" in out
 
 
-def test_a_job_whose_agents_an_engine_has_started_goes_on(tmp_path, monkeypatch, orch):
+def test_a_job_whose_agents_a_backend_has_started_continues(tmp_path, monkeypatch, orch):
     monkeypatch.setenv("ORCH_HOME", str(tmp_path))
     folder = folders.claim(tmp_path, "mine")
     folder.describe(JobSpec(name="mine", script="train.py"), 1, TYPED, on="ssh:h1")

@@ -11,13 +11,13 @@ def folder(folder):
     return folder
 
 
-def test_all_logs_come_in_the_order_of_places_with_their_workers(folder, orch):
+def test_all_logs_come_in_the_order_of_slots_with_their_workers(folder, orch):
     code, out, _ = orch("logs")
     assert code == 0
     assert [line.split(" ")[0] for line in out.splitlines()[::2]] == ["w0.1", "w1.1", "w1.2", "w2.1", "w10.1"]
 
 
-def test_a_place_means_its_newest_life(folder, orch):
+def test_a_slot_means_its_newest_incarnation(folder, orch):
     assert orch("logs", "w1")[1] == "w1.2 says größe\n\ufffd\n"
     assert orch("logs", "w1.1")[1] == "w1.1 says größe\n\ufffd\n"
 

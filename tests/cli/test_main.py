@@ -53,9 +53,11 @@ def test_light_commands_load_nothing_heavy(argv: list[str]) -> None:
     assert not loaded_by(*argv)
 
 
-@pytest.mark.parametrize("verb", [verb for verb in (*cli.VERBS, "check") if verb != "plugins"])
-def test_no_verbs_help_loads_torch(verb: str) -> None:
-    assert "torch" not in loaded_by(verb, "--help")
+@pytest.mark.parametrize(
+    "subcommand", [subcommand for subcommand in (*cli.SUBCOMMANDS, "check") if subcommand != "plugins"]
+)
+def test_no_subcommands_help_loads_torch(subcommand: str) -> None:
+    assert "torch" not in loaded_by(subcommand, "--help")
 
 
 def test_importing_the_package_loads_nothing_heavy() -> None:
@@ -68,14 +70,14 @@ def test_version() -> None:
     assert orch("--version").stdout == f"orch {__version__}\n"
 
 
-def test_help_lists_each_verb_and_each_verb_has_help() -> None:
+def test_help_lists_each_subcommand_and_each_subcommand_has_help() -> None:
     shown = orch("--help").stdout
-    for verb in cli.VERBS:
-        assert f"  {verb}  " in shown
-        assert orch(verb, "--help").returncode == 0
+    for subcommand in cli.SUBCOMMANDS:
+        assert f"  {subcommand}  " in shown
+        assert orch(subcommand, "--help").returncode == 0
 
 
-def test_a_plugin_adds_a_verb_that_help_lists_without_importing_it(
+def test_a_plugin_adds_a_subcommand_that_help_lists_without_importing_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     info = tmp_path / "orch_greet-1.0.dist-info"
@@ -93,12 +95,12 @@ def test_a_plugin_adds_a_verb_that_help_lists_without_importing_it(
     assert orch("greet").returncode == len("greet")
 
 
-def test_a_verb_of_a_missing_plugin_says_how_to_install_it(
+def test_a_subcommand_of_a_missing_plugin_says_how_to_install_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     others = plugins.Plugins(entry_points(group="orch.sync"))
     monkeypatch.setattr(plugins, "installed", lambda: others)
-    monkeypatch.setattr(cli, "_plugin_verbs", dict)
+    monkeypatch.setattr(cli, "_plugin_subcommands", dict)
     assert cli._run(["check", "train.py"]) == 2
     assert capsys.readouterr().err.endswith("[check]'\n")
 
@@ -129,7 +131,7 @@ def test_usage_errors_are_one_line_and_exit_2(argv: list[str]) -> None:
         (click.ClickException("say this"), 1),
     ],
 )
-def test_what_a_verb_raises_is_one_sentence_and_a_code(
+def test_what_a_subcommand_raises_is_one_sentence_and_a_code(
     raised: Exception, code: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fail(*_: object, **__: object) -> None:
@@ -170,7 +172,7 @@ main()
 
 
 @pytest.mark.parametrize(("returned", "code"), [(None, 0), (0, 0), (1, 1), (130, 130)])
-def test_a_verb_returns_its_exit_code(returned: int | None, code: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_subcommand_returns_its_exit_code(returned: int | None, code: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cli.orch, "main", lambda **_: returned)
     assert cli._run([]) == code
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from orch_core.agent import folder as folders
-from orch_core.cli.multihost.launch import _goes_on
+from orch_core.cli.multihost.launch import _is_unfinished
 from orch_core.contracts.job import JobSpec
 
 Orch = Callable[..., tuple[object, str, str]]
@@ -50,16 +50,16 @@ def test_a_dry_run_shows_the_commands_and_leaves_nothing(orch: Orch, tmp_path: P
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
-def test_a_job_goes_on_if_only_its_command_has_ended(tmp_path: Path) -> None:
+def test_a_job_continues_if_only_its_command_has_ended(tmp_path: Path) -> None:
     def start(on: str) -> folders.JobFolder:
-        claimed = folders.claim(tmp_path, "job", goes_on=_goes_on)
-        if not claimed.goes_on:
+        claimed = folders.claim(tmp_path, "job", is_unfinished=_is_unfinished)
+        if not claimed.is_reattached:
             claimed.describe(JobSpec("job"), 1, on=on)
         claimed.close()
         return claimed
 
-    assert not start("").goes_on
-    assert not start("ssh:h1").goes_on, "that one ran here"
-    assert start("ssh:h1").goes_on
+    assert not start("").is_reattached
+    assert not start("ssh:h1").is_reattached, "that one ran here"
+    assert start("ssh:h1").is_reattached
     (tmp_path / "job" / "summary.json").write_text("{}")
-    assert not start("ssh:h1").goes_on, "it is over"
+    assert not start("ssh:h1").is_reattached, "it is over"

@@ -69,15 +69,15 @@ def test_a_container_that_shows_the_processes_of_another_one_is_exit_2(orch, scr
 
 
 @pytest.mark.parametrize(
-    ("verb", "words"), [("status", "is no job"), ("stop", "no job is running"), ("logs", "is no job")]
+    ("subcommand", "words"), [("status", "is no job"), ("stop", "no job is running"), ("logs", "is no job")]
 )
-def test_without_a_job_each_verb_says_so(orch, tmp_path, monkeypatch, verb, words):
+def test_without_a_job_each_subcommand_says_so(orch, tmp_path, monkeypatch, subcommand, words):
     monkeypatch.setenv("ORCH_HOME", str(tmp_path / "nowhere"))
-    code, out, err = orch(verb)
+    code, out, err = orch(subcommand)
     assert code == 2
     assert f"{words} in" in err
     assert out == ""
-    code, out, err = orch(verb, "--job", "x")
+    code, out, err = orch(subcommand, "--job", "x")
     assert code == 2
     assert "there is no job called 'x'" in err
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.agent.report.job_display import Picture
+from orch_core.agent.report.job_display import JobSnapshot
 from orch_core.cli.output import display
-from orch_core.cli.output.display import Display, Story, failure_text, summary_text
+from orch_core.cli.output.display import Display, StatusFormatter, failure_text, summary_text
 from orch_core.contracts.cluster_state import (
     Cause,
     ClusterState,
@@ -42,7 +42,7 @@ DOCUMENT = ClusterState(
 PROGRESS = Progress(step=12, means={"loss": 0.34567, "odd": None}, samples_per_s=1234.5, training=Training(2, 240, 24))
 
 
-def picture(**more):
+def snapshot(**more):
     values = {
         "spec": SPEC,
         "started_at": 1.0,
@@ -53,7 +53,7 @@ def picture(**more):
         "processes": (Process("w0.1", 10, 0.0), Process("w1.1", 11, 0.0)),
         "stopping": False,
     }
-    return Picture(**{**values, **more})
+    return JobSnapshot(**{**values, **more})
 
 
 class Streams:
@@ -89,13 +89,13 @@ def streams():
     one.end()
 
 
-def test_workers_lines_go_to_stdout_with_their_place_and_orchs_own_to_stderr(streams, tmp_path):
+def test_workers_lines_go_to_stdout_with_their_slot_and_orchs_own_to_stderr(streams, tmp_path):
     shown = Display(tmp_path, streams.files["out"], streams.files["own"])
     shown.start()
     shown.output("w0.1", "one\ntwo\n")
     shown.output("w1.3", "größe ✓\n")
-    shown.say("a sentence")
-    shown.show(picture())
+    shown.announce("a sentence")
+    shown.show(snapshot())
     shown.close("LAST WORDS\n")
     out, own = streams.end()
     assert out == "w0 | one\nw0 | two\nw1.3 | größe ✓\n"
@@ -140,7 +140,7 @@ def test_a_blocked_terminal_blocks_nobody_and_what_is_left_out_is_said(tmp_path,
         began = time.monotonic()
         for number in range(2000):
             shown.output("w0.1", f"{number} " + "x" * 1000 + "\n")
-            shown.show(picture())
+            shown.show(snapshot())
         shown.close("LAST WORDS\n")
         assert time.monotonic() - began < 10
         threading.Thread(target=lambda: [None for _ in iter(lambda: os.read(read, 65536), b"")], daemon=True).start()
@@ -169,7 +169,7 @@ def test_a_terminal_has_one_live_line_that_makes_way(tmp_path, monkeypatch):
     with os.fdopen(slave, "w") as file:
         shown = Display(tmp_path, file, file)
         shown.start()
-        shown.show(picture())
+        shown.show(snapshot())
         seen = b""
         while b"step 12/20" not in seen:
             seen += os.read(master, 65536)
@@ -186,22 +186,22 @@ def test_a_terminal_has_one_live_line_that_makes_way(tmp_path, monkeypatch):
     assert all(len(line) < 20 for line in live)
 
 
-def test_of_a_job_that_goes_on_only_what_is_new_is_told():
-    assert len(Story().tell(picture())) == 2
-    story = Story(since=2.0)
-    assert story.tell(picture()) == []
+def test_of_a_job_that_continues_only_what_is_new_is_told():
+    assert len(StatusFormatter().new_messages(snapshot())) == 2
+    story = StatusFormatter(since=2.0)
+    assert story.new_messages(snapshot()) == []
     events = (*DOCUMENT.events, Event(3.0, "died", "w1.1 died"))
     newer = replace(DOCUMENT, events=events, events_total=3, recoveries=(RECOVERY, RECOVERY))
-    assert [line.split()[0] for line in story.tell(picture(cluster_state=newer))] == ["w1.1", "recovered"]
+    assert [line.split()[0] for line in story.new_messages(snapshot(cluster_state=newer))] == ["w1.1", "recovered"]
 
 
 def test_the_line_says_what_it_waits_for_and_how_long():
-    story = Story()
+    story = StatusFormatter()
     workers = (
         WorkerProgress("w0.1", 10, "h", "member", (0, 1), 12),
         WorkerProgress("w1.1", 11, "h", "starting", (), None, "building the model\n"),
     )
-    shown = picture(progress=Progress(step=12, workers=workers))
+    shown = snapshot(progress=Progress(step=12, workers=workers))
     story.line(shown, 100.0)
     assert story.line(shown, 112.0) == (
         "step 12  no step for 12 s  2 workers  view 1  leader c1  w1: building the model, 12 s"
@@ -210,7 +210,7 @@ def test_the_line_says_what_it_waits_for_and_how_long():
 
 def test_where_the_line_is_too_narrow_the_metrics_go_last():
     whole = "step 12/20  loss 0.3457  odd not finite  1,234 samples/s  2 workers  view 1  leader c1"
-    lines = [Story().line(picture(), 0.0, width) for width in range(len(whole), 0, -1)]
+    lines = [StatusFormatter().line(snapshot(), 0.0, width) for width in range(len(whole), 0, -1)]
     assert lines[0] == whole
     assert "leader" not in lines[1] and "view 1" in lines[1]
     shorter = {
@@ -226,51 +226,51 @@ def test_where_the_line_is_too_narrow_the_metrics_go_last():
 
 def test_the_line_has_what_was_evaluated_and_the_time_that_is_left():
     told = replace(PROGRESS, steps_per_s=0.1, evaluated={"loss": 0.25}, evaluated_at=10)
-    line = Story().line(picture(progress=told), 0.0)
+    line = StatusFormatter().line(snapshot(progress=told), 0.0)
     assert "loss 0.3457  odd not finite  evaluated loss 0.25  1,234 samples/s  80 s left" in line
 
 
 def test_before_the_first_view_the_line_says_that_torch_is_imported():
-    begun = picture(cluster_state=None, progress=None, processes=(), importing=True)
-    assert Story().line(begun, 0.0) == "workers are importing torch  leader c1"
-    assert "import" not in Story().line(picture(importing=True), 0.0)
+    begun = snapshot(cluster_state=None, progress=None, processes=(), importing=True)
+    assert StatusFormatter().line(begun, 0.0) == "workers are importing torch  leader c1"
+    assert "import" not in StatusFormatter().line(snapshot(importing=True), 0.0)
 
 
 def test_a_job_that_stands_still_has_no_speed_and_says_who_hangs_where():
-    story = Story()
+    story = StatusFormatter()
     hangs = WorkerProgress("w0.1", 10, "h", "member", (0, 1), 12, "in shard 0 of step 12")
-    shown = picture(progress=Progress(step=12, samples_per_s=2000.0, workers=(hangs,)))
+    shown = snapshot(progress=Progress(step=12, samples_per_s=2000.0, workers=(hangs,)))
     assert "2,000 samples/s" in story.line(shown, 100.0)
     still = story.line(shown, 110.0)
     assert "samples/s" not in still
     assert "no step for 10 s" in still
     assert "w0: in shard 0 of step 12, 10 s" in still
-    shown = picture(progress=Progress(step=13, samples_per_s=2000.0, workers=(replace(hangs, doing=""),)))
+    shown = snapshot(progress=Progress(step=13, samples_per_s=2000.0, workers=(replace(hangs, doing=""),)))
     assert "2,000 samples/s" in story.line(shown, 111.0)
 
 
 def test_the_line_says_where_a_stuck_worker_is():
     hangs = WorkerProgress("w0.1", 10, "h", "member", (0,), 12, doing="in shard 5 of step 12")
-    story, told = Story(), Progress(step=12, workers=(hangs,))
+    story, told = StatusFormatter(), Progress(step=12, workers=(hangs,))
     stuck = Stuck("w0.1", 12, 5, 1.0, 10.0, frame="train.py:33 in loss")
-    cluster_state = replace(picture().cluster_state, stuck=(stuck,))
-    story.line(picture(progress=told), 100.0)
-    line = story.line(picture(progress=told, cluster_state=cluster_state), 114.0)
+    cluster_state = replace(snapshot().cluster_state, stuck=(stuck,))
+    story.line(snapshot(progress=told), 100.0)
+    line = story.line(snapshot(progress=told, cluster_state=cluster_state), 114.0)
     assert "w0: in shard 5 of step 12, 14 s: train.py:33 in loss" in line
 
 
 def test_the_line_says_when_nobody_leads_and_who_is_frozen():
     frozen = (Process("w0.1", 10, 0.0, stopped=True),)
-    line = Story().line(picture(leader=None, processes=frozen, stopping=True), 0.0)
+    line = StatusFormatter().line(snapshot(leader=None, processes=frozen, stopping=True), 0.0)
     assert "no leader" in line
     assert "w0: frozen" in line
     assert line.startswith("ending")
 
 
 def test_each_event_is_told_once():
-    story = Story()
-    assert len(story.tell(picture())) == 2
-    assert story.tell(picture()) == []
+    story = StatusFormatter()
+    assert len(story.new_messages(snapshot())) == 2
+    assert story.new_messages(snapshot()) == []
 
 
 def test_the_failure_ends_with_facts_and_the_log(tmp_path):
@@ -325,6 +325,6 @@ def test_numbers_that_were_skipped_are_not_counted_as_views(tmp_path):
 def test_of_the_checkpoints_after_short_epochs_two_a_minute_are_told():
     events = tuple(Event(float(at), "checkpoint", f"at {at}") for at in range(1, 70))
     cluster_state = replace(DOCUMENT, events=events, events_total=len(events), recoveries=())
-    assert Story().tell(picture(cluster_state=cluster_state)) == ["at 1", "at 31", "at 61"]
+    assert StatusFormatter().new_messages(snapshot(cluster_state=cluster_state)) == ["at 1", "at 31", "at 61"]
     by_steps = replace(cluster_state, job=replace(SPEC, checkpoint_every_steps=5))
-    assert len(Story().tell(picture(cluster_state=by_steps))) == len(events)
+    assert len(StatusFormatter().new_messages(snapshot(cluster_state=by_steps))) == len(events)

@@ -28,7 +28,7 @@ def write(place: Path, job: str, started_at: float, step: int, **facts: Any) -> 
     return write_empty(LocalStore(place / job), started_at, step, job=job, **facts)
 
 
-def test_the_newest_job_of_this_script_goes_on(tmp_path: Path) -> None:
+def test_the_newest_job_of_this_script_continues(tmp_path: Path) -> None:
     write(tmp_path, "older", FIRST, 90)
     names = [write(tmp_path, "newer", SECOND, step) for step in (10, 20)]
     write(tmp_path, "newest", SECOND + 1, 5, script="other.py")
@@ -69,7 +69,7 @@ def test_a_url_alone_leads_to_the_newest_job_in_it_and_that_of_one_job_to_this_o
         ("local:///mine", "local:///", "mine"),
     ],
 )
-def test_the_place_of_a_job_is_one_above_it_and_the_jobs_name(place: str, above: str, name: str) -> None:
+def test_the_location_of_a_job_is_one_above_it_and_the_jobs_name(place: str, above: str, name: str) -> None:
     assert _parted(place) == (above, name)
     if above:
         assert JobSpec(JobName(name), checkpoint=above).checkpoint_url("") == place.rstrip("/").replace("s//", "s/")
@@ -110,12 +110,14 @@ def test_what_is_not_whole_is_passed_over(tmp_path: Path) -> None:
     assert find_in(str(tmp_path), "train", "train.py").names == (whole,)
 
 
-def test_a_job_that_ended_within_an_irregular_epoch_goes_on_where_that_began(tmp_path: Path) -> None:
+def test_a_job_that_ended_within_an_irregular_epoch_continues_where_that_began(tmp_path: Path) -> None:
     began = write(tmp_path, "train", FIRST, 10, header={"irregular": True, "cursor": Cursor(2, epoch=1).row})
     write(tmp_path, "train", FIRST, 13, header={"irregular": True, "cursor": Cursor(2, epoch=1, batch=3).row})
     assert find_in(str(tmp_path), "train", "train.py").names == (began,)
     write(tmp_path, "first", FIRST, 3, header={"irregular": True, "cursor": Cursor(2, batch=3).row})
-    with pytest.raises(ConfigurationError, match="job first can only go on from the beginning of an epoch, and has no"):
+    with pytest.raises(
+        ConfigurationError, match="job first can only resume from the beginning of an epoch, and has no"
+    ):
         find_in(str(tmp_path), "first", "train.py")
     inside = write(tmp_path, "train", FIRST, 15, header={"irregular": False, "cursor": Cursor(2, batch=3).row})
     assert find_in(str(tmp_path), "train", "train.py").names[-1] == inside
@@ -129,7 +131,7 @@ def test_another_run_of_the_same_name_is_nothing_to_fall_back_to(tmp_path: Path)
     assert find_in(str(tmp_path), "train", "train.py").names == (old, resumed)
 
 
-def test_a_place_with_resume_says_where_to_look(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_location_with_resume_says_where_to_look(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text("")
     name = write(tmp_path / "place", "train", FIRST, 10)
@@ -141,7 +143,7 @@ def test_a_place_with_resume_says_where_to_look(tmp_path: Path, monkeypatch: pyt
         parse_run(["--resume", "--checkpoint", "off", "train.py"])
 
 
-def test_a_place_that_cannot_be_written_is_refused_before_the_job_begins(
+def test_a_location_that_cannot_be_written_is_refused_before_the_job_begins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -152,7 +154,7 @@ def test_a_place_that_cannot_be_written_is_refused_before_the_job_begins(
     assert not Path(".orch").exists()
 
 
-def test_a_place_that_does_not_answer_costs_no_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_location_that_does_not_answer_costs_no_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Silent(LocalStore):
         def put(self, key: str, data: object) -> None:
             raise Unreachable("far://away did not answer in time")
@@ -168,7 +170,7 @@ def test_a_place_that_does_not_answer_costs_no_training(tmp_path: Path, monkeypa
     assert words == "training begins without checkpoints: far://away did not answer in time"
 
 
-def test_a_job_goes_on_from_before_its_weights_were_spoilt(tmp_path: Path) -> None:
+def test_a_job_continues_from_before_its_weights_were_spoilt(tmp_path: Path) -> None:
     good, bad, worse = (write(tmp_path, "train", FIRST, step) for step in (10, 20, 30))
     for name in (bad, worse):
         manifest = tmp_path / "train" / name / manifests.MANIFEST

@@ -1,1 +1,1 @@
-"""What an agent reports about its job: status, events, logs and terminal output."""
+"""Reporting of a job's status, events, logs and terminal output by its agent."""

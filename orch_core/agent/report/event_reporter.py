@@ -19,7 +19,7 @@ from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
 from orch_core.protocol.agent.children import Process
 
-CHORES_S, HOOKS_S = 3.0, 5.0  # how long shutdown waits for disk writes and for plugin hooks
+TASKS_S, HOOKS_S = 3.0, 5.0  # how long shutdown waits for disk writes and for plugin hooks
 METRICS_LIMIT = 64  # maximum number of logged names that are exported to telemetry
 
 logger = logging.getLogger(__name__)
@@ -32,47 +32,47 @@ class EventReporter:
     the agent that runs the main worker does. `agent` is this agent's ID, or None if the job has no other agent.
     """
 
-    def __init__(self, job: JobFile, events: EventLog, agent: AgentId | None, tells: bool | None = None) -> None:
-        self._job, self._events, self._agent, self._always = job, events, agent, tells
-        self._view_told = ViewNumber(0)
-        self.chores, self._hooks = BackgroundExecutor("agent-chores"), BackgroundExecutor("agent-hooks")
+    def __init__(self, job: JobFile, events: EventLog, agent: AgentId | None, exports: bool | None = None) -> None:
+        self._job, self._events, self._agent, self._always = job, events, agent, exports
+        self._reported_view = ViewNumber(0)
+        self.tasks, self._hooks = BackgroundExecutor("agent-chores"), BackgroundExecutor("agent-hooks")
 
     def start(self) -> None:
-        self.chores.start()
+        self.tasks.start()
         self._hooks.start()
 
     def close(self) -> None:
         """Wait up to `TASKS_S` seconds for pending background tasks, such as disk writes."""
-        self.chores.close(CHORES_S)
+        self.tasks.close(TASKS_S)
 
     def end(self, summary: Summary) -> None:
         """Call the plugins' `orch_run_ended` hook, waiting at most `HOOKS_S` seconds for it."""
-        self.tell_hooks("orch_run_ended", summary=summary)
+        self.call_hooks("orch_run_ended", summary=summary)
         self._hooks.close(HOOKS_S)
 
-    def tell_hooks(self, hook: str, **arguments: Any) -> None:
+    def call_hooks(self, hook: str, **arguments: Any) -> None:
         self._hooks.do(plugins.installed().broadcast, hook, **arguments)
 
-    def tell(self, kind: str, text: str, step: GlobalStep | None, took_s: float | None = None) -> None:
+    def report_local(self, kind: str, text: str, step: GlobalStep | None, took_s: float | None = None) -> None:
         """Log and record an event that only this agent has observed."""
         logger.warning("event=%s text=%r", kind, text)
-        self.chores.do(self._events.add, Event(time.time(), kind, text, step=step, took_s=took_s))
+        self.tasks.do(self._events.add, Event(time.time(), kind, text, step=step, took_s=took_s))
 
-    def hear(self, cluster_state: ClusterState, processes: Iterable[Process]) -> None:
+    def on_update(self, cluster_state: ClusterState, processes: Iterable[Process]) -> None:
         """Record the new events in a cluster state, and report its new views. `processes` are this host's workers."""
-        self.chores.do(functools.partial(self._events.append, tells=self._tells(cluster_state)), cluster_state)
+        self.tasks.do(functools.partial(self._events.append, exports=self._exports(cluster_state)), cluster_state)
         for view in cluster_state.views:
-            if view.number > self._view_told:
-                self._view_told = view.number
-                self._tell_deaths(cluster_state, view, processes)
-                self.tell_hooks("orch_view_changed", view=view)
+            if view.number > self._reported_view:
+                self._reported_view = view.number
+                self._export_deaths(cluster_state, view, processes)
+                self.call_hooks("orch_view_changed", view=view)
 
     def measure(self, cluster_state: ClusterState | None, progress: Progress) -> None:
         """Export the latest values that the script has logged, if this is the exporting agent.
 
         Per-step values and the training loss are exported from the workers' journals instead.
         """
-        if cluster_state is None or not self._tells(cluster_state):
+        if cluster_state is None or not self._exports(cluster_state):
             return
         for name, value in list(progress.means.items())[:METRICS_LIMIT]:
             if value is not None and name != "loss":
@@ -81,7 +81,7 @@ class EventReporter:
             if value is not None:
                 telemetry.EVALUATED.set(value, {"orch.name": name})
 
-    def _tells(self, cluster_state: ClusterState) -> bool:
+    def _exports(self, cluster_state: ClusterState) -> bool:
         """Return whether this is the one agent that exports the job's events and logged values.
 
         The leader does not export them: if it died, the events of its last half second would be lost, and those matter
@@ -91,7 +91,7 @@ class EventReporter:
             return self._always
         return self._agent is None or any(a.agent == self._agent for a in cluster_state.assignments if a.place == MAIN)
 
-    def _tell_deaths(self, cluster_state: ClusterState, view: View, processes: Iterable[Process]) -> None:
+    def _export_deaths(self, cluster_state: ClusterState, view: View, processes: Iterable[Process]) -> None:
         """Export a span for each dead local worker, from the exit that this agent observed to the view that excludes
         it.
         """

@@ -11,7 +11,7 @@ from orch_core.protocol.agent.children import Process
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
+class JobSnapshot:
     """A snapshot of everything that a display can show about a job."""
 
     spec: JobSpec
@@ -33,6 +33,6 @@ class JobDisplay(Protocol):
 
     def output(self, worker: str, text: str) -> None: ...
 
-    def show(self, picture: Picture) -> None: ...
+    def show(self, snapshot: JobSnapshot) -> None: ...
 
-    def say(self, sentence: str) -> None: ...
+    def announce(self, sentence: str) -> None: ...

@@ -48,7 +48,7 @@ class Journals:
         self._journals: dict[WorkerId, _Journal] = {}
 
     def open(self, worker: WorkerId) -> str | None:
-        """Create a journal for a new worker and return its path, or None if there is no exporter or no shared memory."""
+        """Create a journal for a new worker and return its path, or None if there is no exporter or shared memory."""
         if not telemetry.is_listened_to():
             return None
         try:
@@ -77,17 +77,17 @@ class Journals:
 
     def drain(self) -> list[PastSpan]:
         """Record metrics for the steps journaled since the last call, return their spans, and free ended journals."""
-        told: list[tuple[_Journal, Sender, list[StepTold]]] = []
+        records: list[tuple[_Journal, Sender, list[StepTold]]] = []
         over: list[_Journal] = []
         for worker, journal in list(self._journals.items()):
             died = journal.died  # read once, because the agent's loop may set it
             if journal.sender is not None:
-                told.append((journal, journal.sender, self._take(journal, died)))
+                records.append((journal, journal.sender, self._take(journal, died)))
             if died is not None:
                 del self._journals[worker]
                 over.append(journal)
         try:
-            return self._tell(told)
+            return self._export(records)
         finally:
             for journal in over:
                 journal.shared.close()
@@ -100,15 +100,15 @@ class Journals:
         telemetry.lose_steps(journal.reader.lost - lost)
         return steps
 
-    def _tell(self, told: Sequence[tuple[_Journal, Sender, list[StepTold]]]) -> list[PastSpan]:
+    def _export(self, records: Sequence[tuple[_Journal, Sender, list[StepTold]]]) -> list[PastSpan]:
         """Record metrics for all completed steps, and return spans for the sampled ones.
 
         The same step numbers are sampled for every worker.
         """
-        numbers = traced([one for _, _, steps in told for one in steps], len(told))
+        numbers = traced([one for _, _, steps in records for one in steps], len(records))
         offset_ns = clock_offset_ns()
         spans: list[PastSpan] = []
-        for journal, sender, steps in told:
+        for journal, sender, steps in records:
             if journal.instruments is None:
                 journal.instruments = WorkerInstruments(telemetry.speakers().meter_for(sender))
             whole: list[tuple[StepTold, list[Piece]]] = []
@@ -121,18 +121,18 @@ class Journals:
                 if not one.cut_off:
                     whole.append((one, pieces))
             self._count(whole, numbers, journal.instruments)
-            _tell_view(journal.reader.view, journal.instruments)
+            _record_view(journal.reader.view, journal.instruments)
         return spans
 
     def _count(
-        self, told: Sequence[tuple[StepTold, Sequence[Piece]]], numbers: set[int], instruments: WorkerInstruments
+        self, records: Sequence[tuple[StepTold, Sequence[Piece]]], numbers: set[int], instruments: WorkerInstruments
     ) -> None:
         """Record one worker's step metrics. The slowest traced step becomes an exemplar that links to its trace."""
-        if not told:
+        if not records:
             return
-        slowest = max((one for one, _ in told if one.step in numbers), key=lasted, default=None)
+        slowest = max((one for one, _ in records if one.step in numbers), key=lasted, default=None)
         spent: dict[str, int] = {}
-        for one, pieces in told:
+        for one, pieces in records:
             synced = 0
             for phase, begin, end in pieces:
                 spent[phase] = spent.get(phase, 0) + end - begin
@@ -143,10 +143,10 @@ class Journals:
             instruments.sync_duration.record(synced / 1e9, context=carrier)
         for phase, passed in spent.items():
             instruments.phase_time.add(passed / 1e9, {PHASE: phase})
-        _count_all([one for one, _ in told], instruments)
+        _count_all([one for one, _ in records], instruments)
 
-    def _trace_of(self, told: StepTold) -> telemetry.Trace:
-        return telemetry.trace_of(telemetry.STEP, self._job, self._started_at, told.step)
+    def _trace_of(self, records: StepTold) -> telemetry.Trace:
+        return telemetry.trace_of(telemetry.STEP, self._job, self._started_at, records.step)
 
 
 def _carrier(its: telemetry.Trace) -> context.Context:
@@ -154,19 +154,19 @@ def _carrier(its: telemetry.Trace) -> context.Context:
     return trace.set_span_in_context(trace.NonRecordingSpan(at), context.Context())
 
 
-def _count_all(told: Sequence[StepTold], instruments: WorkerInstruments) -> None:
+def _count_all(records: Sequence[StepTold], instruments: WorkerInstruments) -> None:
     """Update the counters and gauges for a batch of steps, once per export instead of once per step."""
-    newest = told[-1]
+    newest = records[-1]
     instruments.step_number.set(newest.step + 1)
-    instruments.train_samples.add(sum(one.samples for one in told))
-    instruments.sync_bytes.add(sum(one.bytes_sent for one in told))
+    instruments.train_samples.add(sum(one.samples for one in records))
+    instruments.sync_bytes.add(sum(one.bytes_sent for one in records))
     if newest.loss is not None:
         instruments.train_loss.set(newest.loss)
     if newest.pass_s:
         instruments.pass_duration.set(newest.pass_s)
 
 
-def _tell_view(view: tuple[int, int], instruments: WorkerInstruments) -> None:
+def _record_view(view: tuple[int, int], instruments: WorkerInstruments) -> None:
     """Set the gauges for a worker's view number and size. This runs at every export, even if no step has finished."""
     number, members = view
     if number:

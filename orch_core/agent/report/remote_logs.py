@@ -17,7 +17,7 @@ OF_WORKER = re.compile(r"([ws]\d+)(?:\.(\d+))? \| (.*)")
 OF_ORCH = "orch: "
 
 
-class Outputs:
+class RemoteLogs:
     """A reader that splits the output files of remote agents into per-worker logs.
 
     `folder` contains one file per agent, named after it. `log_of` returns the path of a worker's log.
@@ -27,7 +27,7 @@ class Outputs:
         self._folder, self._log_of, self._show = folder, log_of, show
         self._at: dict[Path, int] = {}
         self._lines: dict[Path, Lines] = {}
-        self._last_words: dict[str, str] = {}
+        self._last_lines: dict[str, str] = {}
         self._known = {path: path.stat().st_size for path in folder.glob("*.out")}  # sizes before this command started
 
     def read(self) -> bool:
@@ -47,18 +47,18 @@ class Outputs:
                 self._take(path.stem, self._lines.setdefault(path, Lines()).feed(data, 0.0), is_new=is_new)
         return more
 
-    def last_words(self, agent: str) -> str:
+    def last_line(self, agent: str) -> str:
         """Return the last line that an agent itself printed, without its final period, or "" if there is none."""
-        return self._last_words.get(agent, "")
+        return self._last_lines.get(agent, "")
 
     def _take(self, agent: str, text: str, *, is_new: bool) -> None:
-        said: dict[str, list[str]] = {}
+        by_worker: dict[str, list[str]] = {}
         for line in text.splitlines():
             if found := OF_WORKER.fullmatch(line):
-                said.setdefault(worker_id(SlotId(found[1]), int(found[2] or 1)), []).append(found[3])
+                by_worker.setdefault(worker_id(SlotId(found[1]), int(found[2] or 1)), []).append(found[3])
             elif line.strip():
-                self._last_words[agent] = clean(line).strip().removeprefix(OF_ORCH).rstrip(".")
-        for worker, lines in said.items():
+                self._last_lines[agent] = clean(line).strip().removeprefix(OF_ORCH).rstrip(".")
+        for worker, lines in by_worker.items():
             block = "".join(f"{line}\n" for line in lines)
             with self._log_of(worker).open("a", encoding="utf-8") as log:
                 log.write(block)

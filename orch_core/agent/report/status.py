@@ -67,14 +67,14 @@ class Reporter:
         self, processes: Iterable[Process], cluster_state: ClusterState | None, failure: Failure | None, stop: str
     ) -> AgentStatus:
         self._sequence += 1
-        told = unburied(tuple(processes), cluster_state)
-        self._last_words = {p.worker: self._last_words[p.worker] for p in told if p.worker in self._last_words}
-        self._stacks = {p.worker: self._stacks[p.worker] for p in told if p.worker in self._stacks}
+        reported = unburied(tuple(processes), cluster_state)
+        self._last_words = {p.worker: self._last_words[p.worker] for p in reported if p.worker in self._last_words}
+        self._stacks = {p.worker: self._stacks[p.worker] for p in reported if p.worker in self._stacks}
         return AgentStatus(
             agent=self.agent,
             sequence=self._sequence,
             host=self._host,
-            processes=tuple(self._report(p) for p in told),
+            processes=tuple(self._report(p) for p in reported),
             failure=failure,
             stop=stop,
             offer=self.offer,
@@ -123,7 +123,7 @@ class EventLog:
         self._known_until = _newest(path)  # Unix time, seconds
         self._warned = False
 
-    def append(self, cluster_state: ClusterState, *, tells: bool = True) -> None:
+    def append(self, cluster_state: ClusterState, *, exports: bool = True) -> None:
         """Write the events that are new in a cluster state. Blocks.
 
         Call this for each cluster state in order, from one thread at a time. If `exports` is true, the events are also
@@ -134,9 +134,9 @@ class EventLog:
             return
         self._written = cluster_state.events_total
         events = [event for event in cluster_state.events[-new:] if event.at > self._known_until]
-        if tells:
+        if exports:
             for number, event in enumerate(events, cluster_state.events_total - len(events)):
-                _tell(event, number)
+                _export(event, number)
         lines = [_line(event) for event in events]
         if new > len(cluster_state.events):
             lines.insert(
@@ -146,7 +146,7 @@ class EventLog:
 
     def add(self, event: Event) -> None:
         """Write and export an event that only this agent has observed. Blocks."""
-        _tell(event, None)
+        _export(event, None)
         self._write([_line(event)])
 
     def _write(self, lines: list[str]) -> None:
@@ -174,7 +174,7 @@ def _line(event: Event) -> str:
     return json.dumps(codec.to_json(event), ensure_ascii=False)
 
 
-def _tell(event: Event, number: int | None) -> None:
+def _export(event: Event, number: int | None) -> None:
     """Export an event to telemetry.
 
     `number` is its index among the cluster state's events, or None for a local event.
@@ -200,7 +200,7 @@ def write_summary(summary: Summary, path: Path) -> None:
 
 
 def first_failure(cluster_state: ClusterState | None, found: Iterable[Failure]) -> Failure | None:
-    """Return the cluster state's failure, or else the earliest one in `found`: later failures usually result from it."""
+    """Return the cluster state's failure, or else the earliest in `found`: later failures usually result from it."""
     if cluster_state is not None and cluster_state.failure is not None:
         return cluster_state.failure
     return min(found, key=lambda f: f.at or float("inf"), default=None)

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from orch_core.agent.spawn.process import Child
 from orch_core.local.lifeline import Lifeline, killed_by
 
-BIRTH_S = 0.1  # how often to check whether a new worker holds its lifeline; it imports torch first
+STARTUP_POLL_S = 0.1  # how often to check whether a new worker holds its lifeline; it imports torch first
 WAIT_S = 1.0  # how often the waiting thread checks whether it was closed
 JOIN_S = 2.0
 STAT_SIZE = 1024
@@ -56,7 +56,7 @@ class DeathWatch:
                 return  # reaped already
             try:
                 if self._await() and (number := killed_by(os.pread(stat, STAT_SIZE, 0))) is not None:
-                    self._loop.call_soon_threadsafe(self._tell, number)
+                    self._loop.call_soon_threadsafe(self._notify, number)
             except (OSError, RuntimeError):
                 pass  # reaped meanwhile, or the loop has ended
             finally:
@@ -65,14 +65,14 @@ class DeathWatch:
     def _await(self) -> bool:
         """Wait until the worker has taken and released its lifeline. Return False if the watch is closed first."""
         while not self._lifeline.held:
-            if self._over.wait(BIRTH_S):
+            if self._over.wait(STARTUP_POLL_S):
                 return False
         while not self._lifeline.wait(WAIT_S):
             if self._over.is_set():
                 return False
         return True
 
-    def _tell(self, number: int) -> None:
+    def _notify(self, number: int) -> None:
         if self._child.alive:
             logger.info("event=worker-dies worker=%s signal=%d", self._child.name, number)
             self._dies(self._child, number)

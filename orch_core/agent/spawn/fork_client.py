@@ -24,7 +24,7 @@ from orch_core.agent.spawn.process import Child, Spawner
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local.shared_memory import memory_file
 
-NAME = "nursery"
+NAME = "nursery"  # the fork server's name in logs and log file names
 WARMING_S = 30.0  # workers stop waiting if the server's imports take longer than this
 STEADY_S = 5.0  # a server that exits sooner than this after becoming ready counts as a failed start
 FAILED_STARTS = 3  # consecutive failed starts after which the server is not restarted
@@ -34,7 +34,7 @@ UNFIT = 3  # exit code for "cannot fork here", which a retry cannot fix
 MESSAGE_SIZE = 4096
 
 Program = Callable[[int, int], Sequence[str]]  # (pid of this process, number of the control socket)
-Born = Callable[[Child | None], None]
+OnForked = Callable[[Child | None], None]
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class ForkServer:
         self._failed_starts = 0
         self._due_at = float("-inf")
         self._given_up = False
-        self._told = False  # whether the cold-start warning has been logged
+        self._warned = False  # whether the cold-start warning has been logged
 
     def is_warming(self, now: float) -> bool:
         """Return whether the server is still importing, so that new workers should wait. `now` is monotonic time."""
@@ -85,32 +85,36 @@ class ForkServer:
             return self._child.started_at + WARMING_S
         return None
 
-    def bear(
-        self, worker: str, program: Sequence[str], environment: Mapping[str, str], output: int, born: Born
-    ) -> "Birth | None":
+    def fork(
+        self, worker: str, program: Sequence[str], environment: Mapping[str, str], output: int, on_forked: OnForked
+    ) -> "PendingFork | None":
         """Ask the server to fork a worker, and return the pending request.
 
         `on_forked` is called once, soon, with the child. If it receives None, or if this method returns None, the
         caller must start the worker as an ordinary process.
         """
         if self._control is None or self._ready_at is None:
-            self._tell(f"the nursery {'is given up' if self._given_up else 'is not ready'}")
+            self._warn(f"the fork server {'is given up' if self._given_up else 'is not ready'}")
             return None
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setblocking(False)
         try:
-            with theirs, _order(program, self._spawner.marked(environment)) as order, _here() as folder:
-                socket.send_fds(self._control, [b"order"], [order, output, folder, theirs.fileno()])
+            with (
+                theirs,
+                _request_file(program, self._spawner.marked(environment)) as request,
+                _working_directory() as folder,
+            ):
+                socket.send_fds(self._control, [b"order"], [request, output, folder, theirs.fileno()])
         except OSError as error:
             ours.close()
-            self._tell(f"the nursery cannot be asked: {error.strerror}")
+            self._warn(f"the fork server cannot be asked: {error.strerror}")
             return None
-        return Birth(worker, ours, self._spawner, born, self._tell)
+        return PendingFork(worker, ours, self._spawner, on_forked, self._warn)
 
     def close(self) -> None:
         """Kill the fork server and do not restart it. Idempotent."""
         self._given_up = True
-        self._let_go()
+        self._disconnect()
         if self._child is not None:
             self._child.kill()
 
@@ -132,11 +136,11 @@ class ForkServer:
         finally:
             os.close(output)
         self._child, self._control, self._ready_at = child, ours, None
-        asyncio.get_running_loop().add_reader(ours, self._hear)
+        asyncio.get_running_loop().add_reader(ours, self._receive)
         child.watch(self._ended)
         logger.info("event=nursery-started pid=%d", child.pid)
 
-    def _hear(self) -> None:
+    def _receive(self) -> None:
         assert self._control is not None
         try:
             message = self._control.recv(MESSAGE_SIZE).decode(errors="replace")
@@ -145,10 +149,10 @@ class ForkServer:
         except OSError:
             message = ""
         if not message:
-            self._let_go()  # the server is exiting
+            self._disconnect()  # the server is exiting
         elif message == "ready":
             self._ready_at = time.monotonic()
-            self._told = False
+            self._warned = False
             assert self._child is not None
             logger.info("event=nursery-ready after_s=%.2f", self._ready_at - self._child.started_at)
             self._changed()
@@ -158,7 +162,7 @@ class ForkServer:
     def _ended(self, child: Child) -> None:
         self._spawner.forget(child)
         self._pump.ended(NAME)
-        self._let_go()
+        self._disconnect()
         self._child = None
         steady = self._ready_at is not None and time.monotonic() - self._ready_at >= STEADY_S
         self._ready_at = None
@@ -181,45 +185,45 @@ class ForkServer:
 
     def _give_up(self, why: str) -> None:
         self._given_up = True
-        self._tell(f"the nursery is given up: {why}")
+        self._warn(f"the fork server is given up: {why}")
 
-    def _let_go(self) -> None:
+    def _disconnect(self) -> None:
         if self._control is not None:
             asyncio.get_running_loop().remove_reader(self._control)
             self._control.close()
             self._control = None
 
-    def _tell(self, why: str) -> None:
+    def _warn(self, why: str) -> None:
         """Log why workers cannot be forked and will start slowly. Only one warning is logged until the server is ready
         again.
         """
-        if not self._told:
-            self._told = True
+        if not self._warned:
+            self._warned = True
             logger.warning("event=cold-start why=%r", why)
 
 
-class Birth:
+class PendingFork:
     """A fork request in progress. It ends either with a running child, or with no process left behind."""
 
     def __init__(
-        self, worker: str, cradle: socket.socket, spawner: Spawner, born: Born, tell: Callable[[str], None]
+        self, worker: str, channel: socket.socket, spawner: Spawner, on_forked: OnForked, warn: Callable[[str], None]
     ) -> None:
-        self._worker, self._cradle, self._spawner = worker, cradle, spawner
-        self._born, self._tell = born, tell
+        self._worker, self._channel, self._spawner = worker, channel, spawner
+        self._on_forked, self._warn = on_forked, warn
         self._pid: int | None = None
         self._over = False
         loop = asyncio.get_running_loop()
-        loop.add_reader(cradle, self._hear)
-        self._timer = loop.call_later(SLOW_S, self._fail, "the nursery is slow")
+        loop.add_reader(channel, self._receive)
+        self._timer = loop.call_later(SLOW_S, self._fail, "the fork server is slow")
 
     def cancel(self) -> None:
         """Abort the request without calling `on_forked`."""
-        self._born = _nobody
+        self._on_forked = _ignore
         self._fail("")
 
-    def _hear(self) -> None:
+    def _receive(self) -> None:
         try:
-            word, _, rest = self._cradle.recv(MESSAGE_SIZE).decode(errors="replace").partition(" ")
+            word, _, rest = self._channel.recv(MESSAGE_SIZE).decode(errors="replace").partition(" ")
         except BlockingIOError:
             return
         except OSError:
@@ -231,7 +235,7 @@ class Birth:
                 self._pid = int(rest)
                 self._go()
             case "no":
-                self._fail(f"the nursery refuses: {rest}")
+                self._fail(f"the fork server refuses: {rest}")
             case _:
                 self._fail("the fork has failed")
 
@@ -244,23 +248,23 @@ class Birth:
             self._fail("the fork is not a child of the agent")
             return
         try:
-            self._cradle.send(b"go")
+            self._channel.send(b"go")
         except OSError:
             pass  # it has died meanwhile, which is detected like any other exit
         self._end()
-        self._born(child)
+        self._on_forked(child)
 
     def _fail(self, why: str) -> None:
         if self._over:
             return
         self._end()
         if why:
-            self._tell(why)
+            self._warn(why)
         if self._pid is not None:
-            self._bury(self._pid)
-        self._born(None)
+            self._kill_and_reap(self._pid)
+        self._on_forked(None)
 
-    def _bury(self, pid: int) -> None:
+    def _kill_and_reap(self, pid: int) -> None:
         """Kill and reap a forked process that is still waiting for the `go` message, or has already died."""
         try:
             child = self._spawner.adopt(self._worker, pid)
@@ -272,28 +276,28 @@ class Birth:
     def _end(self) -> None:
         self._over = True
         self._timer.cancel()
-        asyncio.get_running_loop().remove_reader(self._cradle)
-        _close_read(self._cradle)
+        asyncio.get_running_loop().remove_reader(self._channel)
+        _close_read(self._channel)
 
 
-def _close_read(cradle: socket.socket) -> None:
+def _close_read(channel: socket.socket) -> None:
     """Drain a socket and then close it.
 
     Closing with unread data would make Linux reset the peer, which could lose the last message sent to it. Unread data
     can exist because, on a busy machine, the server's message about a new process may arrive after the process's own.
     """
-    with cradle, contextlib.suppress(OSError):
-        cradle.shutdown(socket.SHUT_RD)  # no more can come
-        while cradle.recv(MESSAGE_SIZE):
+    with channel, contextlib.suppress(OSError):
+        channel.shutdown(socket.SHUT_RD)  # no more can come
+        while channel.recv(MESSAGE_SIZE):
             pass
 
 
-def _nobody(_: Child | None) -> None:
+def _ignore(_: Child | None) -> None:
     """Do nothing. This replaces `on_forked` when a fork request is cancelled."""
 
 
 @contextlib.contextmanager
-def _order(program: Sequence[str], environment: Mapping[str, str]) -> Iterator[int]:
+def _request_file(program: Sequence[str], environment: Mapping[str, str]) -> Iterator[int]:
     """Yield the descriptor of an in-memory file that holds a worker's command line and environment.
 
     A file is needed because an environment can exceed the size limit of a socket message.
@@ -308,7 +312,7 @@ def _order(program: Sequence[str], environment: Mapping[str, str]) -> Iterator[i
 
 
 @contextlib.contextmanager
-def _here() -> Iterator[int]:
+def _working_directory() -> Iterator[int]:
     """Yield a descriptor for the working directory, which works even if the directory has been deleted."""
     fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

@@ -44,7 +44,7 @@ def sweep(folder: str, worker: str = "") -> int:
 
 
 def members(folder: str, worker: str = "") -> Iterator[int]:
-    """Yield the PIDs of other live processes whose environment marks them as part of a job, or of one of its workers."""
+    """Yield the PIDs of other live processes whose environment marks them as part of a job or of one worker."""
     for name in os.listdir("/proc"):
         if name.isdigit() and int(name) != os.getpid() and _belongs(int(name), folder, worker):
             yield int(name)

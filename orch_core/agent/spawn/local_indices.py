@@ -12,7 +12,7 @@ class LocalIndices:
 
     def give(self, worker: WorkerId, living: Collection[WorkerId]) -> int:
         """Assign `worker` the lowest index that no other worker in `living` has, and return it."""
-        self._taken = {other: slot for other, slot in self._taken.items() if other in living and other != worker}
-        free = next(slot for slot in itertools.count() if slot not in self._taken.values())
+        self._taken = {other: index for other, index in self._taken.items() if other in living and other != worker}
+        free = next(index for index in itertools.count() if index not in self._taken.values())
         self._taken[worker] = free
         return free

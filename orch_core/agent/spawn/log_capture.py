@@ -205,7 +205,7 @@ class LogPump:
             busy = self._turn(sources)
             now = time.monotonic()
             for source in list(sources.values()):
-                self._tell(source, source.lines.overdue(now))
+                self._display(source, source.lines.overdue(now))
                 drained = source.ended_at is not None and (source.pipe not in busy or now - source.ended_at > DRAIN_S)
                 if drained or (self._closing and source.pipe not in busy):
                     self._finish(source, sources)
@@ -227,7 +227,7 @@ class LogPump:
             if data:
                 busy.add(source.pipe)
                 self._write(source, data)
-                self._tell(source, source.lines.feed(data, time.monotonic()))
+                self._display(source, source.lines.feed(data, time.monotonic()))
             else:
                 self._finish(source, sources)
         return busy
@@ -247,11 +247,11 @@ class LogPump:
         if sources.pop(source.pipe, None) is None:
             return
         self._selector.unregister(source.pipe)
-        self._tell(source, source.lines.end())
+        self._display(source, source.lines.end())
         os.close(source.pipe)
         os.close(source.file)
 
-    def _tell(self, source: _Source, text: str) -> None:
+    def _display(self, source: _Source, text: str) -> None:
         if text and source.shown:
             self._show(source.worker, text)
 

@@ -131,7 +131,7 @@ class Spawner:
             start_new_session=True,
         )
         for group in self._groups:
-            self._tell(f"+{group}")
+            self._send_to_guardian(f"+{group}")
 
     def spawn(
         self,
@@ -179,29 +179,29 @@ class Spawner:
     def forget(self, child: Child) -> None:
         """Unregister an exited child from the guardian, because its process group ID may be reused."""
         self._groups.discard(child.pid)
-        self._tell(f"-{child.pid}")
+        self._send_to_guardian(f"-{child.pid}")
 
     def _keep(self, child: Child) -> Child:
         self._groups.add(child.pid)
-        self._tell(f"+{child.pid}")
+        self._send_to_guardian(f"+{child.pid}")
         return child
 
     def close(self) -> None:
         """Make the guardian kill the job's remaining processes, and wait for it to exit. Idempotent."""
-        keeper, self._guardian = self._guardian, None
-        if keeper is None or keeper.stdin is None:
+        process, self._guardian = self._guardian, None
+        if process is None or process.stdin is None:
             return
         try:
-            keeper.stdin.close()
+            process.stdin.close()
         except OSError:
             pass
         try:
-            keeper.wait(GUARDIAN_S)
+            process.wait(GUARDIAN_S)
         except subprocess.TimeoutExpired:
-            keeper.kill()
-            keeper.wait()
+            process.kill()
+            process.wait()
 
-    def _tell(self, line: str) -> None:
+    def _send_to_guardian(self, line: str) -> None:
         if self._guardian is None or self._guardian.stdin is None:
             return
         try:

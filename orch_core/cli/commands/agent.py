@@ -47,7 +47,7 @@ def _offer(workers: int | None, places: str | None) -> Offer:
         return Offer(default_workers() if workers is None else at_least("--workers", workers, 1))
     if workers is not None:
         raise ConfigurationError("--workers and --places exclude each other: give one of them")
-    names = [joins.place("--places", name.strip()) for name in places.split(",") if name.strip()]
+    names = [joins.parse_slot("--places", name.strip()) for name in places.split(",") if name.strip()]
     if not names:
         raise ConfigurationError("--places is empty: name workers, such as w0,w1, or use --workers N")
     return Offer(len(set(names)), tuple(dict.fromkeys(names)))

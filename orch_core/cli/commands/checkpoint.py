@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     Exporter = Callable[[CheckpointStore, Mapping[str, Any], Path, Callable[[int], None]], Mapping[str, str] | None]
 
-Verb = TypeVar("Verb", bound=Callable[..., Any])
+Callback = TypeVar("Callback", bound=Callable[..., Any])
 
 METRICS_SHOWN = 3
 FORMATS = ("safetensors", "pt", "hf", "dcp")
@@ -25,10 +25,10 @@ ENDINGS = {".safetensors": "safetensors", ".pt": "pt", ".pth": "pt"}
 name_argument = click.argument("name", required=False)
 
 
-def whose(verb: Verb) -> Verb:
+def store_options(subcommand: Callback) -> Callback:
     """Add the `--job` and `--checkpoint` options, which select the checkpoint store, to a click command."""
     return click.option("--job", metavar="NAME", default=None, help="Name of the job. Default: the newest.")(
-        location_option(verb)
+        location_option(subcommand)
     )
 
 
@@ -43,7 +43,7 @@ def command() -> None:
 
 @command.command("ls")
 @json_option
-@whose
+@store_options
 def ls(as_json: bool, job: str | None, location: str | None) -> None:
     """List the complete checkpoints, newest last.
 
@@ -69,7 +69,7 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
 @command.command("show")
 @name_argument
 @json_option
-@whose
+@store_options
 def show(name: str | None, as_json: bool, job: str | None, location: str | None) -> None:
     """Show a checkpoint's contents. With --json, print its manifest and the tensors in its parts."""
     from orch_core.checkpoints import manifests, tensors
@@ -89,7 +89,7 @@ def show(name: str | None, as_json: bool, job: str | None, location: str | None)
 
 @command.command("verify")
 @name_argument
-@whose
+@store_options
 def verify(name: str | None, job: str | None, location: str | None) -> int:
     """Read a whole checkpoint and verify its checksums. Exit with code 1 if it is damaged."""
     from orch_core.checkpoints import manifests, tensors
@@ -120,7 +120,7 @@ def verify(name: str | None, job: str | None, location: str | None) -> int:
     "from_pretrained; add your config.json yourself. dcp: a folder with weights and optimizers for "
     "torch.distributed.checkpoint.  [by FILE's ending]",
 )
-@whose
+@store_options
 def export(path: Path, name: str | None, form: str | None, job: str | None, location: str | None) -> None:
     """Export a checkpoint to FILE for other programs: .safetensors, .pt, .pth, or a folder."""
     from orch_core.checkpoints import manifests
@@ -138,7 +138,7 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
             raise ConfigurationError(f"{path} cannot be written: {_why(error)}") from error
     click.echo(f"{what} of {chosen} are in {path}")
     for tensor, dtype in (missing or {}).items():
-        click.echo(f"{tensor} has one dimension more there, as the format lacks {dtype}: a .pt file has it as it is")
+        click.echo(f"{tensor} has an extra dimension, because the format lacks {dtype}; export to .pt to avoid that")
 
 
 def _exporter(form: str, path: Path) -> "tuple[Exporter, str]":
@@ -167,14 +167,14 @@ def _why(error: BaseException) -> str:
 
 @command.command("rm")
 @click.argument("name", metavar="NAME|RUN")
-@whose
+@store_options
 def rm(name: str, job: str | None, location: str | None) -> None:
     """Delete one checkpoint, or all checkpoints of a run."""
     from orch_core.checkpoints import manifests
     from orch_core.cli.resume.checkpoint_choice import choose, is_unique
 
     if not is_unique(name):
-        raise ConfigurationError(f"{name} is no name of a checkpoint or a run: orch checkpoint ls shows them")
+        raise ConfigurationError(f"{name} is not the name of a checkpoint or a run: orch checkpoint ls shows them")
     store = _store(job, location)
     of_run = [each for each in manifests.found(store) if manifests.run_of(each) == name]
     for chosen in of_run or [choose(store, name)]:
@@ -210,8 +210,8 @@ def _store(job: str | None, location: str | None) -> "CheckpointStore":
 
 
 def _shown(metrics: Mapping[str, float | None]) -> str:
-    told = [f"{name} {'not finite' if value is None else f'{value:.4g}'}" for name, value in metrics.items()]
-    return ", ".join(told[:METRICS_SHOWN])
+    texts = [f"{name} {'not finite' if value is None else f'{value:.4g}'}" for name, value in metrics.items()]
+    return ", ".join(texts[:METRICS_SHOWN])
 
 
 def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "Iterator[tuple[str, str]]":
@@ -243,7 +243,7 @@ def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "
         )
     for index, optimizer in enumerate(header["state"]["optimizers"]):
         for members, options in optimizer["groups"]:
-            told = ", ".join(f"{k} {v:.4g}" for k, v in options["dict"] if isinstance(v, float))
-            yield f"optimizer {index}", f"{len(members)} parameters" + (f", {told}" if told else "")
+            settings = ", ".join(f"{k} {v:.4g}" for k, v in options["dict"] if isinstance(v, float))
+            yield f"optimizer {index}", f"{len(members)} parameters" + (f", {settings}" if settings else "")
     for name in header["state"]["others"]:
         yield "also", name

@@ -27,15 +27,15 @@ from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
 if TYPE_CHECKING:
     from orch_core.contracts.cluster_state import ClusterState
 
-WAYS = ("resume", "resume_from", "auto_resume")  # redefined below, because the workers search for checkpoints
-ELSEWHERE = (
+RESUME_OPTIONS = ("resume", "resume_from", "auto_resume")  # redefined below, because the workers search for checkpoints
+EXCLUDED_OPTIONS = (
     "coordinators",
     "summary",
     "dashboard",
     "dashboard_port",
     "dashboard_host",
     "dashboard_url",
-    *WAYS,
+    *RESUME_OPTIONS,
     *launcher_options.NAMES,
 )  # options of `orch run` that are not inherited
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
@@ -48,7 +48,7 @@ class CoordinatorCommand(RunCommand):
         super().__init__(lambda _: 0)
         self.name = "coordinator"
         self.help = "Run one coordinator of a multi-host job. `orch agent` starts the workers."
-        self.params = [param for param in self.params if param.name not in ELSEWHERE]
+        self.params = [param for param in self.params if param.name not in EXCLUDED_OPTIONS]
         self.params += [
             option("--id", metavar="ID", help="The ID of this coordinator, as in --replica."),
             option(
@@ -169,8 +169,8 @@ def _ended(cluster_state: "ClusterState", folder: Path, *, before: float) -> str
     if not cluster_state.had_ended(before):
         return f"has ended: {cluster_state.status}"
     return (
-        f"had ended before this start ({cluster_state.status}): --resume goes on with it, and an empty folder {folder} for"
-        f" each coordinator begins it anew"
+        f"had ended before this start ({cluster_state.status}): continue it with --resume, or empty each "
+        f"coordinator's folder (here {folder}) to start over"
     )
 
 

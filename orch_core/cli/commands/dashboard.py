@@ -52,7 +52,7 @@ def command(job: str | None, port: int, host: str, url: str | None) -> None:
         if dashboard.note:
             click.echo(dashboard.note)
         if not folder.is_living(path):
-            click.echo("\n".join(job_outcome.tell(path)))
+            click.echo("\n".join(job_outcome.describe(path)))
         with contextlib.suppress(KeyboardInterrupt):
             dashboard.wait()
     finally:

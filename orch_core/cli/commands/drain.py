@@ -2,7 +2,7 @@
 
 import click
 
-from orch_core.cli.job_client import life, running, send_command
+from orch_core.cli.job_client import current_incarnation, running, send_command
 from orch_core.cli.options.shared import job_option
 from orch_core.contracts.ids import MAIN
 
@@ -17,7 +17,7 @@ def command(worker: str, replaced: bool, job: str | None) -> None:
     The job then has one worker less, until `orch scale` asks for more. With --replace a new worker takes its place.
     """
     path = running(job)
-    which = life(path, worker)
+    which = current_incarnation(path, worker)
     name = send_command(path, "drain", {"worker": which, "replace": "yes" if replaced else "no"})
     instead = "; as the main worker it is replaced, and the last worker is removed instead"
     then = " and is replaced" if replaced else instead if which.partition(".")[0] == MAIN else ""

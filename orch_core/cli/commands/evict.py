@@ -2,7 +2,7 @@
 
 import click
 
-from orch_core.cli.job_client import coordinators, life, running, send_command
+from orch_core.cli.job_client import coordinators, current_incarnation, running, send_command
 from orch_core.cli.options.shared import job_option
 
 
@@ -29,6 +29,6 @@ def command(which: str, dead: bool, job: str | None) -> None:
             f"has already started"
         )
         return
-    worker = life(path, which)
+    worker = current_incarnation(path, which)
     name = send_command(path, "evict", {"worker": worker})
     click.echo(f"job {name} continues without {worker}")

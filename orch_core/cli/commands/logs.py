@@ -46,7 +46,7 @@ def _about(path: Path, job: str | None) -> list[str]:
     if not folder.is_living(path):
         from orch_core.cli.output import job_outcome
 
-        return job_outcome.tell(path)
+        return job_outcome.describe(path)
     others = [folder.job_of(one) for one in folder.living(path.parent) if one != path] if job is None else []
     name = folder.job_of(path)
     return [f"these are the logs of {name}; also running: {', '.join(others)} (--job NAME shows one)"] if others else []
@@ -97,8 +97,8 @@ class _Reader:
             return _all(self._folder)
         if (self._folder / f"coordinator-{which}" / "log").is_file() and os.sep not in which:
             return [self._folder / f"coordinator-{which}" / "log"]
-        lives = [p for p in _all(self._folder) if which in (p.stem, p.stem.partition(".")[0])]
-        return lives[-1:]
+        incarnations = [p for p in _all(self._folder) if which in (p.stem, p.stem.partition(".")[0])]
+        return incarnations[-1:]
 
 
 def _all(folder: Path) -> list[Path]:

@@ -40,8 +40,8 @@ def command(plugin: str, sync_opt: tuple[str, ...], as_json: bool) -> int:
     plugins.installed().convert("sync", name, options)
     found = plugins.installed().find("sync", name)
     report = Report(str(found), quiet=as_json)
-    for said in _check(name, options):
-        report.take(said)
+    for message in _check(name, options):
+        report.take(message)
     if as_json:
         plugin_shown = {"name": found.name, "dist": found.dist, "version": found.version}
         click.echo(json.dumps({"version": 1, "plugin": plugin_shown, **report.plain()}, indent=2))
@@ -57,20 +57,20 @@ class Report:
         self._running = "loading torch and the strategy"
         self._quiet = quiet
         self._is_terminal = sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
-        self._say(title)
+        self._print(title)
         self._show_running()
 
     @property
     def passed(self) -> bool:
         return self._sent is not None
 
-    def take(self, said: Mapping[str, Any]) -> None:
+    def take(self, message: Mapping[str, Any]) -> None:
         """Record and print one message from the subprocess that runs the checks.
 
         Raises ConfigurationError if the strategy cannot be created.
         """
         self._clear()
-        match said:
+        match message:
             case {"refused": str(why)}:
                 raise ConfigurationError(why)
             case {"begins": str(what)}:
@@ -80,9 +80,9 @@ class Report:
                 self._end(what, broken)
             case {"sent": float(share)}:
                 self._sent = share
-                self._say(f"it sends {100 * share:.1f} % of what all-reduce sends (two workers, a shard each)")
+                self._print(f"it sends {100 * share:.1f} % of what all-reduce sends (two workers, a shard each)")
             case {"left_out": int(number)} if number:
-                self._say(f"the other {number} checks run once this one passes")
+                self._print(f"the other {number} checks run once this one passes")
             case {"died": str(how)}:
                 self._end(self._running, [{"sentence": f"the process with the strategy has ended: {how}"}])
 
@@ -91,13 +91,13 @@ class Report:
 
     def _end(self, what: str, broken: Sequence[Mapping[str, Any]]) -> None:
         self._checks.append({"check": what, "broken": broken})
-        self._say(f"  {'broken' if broken else 'ok':<6}  {what}")
+        self._print(f"  {'broken' if broken else 'ok':<6}  {what}")
         for one in broken:
-            self._say(f"          {one['sentence']}")
+            self._print(f"          {one['sentence']}")
             if "file" in one:
-                self._say(f"            {_short(one['file'])}:{one['line']}:  {one['source']}")
+                self._print(f"            {_short(one['file'])}:{one['line']}:  {one['source']}")
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         if not self._quiet:
             click.echo(text)
 
@@ -118,9 +118,9 @@ def _check(name: str, options: Mapping[str, str]) -> Iterator[Mapping[str, Any]]
     with subprocess.Popen(program, stdout=subprocess.PIPE, text=True, process_group=0) as process:
         assert process.stdout is not None
         try:
-            for said in map(json.loads, process.stdout):
-                done |= "done" in said
-                yield said
+            for message in map(json.loads, process.stdout):
+                done |= "done" in message
+                yield message
         except BaseException:
             process.kill()
             raise

@@ -45,7 +45,7 @@ The strategy is in `orch_sync_NAME/strategy.py`, its options are in `orch_sync_N
 """
 
 PLUGIN = '''\
-"""What orch sees. The command line imports this, too: so torch is imported only when a strategy is made."""
+"""The plugin's hooks. The command line imports this module too, so torch is imported only to create a strategy."""
 
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
@@ -70,7 +70,7 @@ def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
 '''
 
 STRATEGY = '''\
-"""A random part of the gradient in each step."""
+"""A strategy that sends a random part of the gradient in each step."""
 
 import torch
 
@@ -78,7 +78,7 @@ from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 
 
 class CLASS(GradientSync):
-    """All shards draw the same entries, because they share the dice of the step. The others are zero."""
+    """Averages a random subset of entries, which all shards draw from one generator. The other entries are zero."""
 
     def __init__(self, ratio: float) -> None:
         self.ratio = ratio
@@ -91,14 +91,14 @@ class CLASS(GradientSync):
 '''
 
 TEST = '''\
-"""What every strategy must do, and what this one is for."""
+"""The conformance tests that every strategy must pass, and a test of this strategy's ratio."""
 
 from orch_core.testing.sync import SyncSuite
 from orch_sync_NAME.strategy import CLASS
 
 
 class TestCLASS(SyncSuite):
-    most_sent = 0.15  # of what all-reduce sends
+    most_sent = 0.15  # as a fraction of what all-reduce sends
 
     def make(self) -> CLASS:
         return CLASS(ratio=0.1)

@@ -35,7 +35,11 @@ def execute(options: RunOptions) -> int:
     from orch_core.cli.output import resume_command
 
     visible_processes()
-    first_words = [*earlier_runs.told(options), *_check_location(options), *flags_after_script.unknown(options)]
+    messages = [
+        *earlier_runs.startup_messages(options),
+        *_check_location(options),
+        *flags_after_script.unknown(options),
+    ]
     folder = _claim(options)
     try:
         earlier_runs.tidy(folder.path, options.resumed)
@@ -44,7 +48,7 @@ def execute(options: RunOptions) -> int:
         job = folder.describe(options.spec(name), options.coordinators, continued, os.getcwd())
         with log_to(folder.path / "agent.log"), show_dashboard(options, folder, job) as shown:
             hint = partial(flags_after_script.refused, options)
-            return run_agent(folder, job, options.summary, words=[*first_words, *shown.words], hint=hint)
+            return run_agent(folder, job, options.summary, words=[*messages, *shown.words], hint=hint)
     finally:
         folder.close()
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 WATCH_S = 1.0
 ENDING_S = 0.3
-STORY_SHOWN = 20
+HISTORY_SHOWN = 20
 NOTHING_RUNS = 2  # exit code
 FINAL = ("finished", "stopped", "failed", "interrupted")
 COUNTED = ("restarts", "leader_changes", "lost_steps")
@@ -53,7 +53,7 @@ def command(as_json: bool, watch: bool, job: str | None) -> None:
             status["others"] = [name for name in running if name != folder.job_of(path)]
             if watch and not as_json:
                 click.clear()
-            click.echo(json.dumps(status, allow_nan=False) if as_json else _for_people(status), nl=as_json)
+            click.echo(json.dumps(status, allow_nan=False) if as_json else _render(status), nl=as_json)
             if not watch or status["status"] in FINAL:
                 sys.exit(0 if runs else NOTHING_RUNS)  # scripts use this exit code to wait for the end of a job
             time.sleep(WATCH_S)
@@ -83,7 +83,7 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
     summary = job_outcome.read_summary(path)
     if summary is None and folder.is_living(path):
         began = (path / "events.jsonl").exists()  # if so, training continues without any coordinator
-        return _untold(described, "running" if began else "starting", rows)
+        return _offline_status(described, "running" if began else "starting", rows)
     ended = job_outcome.read(path)
     known = {
         "checkpoint": _checkpoint(path),
@@ -93,8 +93,8 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
         "story": [one.json() for one in job_history.read(path)],
     }
     if summary is None:
-        return {**_untold(described, "failed", rows), **known, "message": ended.why}
-    status = _untold(described, str(summary.get("status", "failed")), rows)
+        return {**_offline_status(described, "failed", rows), **known, "message": ended.why}
+    status = _offline_status(described, str(summary.get("status", "failed")), rows)
     view = (summary.get("views") or [None])[-1]
     facts = {name: summary.get(name) for name in (*COUNTED, "steps_per_s")}
     facts |= {"views": view["number"] if view else 0, "view": view, "failure": summary.get("failure")}
@@ -103,16 +103,16 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
     return {**status, **facts, **known, "summary": summary}
 
 
-def _untold(described: "JobFile", status: str, coordinators: list[dict[str, Any]]) -> StatusJson:
+def _offline_status(described: "JobFile", status: str, coordinators: list[dict[str, Any]]) -> StatusJson:
     """Build the status for when no coordinator responds: the usual fields, with None for what only they know."""
     from orch_core.contracts.consensus import ConsensusStatus
     from orch_core.contracts.ids import CoordinatorId, Term
     from orch_core.coordinator.report import status_json
 
     nobody = ConsensusStatus(CoordinatorId(""), "follower", Term(0), leader=None, quorum=False)
-    told = status_json(described, 0, nobody, None, None, time.time())
+    fields = status_json(described, 0, nobody, None, None, time.time())
     unknown = {} if status == "starting" else dict.fromkeys((*COUNTED, "views", "wanted"))
-    return {**told, **unknown, "by": None, "status": status, "coordinators": coordinators}
+    return {**fields, **unknown, "by": None, "status": status, "coordinators": coordinators}
 
 
 def _checkpoint(path: Path) -> dict[str, Any] | None:
@@ -134,7 +134,7 @@ def _checkpoint(path: Path) -> dict[str, Any] | None:
     return {"name": run.latest, "step": manifests.step_of(run.latest), "age_s": age_s}
 
 
-def _for_people(status: StatusJson) -> str:
+def _render(status: StatusJson) -> str:
     """Format a job's status as a short screen of plain text."""
     import io
     import shutil
@@ -164,7 +164,7 @@ def _for_people(status: StatusJson) -> str:
     parts += [Text(""), workers] if status.get("workers") else []
     parts += [Text(""), hosts] if status.get("hosts") and status["status"] not in FINAL else []
     parts += [Text(""), coordinators] if status["status"] not in FINAL else []
-    parts += [Text(""), _story(status["story"])] if status.get("story") else []
+    parts += [Text(""), _history_table(status["story"])] if status.get("story") else []
     events = [] if status.get("end") else [_cell(event.get("text")) for event in status.get("events", ())]
     parts += [Text(""), *(Text(f"- {text}") for text in events)] if events else []
     Console(file=file, width=width, color_system=None, force_terminal=False).print(Group(*parts))
@@ -179,22 +179,22 @@ def _end(status: StatusJson) -> list[str]:
 
     if not status.get("end"):
         return []
-    job_outcome = codec.from_json(End, status["end"])
-    return ["", *(_cell(line) for line in (*because(job_outcome), *job_outcome.words()))]
+    end = codec.from_json(End, status["end"])
+    return ["", *(_cell(line) for line in (*because(end), *end.words()))]
 
 
-def _story(job_history: Sequence[dict[str, Any]]) -> "Table":
+def _history_table(entries: Sequence[dict[str, Any]]) -> "Table":
     from rich.table import Table
 
-    from orch_core.cli.output.job_history import Happening, clock
+    from orch_core.cli.output.job_history import HistoryEntry, clock
     from orch_core.contracts import codec
 
     table = Table.grid(padding=(0, 2, 0, 0))
     table.add_column(no_wrap=True)
-    if (many := len(job_history) - STORY_SHOWN) > 0:
+    if (many := len(entries) - HISTORY_SHOWN) > 0:
         _add(table, "...", f"{many} earlier ones: orch status --json")
-    for one in job_history[-STORY_SHOWN:]:
-        _add(table, clock(one["at"]), codec.from_json(Happening, one).words())
+    for one in entries[-HISTORY_SHOWN:]:
+        _add(table, clock(one["at"]), codec.from_json(HistoryEntry, one).words())
     return table
 
 
@@ -221,24 +221,20 @@ def _headlines(status: StatusJson) -> list[str]:
 
     training = status.get("training")
     total = codec.from_json(Training, training).steps if training else None
-    if (job_outcome := status.get("end")) and job_outcome["checkpoint"]:
-        total = job_outcome["checkpoint"].get("planned")
+    if (end := status.get("end")) and end["checkpoint"]:
+        total = end["checkpoint"].get("planned")
     steps = "" if total is None else f" of {total}"
     means = ", ".join(f"{k} {v:.4g}" for k, v in (status.get("means") or {}).items() if isinstance(v, int | float))
     view = status.get("view")
-    how = job_outcome["how"] if job_outcome else status["status"]
+    how = end["how"] if end else status["status"]
     left = f", {lasted(status['remaining_s'])} left" if status.get("remaining_s") is not None else ""
-    at = (
-        ""
-        if job_outcome and job_outcome["step"] is None and job_outcome["part"] == "launcher"
-        else f", step {status['step']}{steps}"
-    )
+    at = "" if end and end["step"] is None and end["part"] == "launcher" else f", step {status['step']}{steps}"
     lines = [f"job {status['job']}: {how}{at}{left}" + (f", {means}" if means else "")]
     if found := status.get("evaluated"):
         lines.append(f"evaluated after step {status['evaluated_at']}: {', '.join(means_text(found))}")
     if status.get("others"):
         lines.append(f"also running: {', '.join(status['others'])} (--job NAME shows one)")
-    if job_outcome and how != "finished":
+    if end and how != "finished":
         return lines  # the instructions for resuming matter more than the remaining details
     if status["status"] == "waiting":
         lines.append(f"paused until there are at least {status.get('min_workers', 1)} workers")

@@ -26,7 +26,7 @@ def execute(
     summary: Path | None,
     grace: float | None,
 ) -> int:
-    named = () if place is None else (joins.place("--place", place),)
+    named = () if place is None else (joins.parse_slot("--place", place),)
     wanted = joins.joining(
         f"{socket.gethostname()}-{named[0] if named else os.getpid()}",
         Offer(1, named),

@@ -126,7 +126,7 @@ def _own_address(coordinators: Sequence[str]) -> str:
         return LOOPBACK
 
 
-def place(option_name: str, text: str) -> SlotId:
+def parse_slot(option_name: str, text: str) -> SlotId:
     """Validate a slot name such as `w2` that was given for an option. Raises ConfigurationError."""
     if re.fullmatch(r"w(0|[1-9]\d{0,5})", text) is None:
         raise ConfigurationError(f"{option_name} {text} is wrong: workers are called w0, w1 and so on")
@@ -155,7 +155,7 @@ def run(wanted: Joining) -> int:
         claimed = folder.claim_part(folder.home(), spec.name, wanted.name)
         try:
             agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have the same name
-            cluster_state = runner.run(_take_up(wanted, agent))
+            cluster_state = runner.run(_register(wanted, agent))
             spec = (
                 cluster_state.job
                 if wanted.script is None
@@ -189,10 +189,10 @@ async def _job(wanted: Joining) -> "JobSpec":
     async with LeaderStream(
         wanted.addresses, wanted.secret, wanted.name, wanted.tls_token, wanted.whereabouts
     ) as stream:
-        return (await _first(_documents(stream), wanted)).job
+        return (await _first(_cluster_states(stream), wanted)).job
 
 
-async def _take_up(wanted: Joining, agent: AgentId) -> "ClusterState":
+async def _register(wanted: Joining, agent: AgentId) -> "ClusterState":
     """Claim the slots that the command line names, and return the cluster state from before this agent offered any.
 
     Any earlier agent with this ID has exited by now, so workers that the returned state attributes to the ID were that
@@ -201,17 +201,17 @@ async def _take_up(wanted: Joining, agent: AgentId) -> "ClusterState":
     from orch_core.rpc.stream import LeaderStream
 
     async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, wanted.whereabouts) as stream:
-        documents = _documents(stream)
-        first = await _first(documents, wanted)
+        states = _cluster_states(stream)
+        first = await _first(states, wanted)
         if wanted.offer.places:
-            await _claim(stream, documents, agent, wanted)
+            await _claim(stream, states, agent, wanted)
         return first
 
 
-async def _first(documents: AsyncIterator["ClusterState"], wanted: Joining) -> "ClusterState":
+async def _first(states: AsyncIterator["ClusterState"], wanted: Joining) -> "ClusterState":
     from orch_core.rpc.misfits import check_fit
 
-    first = asyncio.ensure_future(anext(documents))
+    first = asyncio.ensure_future(anext(states))
     try:
         async with asyncio.timeout(ANSWER_S):
             while not (await asyncio.wait([first], timeout=LOOK_S))[0]:
@@ -227,7 +227,7 @@ async def _first(documents: AsyncIterator["ClusterState"], wanted: Joining) -> "
 
 
 async def _claim(
-    stream: "LeaderStream", documents: AsyncIterator["ClusterState"], agent: AgentId, wanted: Joining
+    stream: "LeaderStream", states: AsyncIterator["ClusterState"], agent: AgentId, wanted: Joining
 ) -> None:
     """Wait until the leader has assigned this agent the slots that it named, as far as the job needs them.
 
@@ -237,10 +237,10 @@ async def _claim(
     from orch_core.protocol.leader.slot_assignment import CLAIM_S, conflict
 
     newest: ClusterState | None = None
-    speaks = asyncio.create_task(_speak(stream, agent, wanted), name="claim-places")
+    sender = asyncio.create_task(_send_offers(stream, agent, wanted), name="claim-places")
     try:
         async with asyncio.timeout(CLAIM_S):
-            async for cluster_state in documents:
+            async for cluster_state in states:
                 newest = cluster_state
                 held = {a.place for a in cluster_state.assignments if a.agent == agent}
                 if held >= {*cluster_state.seats} & {*wanted.offer.places}:
@@ -253,11 +253,11 @@ async def _claim(
                 f"good, run orch evict {found.place} --dead"
             ) from None
     finally:
-        speaks.cancel()
-        await asyncio.wait([speaks])
+        sender.cancel()
+        await asyncio.wait([sender])
 
 
-async def _speak(stream: "LeaderStream", agent: AgentId, wanted: Joining) -> None:
+async def _send_offers(stream: "LeaderStream", agent: AgentId, wanted: Joining) -> None:
     from orch_core.agent.report.status import first_sequence
     from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 
@@ -266,7 +266,7 @@ async def _speak(stream: "LeaderStream", agent: AgentId, wanted: Joining) -> Non
         await asyncio.sleep(HEARTBEAT_S)
 
 
-async def _documents(stream: "LeaderStream") -> AsyncIterator["ClusterState"]:
+async def _cluster_states(stream: "LeaderStream") -> AsyncIterator["ClusterState"]:
     from orch_core.contracts import codec
     from orch_core.contracts.cluster_state import ClusterState
 

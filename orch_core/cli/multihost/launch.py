@@ -37,7 +37,7 @@ PASSED_ON = ("ORCH_HOME", "ORCH_PROXY", "OTEL_")  # prefixes of the variables th
 
 def execute(options: RunOptions, on: On) -> int:
     from orch_core.agent import folder
-    from orch_core.agent.fleet import Engine
+    from orch_core.agent.fleet import LauncherBackend
     from orch_core.cli.agent_runner import log_to, run_agent
     from orch_core.cli.job_dashboard import ENDPOINT, show_dashboard
 
@@ -50,23 +50,23 @@ def execute(options: RunOptions, on: On) -> int:
     if on.dry_run:
         click.echo(_preview(make(_joining([f"{host}:PORT"], insecure=on.insecure)), options, on))
         return 0
-    if on.insecure and not _goes_on(root / name):
+    if on.insecure and not _is_unfinished(root / name):
         warn()
-    claimed = folder.claim(root, name, goes_on=_goes_on)
+    claimed = folder.claim(root, name, is_unfinished=_is_unfinished)
     try:
-        if claimed.goes_on:
-            job, words = _taken_up(claimed), [f"job {name} goes on: its options are those with which it began"]
+        if claimed.is_reattached:
+            job, words = _reattach(claimed), [f"job {name} continues, with the options that it was started with"]
         else:
-            job, words = _begun(claimed, options, on, host), []
+            job, words = _describe_new_job(claimed, options, on, host), []
         claimed.outputs.mkdir(mode=0o700, exist_ok=True)
         write_atomically(claimed.token, f"{job.token}\n".encode(), mode=0o600)
         with log_to(claimed.path / "agent.log"), show_dashboard(options, claimed, job) as shown:
             environment |= _watched_by(shown.receiver_for_hosts) if is_watched else {}
             launcher = make(_joining([one.address for one in job.coordinators], insecure=job.insecure))
             workers = job.spec.workers + job.spec.servers
-            begins_with = 0 if claimed.goes_on else workers
-            engine = Engine(str(on), launcher, on.per_host or launcher.room(workers), is_watched, begins_with)
-            return run_agent(claimed, job, options.summary, words=[*words, *shown.words], engine=engine)
+            begins_with = 0 if claimed.is_reattached else workers
+            backend = LauncherBackend(str(on), launcher, on.per_host or launcher.room(workers), is_watched, begins_with)
+            return run_agent(claimed, job, options.summary, words=[*words, *shown.words], backend=backend)
     finally:
         claimed.close()
 
@@ -92,7 +92,7 @@ def _preview(launcher: Launcher, options: RunOptions, on: On) -> str:
     return launcher.preview(-(-workers // room), room)
 
 
-def _goes_on(path: Path) -> bool:
+def _is_unfinished(path: Path) -> bool:
     """Return whether the folder holds a job that was started with `--on` and has not written its final summary.
 
     Such a job may still be training, although the command that launched it has exited.
@@ -106,7 +106,7 @@ def _goes_on(path: Path) -> bool:
         return False
 
 
-def _taken_up(claimed: "JobFolder") -> JobFile:
+def _reattach(claimed: "JobFolder") -> JobFile:
     from orch_core.agent.folder import read_description
 
     job = replace(read_description(claimed.path), agent_pid=os.getpid())
@@ -115,7 +115,7 @@ def _taken_up(claimed: "JobFolder") -> JobFile:
     return job
 
 
-def _begun(claimed: "JobFolder", options: RunOptions, on: On, host: str) -> JobFile:
+def _describe_new_job(claimed: "JobFolder", options: RunOptions, on: On, host: str) -> JobFile:
     """Reserve ports and write `job.json` for a new job. `host` is the address at which other hosts reach this one."""
     spec = options.spec(claimed.path.name)
     typed = resume_command.resumed("run", options, spec.name)
@@ -147,7 +147,7 @@ def _launcher(on: On, job: JobName, folder: Path, environment: Mapping[str, str]
     command = AgentCommand(
         job, sys.executable, tuple(options), os.getcwd(), folder / TOKEN, folder / OUTPUTS, environment
     )
-    return plugins.installed().make_launcher(on.engine, on.target, on.options, command)
+    return plugins.installed().make_launcher(on.backend, on.target, on.options, command)
 
 
 def _own_host(launcher: Launcher) -> str:

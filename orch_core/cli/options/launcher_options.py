@@ -17,7 +17,7 @@ NAMES = ("on", *NEEDED)
 class On:
     """The validated `--on` options: which launcher backend starts the job's agents, and how."""
 
-    engine: str  # the name of the launcher plugin
+    backend: str  # the name of the launcher plugin
     target: str  # the text after the colon: `h1,h2` in `ssh:h1,h2`
     options: Mapping[str, str]
     per_host: int | None  # workers per host; None lets the backend decide
@@ -26,7 +26,7 @@ class On:
     dry_run: bool
 
     def __str__(self) -> str:
-        return f"{self.engine}:{self.target}" if self.target else self.engine
+        return f"{self.backend}:{self.target}" if self.target else self.backend
 
 
 def on_options() -> list[click.Parameter]:
@@ -40,7 +40,7 @@ def on_options() -> list[click.Parameter]:
         click.Option(
             ["--on-opt", "on_options"],
             metavar="K=V",
-            help="An option of that engine, such as partition=gpu. Can be given several times.",
+            help="An option of that launcher, such as partition=gpu. Can be given several times.",
             multiple=True,
             callback=lambda ctx, param, value: checks.sync_options("--on-opt", value),
         ),
@@ -72,11 +72,11 @@ def read(given: Mapping[str, Any]) -> On | None:
             option = "--on-opt" if unused == "on_options" else f"--{unused.replace('_', '-')}"
             checks.refuse(f"{option} has no effect without --on ENGINE: add that, or leave it out")
         return None
-    engine, _, target = given["on"].partition(":")
-    plugins.installed().find("launch", engine)
+    backend, _, target = given["on"].partition(":")
+    plugins.installed().find("launch", backend)
     if given["workers"] is None:
         checks.refuse("--on needs --workers N: this host cannot know what the others have room for")
     if given["resume_from"]:
         checks.refuse("--resume-from does not work with --on: use --resume, which takes the newest checkpoint")
     per_host = None if given["per_host"] is None else checks.from_1("--per-host", given["per_host"])
-    return On(engine, target, given["on_options"], per_host, given["host"], given["insecure"], given["dry_run"])
+    return On(backend, target, given["on_options"], per_host, given["host"], given["insecure"], given["dry_run"])

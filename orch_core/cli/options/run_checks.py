@@ -47,7 +47,7 @@ def worker_numbers(workers: int | None, low: int | None, high: int | None) -> tu
     return workers, low, high or MOST_WORKERS
 
 
-def cuts(option: str, text: str) -> Reshardings:
+def reshardings(option: str, text: str) -> Reshardings:
     """Parse `--shards`: a shard count, optionally followed by later counts with their first steps, as in `3,5@120`."""
     try:
         found = read_cuts(text)
@@ -173,7 +173,7 @@ def page_url(option: str, text: str) -> str:
     except ValueError:
         is_page = False
     if not is_page:
-        refuse(f"{option} {text} is no page's address: it should look like https://cluster.example/jobs/demo/")
+        refuse(f"{option} {text} is not a valid page URL: it should look like https://cluster.example/jobs/demo/")
     return text if text.endswith("/") else f"{text}/"
 
 

@@ -34,7 +34,7 @@ def declared() -> list[click.Parameter]:
             "Cut each batch into V parts (shards), even after `orch scale`. Jobs with the same seed and shards end "
             "with the same weights, bit for bit. 3,5@120: 3 shards, and 5 from step 120 on. Default: one per worker.",
             envvar="ORCH_SHARDS",
-            callback=_checked_by(checks.cuts),
+            callback=_checked_by(checks.reshardings),
         ),
         click.Option(
             ["--per-worker-batches"],

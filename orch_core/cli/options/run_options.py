@@ -106,7 +106,7 @@ class RunCommand(click.Command):
             "run",
             params=declared(),
             callback=lambda **_: None,
-            help="Train SCRIPT on several workers, of this host or of others (--on). If one dies, the others go on "
+            help="Train SCRIPT on several workers, of this host or of others (--on). If one dies, the others continue "
             "and it is replaced. Everything after SCRIPT is passed to your script.",
             options_metavar="[OPTIONS]",
             context_settings={
@@ -215,7 +215,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
     )
     installed.load("consensus", asked.consensus)
     if on is not None:
-        installed.load("launch", on.engine)
+        installed.load("launch", on.backend)
     servers = installed.count_servers(asked.sync, asked.sync_options)
     if options.dashboard_port is not None:
         installed.load("dashboard", DASHBOARD_PLUGIN)

@@ -20,7 +20,7 @@ from enum import IntEnum, auto
 from pathlib import Path
 from typing import TextIO
 
-from orch_core.agent.report.job_display import Picture
+from orch_core.agent.report.job_display import JobSnapshot
 from orch_core.agent.spawn.log_capture import clean
 from orch_core.contracts.cluster_state import Event, Failure, Recovery
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, workers_in
@@ -58,14 +58,14 @@ class Display:
         self._output: deque[tuple[str, str]] = deque()
         self._waiting = 0  # characters in `_output`
         self._left_out: Counter[str] = Counter()  # worker -> lines
-        self._sayings: deque[str] = deque(maxlen=10_000)
-        self._picture: Picture | None = None
-        self._story = Story(since)
+        self._messages: deque[str] = deque(maxlen=10_000)
+        self._snapshot: JobSnapshot | None = None
+        self._formatter = StatusFormatter(since)
         self._plain_at = time.monotonic() + PLAIN_S / 2
         self._plain_text = ""
         self._live = False  # whether the live line is on the screen
         self._closing = False
-        self._last_words = ""
+        self._final_text = ""
         self._thread = threading.Thread(target=self._run, name="display", daemon=True)
 
     # ---------------------------------------------------------------------------------- called by the agent
@@ -80,16 +80,16 @@ class Display:
                 self._left_out[oldest] += lost.count("\n")
             self._work.notify()
 
-    def show(self, picture: Picture) -> None:
+    def show(self, snapshot: JobSnapshot) -> None:
         with self._work:
-            changed = self._picture is None or self._picture.cluster_state is not picture.cluster_state
-            self._picture = picture
+            changed = self._snapshot is None or self._snapshot.cluster_state is not snapshot.cluster_state
+            self._snapshot = snapshot
             if changed:
                 self._work.notify()
 
-    def say(self, sentence: str) -> None:
+    def announce(self, sentence: str) -> None:
         with self._work:
-            self._sayings.append(_one_line(sentence))
+            self._messages.append(_one_line(sentence))
             self._work.notify()
 
     # ---------------------------------------------------------------------------------- called by `orch run`
@@ -97,11 +97,11 @@ class Display:
     def start(self) -> None:
         self._thread.start()
 
-    def close(self, last_words: str = "") -> None:
+    def close(self, final_text: str = "") -> None:
         """Write the queued output and then `final_text`, and stop the thread. Give up if the terminal stays blocked."""
         with self._work:
             self._closing = True
-            self._last_words = last_words
+            self._final_text = final_text
             self._work.notify()
         written = -1
         while self._thread.is_alive() and written != (written := self._out.written + self._own.written):
@@ -117,24 +117,24 @@ class Display:
         lower_priority()
         while True:
             with self._work:
-                if not (self._output or self._sayings or self._closing):
+                if not (self._output or self._messages or self._closing):
                     self._work.wait(REFRESH_S)
                 output, self._output = self._output, deque()
                 self._waiting = 0
                 left_out, self._left_out = self._left_out, Counter()
-                sayings = [self._sayings.popleft() for _ in range(len(self._sayings))]
-                picture, closing = self._picture, self._closing
-            told = self._story.tell(picture) if picture is not None else []
-            self._write(output, left_out, [*told, *sayings])
-            if closing and not (self._output or self._sayings):
+                messages = [self._messages.popleft() for _ in range(len(self._messages))]
+                snapshot, closing = self._snapshot, self._closing
+            news = self._formatter.new_messages(snapshot) if snapshot is not None else []
+            self._write(output, left_out, [*news, *messages])
+            if closing and not (self._output or self._messages):
                 self._erase()
-                self._own.write(self._last_words)
+                self._own.write(self._final_text)
                 return
-            if picture is not None:
-                self._draw(picture)
+            if snapshot is not None:
+                self._draw(snapshot)
 
-    def _write(self, output: Iterable[tuple[str, str]], left_out: Mapping[str, int], sayings: Sequence[str]) -> None:
-        lines = [f"orch: {text}\n" for text in sayings]
+    def _write(self, output: Iterable[tuple[str, str]], left_out: Mapping[str, int], messages: Sequence[str]) -> None:
+        lines = [f"orch: {text}\n" for text in messages]
         lines += [
             f"orch: {n} lines of {worker} were left out here; the whole output is in {self._log(worker)}\n"
             for worker, n in left_out.items()
@@ -150,9 +150,9 @@ class Display:
     def _log(self, worker: str) -> Path:
         return self._folder / "logs" / f"{worker}.out"
 
-    def _draw(self, picture: Picture) -> None:
+    def _draw(self, snapshot: JobSnapshot) -> None:
         now = time.monotonic()
-        text = self._story.line(picture, now, self.width - 1 if self._own.is_terminal else None)
+        text = self._formatter.line(snapshot, now, self.width - 1 if self._own.is_terminal else None)
         if self._own.is_terminal:
             self._own.write(f"\r\x1b[2K\x1b[2m{text}\x1b[0m")
             self._live = True
@@ -185,7 +185,7 @@ class Weight(IntEnum):
 Part = tuple[Weight, str]
 
 
-class Story:
+class StatusFormatter:
     """A formatter of a job's events and status line that remembers what it has already reported.
 
     Events up to the Unix time `since` are skipped.
@@ -199,9 +199,9 @@ class Story:
         self._doing: dict[WorkerId, tuple[str, float]] = {}  # worker -> (activity, start time)
         self._step: tuple[int, float] | None = None  # (latest step, time when it was first seen)
 
-    def tell(self, picture: Picture) -> list[str]:
+    def new_messages(self, snapshot: JobSnapshot) -> list[str]:
         """Return messages for the events and recoveries that are new since the previous call."""
-        cluster_state = picture.cluster_state
+        cluster_state = snapshot.cluster_state
         if cluster_state is None:
             return []
         if not self._events and self._since:
@@ -209,10 +209,10 @@ class Story:
         new = cluster_state.events_total - self._events
         self._events = max(self._events, cluster_state.events_total)
         events = cluster_state.events[-new:] if new > 0 else ()
-        told = [_one_line(event.text) for event in events if self._is_news(event, cluster_state.job)]
-        told += [recovery_text(r) for r in cluster_state.recoveries[self._recoveries :]]
+        news = [_one_line(event.text) for event in events if self._is_news(event, cluster_state.job)]
+        news += [recovery_text(r) for r in cluster_state.recoveries[self._recoveries :]]
         self._recoveries = max(self._recoveries, len(cluster_state.recoveries))
-        return told
+        return news
 
     def _is_news(self, event: Event, job: JobSpec) -> bool:
         """Return whether an event should be printed.
@@ -226,35 +226,35 @@ class Story:
             self._saved_at = event.at
         return event.kind not in QUIET_EVENTS and event.at > self._since
 
-    def line(self, picture: Picture, now: float, width: int | None = None) -> str:
+    def line(self, snapshot: JobSnapshot, now: float, width: int | None = None) -> str:
         """Return the status line, at most `width` characters long, or of any length if `width` is None.
 
         The line has no control characters, and orch's own part of it is ASCII.
         """
-        parts = _numbers(picture, self._still_s(picture, now), time.time())
-        parts += [(Weight.WAIT, wait) for wait in self._waits(picture, now)]
-        if picture.stopping or (picture.cluster_state is not None and picture.cluster_state.stop):
+        parts = _numbers(snapshot, self._still_s(snapshot, now), time.time())
+        parts += [(Weight.WAIT, wait) for wait in self._waits(snapshot, now)]
+        if snapshot.stopping or (snapshot.cluster_state is not None and snapshot.cluster_state.stop):
             parts.insert(0, (Weight.STEP, "ending"))
         return _fitting(parts or [(Weight.STEP, "starting")], width)
 
-    def _still_s(self, picture: Picture, now: float) -> float:
+    def _still_s(self, snapshot: JobSnapshot, now: float) -> float:
         """Return the number of seconds since the step number last changed."""
-        step = int(picture.progress.step) if picture.progress is not None else 0
+        step = int(snapshot.progress.step) if snapshot.progress is not None else 0
         if self._step is None or self._step[0] != step:
             self._step = (step, now)
         return now - self._step[1]
 
-    def _waits(self, picture: Picture, now: float) -> list[str]:
-        doing = {p.worker: "starting" for p in picture.processes if p.alive}
-        if picture.progress is not None:
-            for worker in picture.progress.workers:
+    def _waits(self, snapshot: JobSnapshot, now: float) -> list[str]:
+        doing = {p.worker: "starting" for p in snapshot.processes if p.alive}
+        if snapshot.progress is not None:
+            for worker in snapshot.progress.workers:
                 if worker.id in doing:
                     idle = worker.state in ("starting", "ready")
                     doing[worker.id] = _one_line(worker.doing) or (worker.state if idle else "")
         known = self._doing
         self._doing = {w: known[w] if w in known and known[w][0] == what else (what, now) for w, what in doing.items()}
-        stopped = [f"{short_id(p.worker)}: frozen" for p in picture.processes if p.alive and p.stopped]
-        stuck = picture.cluster_state.stuck if picture.cluster_state is not None else ()
+        stopped = [f"{short_id(p.worker)}: frozen" for p in snapshot.processes if p.alive and p.stopped]
+        stuck = snapshot.cluster_state.stuck if snapshot.cluster_state is not None else ()
         frames = {entry.worker: f": {_one_line(entry.frame)}" for entry in stuck if entry.frame}
         waits = [
             f"{short_id(worker)}: {what}, {now - since:.0f} s{frames.get(worker, '')}"
@@ -264,8 +264,8 @@ class Story:
         return [*stopped, *waits]
 
 
-def _numbers(picture: Picture, still_s: float, wall: float) -> list[Part]:
-    cluster_state, progress = picture.cluster_state, picture.progress
+def _numbers(snapshot: JobSnapshot, still_s: float, wall: float) -> list[Part]:
+    cluster_state, progress = snapshot.cluster_state, snapshot.progress
     parts: list[Part] = []
     if progress is not None and (progress.step or progress.training):
         total = f"/{progress.training.steps}" if progress.training and progress.training.steps is not None else ""
@@ -283,12 +283,12 @@ def _numbers(picture: Picture, still_s: float, wall: float) -> list[Part]:
     if cluster_state is not None and cluster_state.view is not None:
         parts.append((Weight.WORKERS, _who(cluster_state.view.workers)))
         parts.append((Weight.VIEW, f"view {cluster_state.view.number}"))
-    elif picture.importing:
+    elif snapshot.importing:
         parts.append((Weight.WAIT, "workers are importing torch"))
     if cluster_state is not None and cluster_state.status is JobStatus.WAITING:
         parts.append((Weight.WAIT, f"waiting for {_count(cluster_state.job.min_workers, 'worker')}"))
-    if picture.leader:
-        parts.append((Weight.LEADER, f"leader {picture.leader}"))
+    if snapshot.leader:
+        parts.append((Weight.LEADER, f"leader {snapshot.leader}"))
     elif cluster_state is not None:
         parts.append((Weight.WAIT, "no leader"))
     return parts
@@ -381,8 +381,8 @@ def failure_text(failure: Failure, log: Path) -> str:
     traceback = _clean_lines(failure.traceback).strip("\n")
     if traceback and failure.kind != "configuration":
         lines += ["", traceback, ""]
-    elif failure.kind == "exit" and (said := _last_lines(log)):
-        lines += ["", *said, ""]
+    elif failure.kind == "exit" and (tail := _last_lines(log)):
+        lines += ["", *tail, ""]
     facts = [str(failure.worker)]
     if failure.step is not None:
         facts.append(f"step {failure.step}")
@@ -438,10 +438,10 @@ def lasted(seconds: float) -> str:
 def short_id(worker: str) -> str:
     """Abbreviate a worker ID for display: ``w2.1`` becomes ``w2``, and later incarnations such as ``w2.3`` stay."""
     try:
-        place, life = slot_and_incarnation(worker)
+        slot, incarnation = slot_and_incarnation(worker)
     except ValueError:
         return worker
-    return str(place) if life == 1 else worker
+    return str(slot) if incarnation == 1 else worker
 
 
 def _one_line(text: str) -> str:

@@ -20,7 +20,7 @@ from orch_core.cli.output import job_outcome
 from orch_core.cli.output.job_outcome import KILLED, End
 
 BEGAN, ENDED = "began", "over"  # entry kinds in addition to the event kinds
-TOLD: Final = frozenset(
+SHOWN_KINDS: Final = frozenset(
     {
         "died", "stuck", "lost", "restart", "waiting", "partition", "healed", "refused", "recalled",
         "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict",
@@ -32,7 +32,7 @@ _KIND: Final = re.compile(r'"kind": ?"([a-z-]+)"')
 
 
 @dataclass(frozen=True, slots=True)
-class Happening:
+class HistoryEntry:
     """One entry in a job's history: an event, a series of similar events, or the start or end of a run."""
 
     at: float  # Unix time, seconds
@@ -49,7 +49,7 @@ class Happening:
         return self.text + more
 
 
-def read(path: Path) -> list[Happening]:
+def read(path: Path) -> list[HistoryEntry]:
     """Return the history of the run in the folder `path` and of the runs that it resumed, without this run's end.
 
     Raises ConfigurationError if the job's files cannot be read.
@@ -58,7 +58,7 @@ def read(path: Path) -> list[Happening]:
     return [*found, *_run(path, earlier)][-LIMIT:]
 
 
-def before(path: Path) -> list[Happening]:
+def before(path: Path) -> list[HistoryEntry]:
     """Return the history of the earlier runs that the run in the folder `path` resumed. Raises ConfigurationError."""
     return _earlier(path)[1][-LIMIT:]
 
@@ -75,10 +75,10 @@ def continued(path: Path) -> Iterator[Path]:
         run = earlier
 
 
-def _earlier(path: Path) -> tuple[End | None, list[Happening]]:
+def _earlier(path: Path) -> tuple[End | None, list[HistoryEntry]]:
     """Return how the latest of the resumed earlier runs ended, and the combined history of all of them."""
     ended: End | None = None
-    found: list[Happening] = []
+    found: list[HistoryEntry] = []
     for run in reversed([*continued(path)]):
         found += _run(run, ended)
         ended = job_outcome.outcome(run)
@@ -90,9 +90,9 @@ def clock(at: float) -> str:
     return time.strftime("%d %b %H:%M", time.localtime(at))
 
 
-def _run(path: Path, earlier: End | None) -> Iterator[Happening]:
+def _run(path: Path, earlier: End | None) -> Iterator[HistoryEntry]:
     described = folder.read_description(path)
-    yield Happening(described.started_at, BEGAN, _beginning(_begun_at(path, described.spec.resume), earlier))
+    yield HistoryEntry(described.started_at, BEGAN, _beginning(_begun_at(path, described.spec.resume), earlier))
     yield from _merged(_events(path))
 
 
@@ -117,19 +117,19 @@ def _beginning(step: int | None, earlier: End | None) -> str:
     return f"went on from step {step}{lost}" if step else f"training began{lost and ' anew, as nothing was saved'}"
 
 
-def _last(ended: End) -> Happening:
+def _last(ended: End) -> HistoryEntry:
     where = "" if ended.step is None else f" at step {ended.step}"
     if ended.how == KILLED:
-        return Happening(ended.at, ENDED, f"everything was killed{where}, as by a power cut")
-    return Happening(ended.at, ENDED, _short(f"{ended.how}{where}" + (f": {ended.why}" if ended.why else "")))
+        return HistoryEntry(ended.at, ENDED, f"everything was killed{where}, as by a power cut")
+    return HistoryEntry(ended.at, ENDED, _short(f"{ended.how}{where}" + (f": {ended.why}" if ended.why else "")))
 
 
-def _events(path: Path) -> Iterator[Happening]:
+def _events(path: Path) -> Iterator[HistoryEntry]:
     """Yield the noteworthy events from the event log of the run in the folder `path`."""
     hung = None
     with suppress(OSError), (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
         for line in lines:
-            if (kind := _KIND.search(line)) is None or kind[1] not in TOLD:
+            if (kind := _KIND.search(line)) is None or kind[1] not in SHOWN_KINDS:
                 continue
             with suppress(ValueError, LookupError, TypeError):  # the last line may be truncated
                 event = json.loads(line)
@@ -137,14 +137,14 @@ def _events(path: Path) -> Iterator[Happening]:
                     hung = event["worker"]
                 elif kind[1] == "died" and event["worker"] == hung:
                     continue  # it was killed because it hung
-                yield Happening(float(event["at"]), kind[1], _short(str(event["text"])))
+                yield HistoryEntry(float(event["at"]), kind[1], _short(str(event["text"])))
 
 
-def _merged(happenings: Iterable[Happening]) -> Iterator[Happening]:
+def _merged(entries: Iterable[HistoryEntry]) -> Iterator[HistoryEntry]:
     """Merge consecutive history entries of the same kind into one entry with a count."""
     open_one = None
-    for one in happenings:
-        if open_one is not None and _sort(open_one) == _sort(one):
+    for one in entries:
+        if open_one is not None and _merge_key(open_one) == _merge_key(one):
             open_one = replace(open_one, more=open_one.more + 1, until=one.at)
             continue
         if open_one is not None:
@@ -154,7 +154,7 @@ def _merged(happenings: Iterable[Happening]) -> Iterator[Happening]:
         yield open_one
 
 
-def _sort(one: Happening) -> tuple[str, bool]:
+def _merge_key(one: HistoryEntry) -> tuple[str, bool]:
     """Return the key by which consecutive history entries are merged.
 
     Failed checkpoint writes get their own key, so that a warning about a late checkpoint does not hide them.

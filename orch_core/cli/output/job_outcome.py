@@ -115,7 +115,7 @@ def ended_launcher(path: Path) -> Path | None:
     return None
 
 
-def tell(path: Path) -> list[str]:
+def describe(path: Path) -> list[str]:
     """Return lines that describe an ended job's outcome and how to resume it, for `orch logs` and `orch dashboard`."""
     end = read(path)
     return [f"job {folder.job_of(path)}: {end.how}" + _after(end.step), *because(end), *end.words()]
@@ -170,7 +170,7 @@ def _why(described: JobFile, summary: Mapping[str, Any] | None, path: Path) -> t
         why = f"its agent (pid {described.agent_pid}) has ended without a summary: it was killed, or the host went down"
         return KILLED, why
     if summary.get("left"):
-        return LEFT, "this host has left the job, which goes on where others can run its workers"
+        return LEFT, "this host has left the job, which continues if other hosts can run its workers"
     match how := str(summary.get("status", JobStatus.FAILED)):
         case JobStatus.FAILED:
             return how, _failure(summary, path)
@@ -182,7 +182,7 @@ def _why(described: JobFile, summary: Mapping[str, Any] | None, path: Path) -> t
 
 
 def _failure(summary: Mapping[str, Any], path: Path) -> str:
-    """Return a failed job's error message from its summary, or from its events if an older release wrote the summary."""
+    """Return a failed job's error message from its summary, or from its events if the summary is an older format."""
     failure = summary.get("failure")
     if isinstance(failure, dict):
         return f"{failure.get('worker')}: {failure.get('message')}"
@@ -199,13 +199,13 @@ def _saved(path: Path, described: JobFile) -> Saved | None:
         names = [word for word in words if manifests.step_of(word) is not None] or described.spec.resume[-1:]
         return Saved(names[0], manifests.step_of(names[0])) if names else None
     try:
-        left = next((left for left in search.of_folder(path) if left.resumed() is not None), None)
+        stored = next((stored for stored in search.of_folder(path) if stored.resumed() is not None), None)
     except (OrchError, OSError):
         return None  # the plugin or the disk is unavailable
-    if left is None or (found := left.resumed()) is None or found.has_finished:
+    if stored is None or (found := stored.resumed()) is None or found.has_finished:
         return None
     name = found.names[-1]
     run = manifests.run_of(manifests.name_of(described.started_at, 0, 0))
     is_ours = manifests.run_of(name) == run or name in described.spec.resume
-    planned = manifests.planned(left.runs.next.manifest) if left.runs.next is not None else None
+    planned = manifests.planned(stored.runs.next.manifest) if stored.runs.next is not None else None
     return Saved(name, found.step, not is_ours, planned)

@@ -16,13 +16,13 @@ RESUME = "--resume"
 REPLACED = {"--resume": 0, "--auto-resume": 0, "--resume-from": 1, "--job": 1}  # option -> how many words follow it
 
 
-def resumed(verb: str, options: RunOptions, job: str) -> tuple[str, ...]:
+def resumed(subcommand: str, options: RunOptions, job: str) -> tuple[str, ...]:
     """Return the arguments after `orch` that resume a job started with these options.
 
     They include `--job`, because the same script may have a newer job by the time they are used.
     """
     script = script_words(options.asked.script, options.asked.args, module=options.asked.module)
-    return (verb, RESUME, "--job", job, *_kept(options.typed), *script)
+    return (subcommand, RESUME, "--job", job, *_kept(options.typed), *script)
 
 
 def as_typed() -> tuple[str, ...]:

@@ -16,7 +16,7 @@ from orch_core.agent import folder
 from orch_core.agent.previous_runs import EVENTS, PREVIOUS
 from orch_core.checkpoints import manifests
 from orch_core.cli.resume import search
-from orch_core.cli.resume.search import Left, Resumed
+from orch_core.cli.resume.search import Resumed, StoredRuns
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 
 BACK_S = 300.0  # how long to wait for a store; after a power cut the network may return later than this host
@@ -33,7 +33,7 @@ def find(root: Path, location: str | None, job: str | None, script: str, args: S
         retry=retry_if_exception_type(Unreachable),
         wait=wait_fixed(AGAIN_S),
         stop=stop_after_delay(BACK_S),
-        before_sleep=_say_why,
+        before_sleep=_report_retry,
         reraise=True,
     )
     return patiently(_find, root, location, job, script, tuple(args))
@@ -48,7 +48,7 @@ def _find(root: Path, location: str | None, job: str | None, script: str, args: 
     choose = search.first if job is not None else search.best
     if resumed := choose(_everything(location, job, script, args, paths)):
         return _in_its_location(resumed, location)
-    found = [left.runs for left in _everything(location, job, script, args, paths)]
+    found = [stored.runs for stored in _everything(location, job, script, args, paths)]
     if damaged := next((runs.damaged for runs in found if runs.damaged), ""):
         raise ConfigurationError(f"no checkpoint can be used: {damaged}; to begin anew, leave out --auto-resume")
     if not any(runs.all for runs in found) and (lost := next(filter(_has_saved, paths), None)):
@@ -61,29 +61,29 @@ def _find(root: Path, location: str | None, job: str | None, script: str, args: 
 
 def _everything(
     location: str | None, job: str | None, script: str, args: tuple[str, ...], paths: Sequence[Path]
-) -> Iterator[Left]:
+) -> Iterator[StoredRuns]:
     """Yield the stored runs of the matching jobs: first from `location`, then from those of the job folders `paths`."""
     if location is not None:
         above, jobs = search.jobs_in(location)
         if above != location:
             job = job or jobs[0]
         for name in jobs if job is None else {job} & {*jobs}:
-            left = search.in_location(above, name)
-            if job is not None or _is_of(left, script, args):
-                yield left
+            stored = search.in_location(above, name)
+            if job is not None or _is_of(stored, script, args):
+                yield stored
     for path in paths:
         yield from search.of_folder(path)
 
 
-def _is_of(left: Left, script: str, args: tuple[str, ...]) -> bool:
-    manifest = left.runs.meant.manifest if left.runs.meant else {}
+def _is_of(stored: StoredRuns, script: str, args: tuple[str, ...]) -> bool:
+    manifest = stored.runs.meant.manifest if stored.runs.meant else {}
     return (manifest.get("script"), manifest.get("args")) == (script, manifests.digest(args))
 
 
 def _in_its_location(resumed: Resumed, location: str | None) -> Resumed:
     if location is not None and location.rstrip("/") not in _names(resumed):
         raise ConfigurationError(
-            f"job {resumed.job} has come to step {resumed.step}, but its checkpoints are not in {location}: continue it"
+            f"job {resumed.job} has reached step {resumed.step}, but its checkpoints are not in {location}: continue it"
             f" without --checkpoint, or choose another --job"
         )
     return resumed
@@ -104,6 +104,6 @@ def _has_saved(path: Path) -> bool:
     return False
 
 
-def _say_why(state: RetryCallState) -> None:
+def _report_retry(state: RetryCallState) -> None:
     if state.attempt_number == 1 and state.outcome is not None:
         click.echo(f"orch: {state.outcome.exception()}; waiting for it for {BACK_S / 60:.0f} minutes", err=True)

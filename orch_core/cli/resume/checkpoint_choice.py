@@ -66,7 +66,7 @@ def find_one(store: CheckpointStore, found: runs.Runs, wanted: str) -> str | Non
 
 
 def is_unique(wanted: str | None) -> bool:
-    """Return whether `wanted` looks like the name of a checkpoint or run, unlike a step or `best`, which fit any job."""
+    """Return whether `wanted` looks like a checkpoint or run name, unlike a step or `best`, which fit any job."""
     return wanted is not None and RUN.match(wanted) is not None
 
 

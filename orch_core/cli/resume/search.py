@@ -46,7 +46,7 @@ class Resumed:
 
 
 @dataclass(frozen=True, slots=True)
-class Left:
+class StoredRuns:
     """The runs of one job that have checkpoints in one location. `checkpoint` is that location, as in `JobSpec`."""
 
     job: str
@@ -86,10 +86,10 @@ def find(root: Path, job: str | None, script: str, which: str | None = None) -> 
             raise ConfigurationError(f"{error}; {BEGINS}") from error
         if folder.is_living(path):
             raise ConfigurationError(f"job {job} is running: there is nothing to resume")
-        left = [*of_folder(path)]
-        if resumed := first(iter(left), which):
+        stored = [*of_folder(path)]
+        if resumed := first(iter(stored), which):
             return resumed
-        raise ConfigurationError(_stuck(left, which) or f"job {job} has no {_called(which)} in {path}; {BEGINS}")
+        raise ConfigurationError(_stuck(stored, which) or f"job {job} has no {_called(which)} in {path}; {BEGINS}")
     paths = (path for path in folder.newest_first(root) if is_unique(which) or is_of(path, script))
     found = chain.from_iterable(of_folder(path) for path in paths if not folder.is_living(path))
     if resumed := best(found) if which is None else first(found, which):
@@ -108,7 +108,7 @@ def find_in(location: str, job: str | None, script: str, which: str | None = Non
         job = job or jobs[0]
     found = (in_location(above, name) for name in (jobs if job is None else {job} & {*jobs}))
     if job is None and not is_unique(which):
-        found = (left for left in found if left.runs.next and left.runs.next.manifest["script"] == script)
+        found = (stored for stored in found if stored.runs.next and stored.runs.next.manifest["script"] == script)
     if resumed := best(found) if job is None and which is None else first(found, which):
         return resumed
     if job is not None:
@@ -120,23 +120,23 @@ def find_in(location: str, job: str | None, script: str, which: str | None = Non
     )
 
 
-def best(found: Iterator[Left]) -> Resumed | None:
+def best(found: Iterator[StoredRuns]) -> Resumed | None:
     """Choose what to resume among several jobs, given newest first, by comparing them as if they were runs of one job.
 
     This is needed because repeating a command without ``--job`` creates a new job each time.
     """
-    compared: list[Left] = []
-    for left in found:
-        if (run := left.runs.next) is not None:
-            compared.append(left)
+    compared: list[StoredRuns] = []
+    for stored in found:
+        if (run := stored.runs.next) is not None:
+            compared.append(stored)
             if run.has_finished or len(compared) == JOBS_COMPARED:
                 break
-    everything = (run for left in compared for run in left.runs.all)
+    everything = (run for stored in compared for run in stored.runs.all)
     chosen = Runs(tuple(sorted(everything, key=lambda run: run.id))).next
-    return next((left.resumed() for left in compared if chosen in left.runs), None)
+    return next((stored.resumed() for stored in compared if chosen in stored.runs), None)
 
 
-def of_folder(path: Path) -> Iterator[Left]:
+def of_folder(path: Path) -> Iterator[StoredRuns]:
     """Yield the stored runs of the job in the folder `path`, for each of its checkpoint locations.
 
     Errors of the checkpoint store propagate.
@@ -163,15 +163,15 @@ def locations(path: Path) -> Iterator[JobSpec]:
         yield JobSpec(name, checkpoint=location)
 
 
-def in_location(location: str, job: str) -> Left:
+def in_location(location: str, job: str) -> StoredRuns:
     """Return the stored runs of one job in a location that has a subfolder for each job."""
     return _read(Path(), job, location)
 
 
-def _read(path: Path, job: str, location: str) -> Left:
+def _read(path: Path, job: str, location: str) -> StoredRuns:
     with readable(location):
         store = store_of(path, JobSpec(JobName(job), checkpoint=location))
-        return Left(job, location, runs.read(store), store)
+        return StoredRuns(job, location, runs.read(store), store)
 
 
 @contextmanager
@@ -236,8 +236,8 @@ def is_of(path: Path, script: str, args: Sequence[str] | None = None) -> bool:
     return spec.script == script and args in (None, spec.args)
 
 
-def first(found: Iterator[Left], which: str | None = None) -> Resumed | None:
-    return next(filter(None, (left.resumed(which) for left in found)), None)
+def first(found: Iterator[StoredRuns], which: str | None = None) -> Resumed | None:
+    return next(filter(None, (stored.resumed(which) for stored in found)), None)
 
 
 def _lacking(location: str, job: str | None, jobs: Sequence[str], which: str | None = None) -> ConfigurationError:
@@ -245,16 +245,16 @@ def _lacking(location: str, job: str | None, jobs: Sequence[str], which: str | N
     return ConfigurationError(f"{who} {_called(which)} in {location}{_known(jobs)}")
 
 
-def _stuck(found: Sequence[Left], which: str | None) -> str:
+def _stuck(found: Sequence[StoredRuns], which: str | None) -> str:
     """Explain why a job cannot resume although it has checkpoints, or return "" if that is not the case."""
-    if which is not None or any(left.runs.next for left in found):
+    if which is not None or any(stored.runs.next for stored in found):
         return ""
     return next(
         (
-            f"job {left.job} can only go on from the beginning of an epoch, and has no checkpoint of one: start it"
+            f"job {stored.job} can only resume from the beginning of an epoch, and has no checkpoint of one: start it"
             f" without --resume"
-            for left in found
-            if left.runs.all
+            for stored in found
+            if stored.runs.all
         ),
         "",
     )
