@@ -1,6 +1,7 @@
-"""Puts the drawn page into the wheel: drawing takes seconds of CPU, and minutes on a host whose cores all train.
+"""A build hook that adds the pre-rendered dashboard page to the wheel.
 
-An editable install has none: `python -m orch_dashboard_panel.pages --keep` draws it for whoever changes it.
+Rendering takes seconds of CPU time, and minutes on a host whose cores are all training. An editable install has no
+pre-rendered page: run `python -m orch_dashboard_panel.pages --keep` to render and cache it.
 """
 
 import subprocess

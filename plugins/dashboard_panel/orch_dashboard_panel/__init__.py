@@ -1,1 +1,1 @@
-"""The dashboard of an orch job: what OpenTelemetry sends is kept, queried, watched and explained here."""
+"""The dashboard plugin: stores a job's OpenTelemetry data, and serves charts, queries, alerts and advice."""

@@ -1,4 +1,4 @@
-"""`python -m orch_dashboard_panel --job-folder .orch/JOB`: the dashboard's own process."""
+"""The command line of the dashboard process: `python -m orch_dashboard_panel --job-folder .orch/JOB`."""
 
 import argparse
 import asyncio
@@ -55,7 +55,7 @@ async def _serve(settings: Settings, given: argparse.Namespace) -> None:
 
 
 def _say(word: dict[str, Any], descriptor: int | None) -> None:
-    """The addresses, or what is wrong."""
+    """Write the dashboard's addresses, or an error, as one line of JSON to `descriptor` (None: to stdout)."""
     line = json.dumps(word)
     if descriptor is None:
         print(line, flush=True)

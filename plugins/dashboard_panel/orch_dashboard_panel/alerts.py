@@ -1,8 +1,9 @@
-"""Alerts: rules evaluated over the store, and the life of what they find.
+"""Evaluation of alert rules, and the state of the resulting alerts.
 
 An alert is one rule with one set of labels. It is *pending* while its expression holds and `for` has not passed, then
-*firing*, and *resolved* when the expression (and `keep_firing_for`) is over. Whether anybody is told is another matter:
-silences are people's, inhibition is the rules'. No clock, thread or network here: the server calls `evaluate`.
+*firing*, and *resolved* once the expression no longer holds and `keep_firing_for` has passed. Silences (created by
+users) and inhibitions (from the rule file) only suppress notifications. This module has no clock, thread or network:
+the caller drives it through `Alerts.evaluate`.
 """
 
 import hashlib
@@ -30,15 +31,15 @@ from orch_dashboard_panel.rules import (
 )
 from orch_dashboard_panel.store import Store
 
-ALERTS_LIMIT = 1000  # of one rule
+ALERTS_LIMIT = 1000  # per rule
 SILENCES_LIMIT = 1000
-AWAY_LIMIT_S = 3600.0  # as long may nobody have watched for an alert to go on
+AWAY_LIMIT_S = 3600.0  # a saved alert is restored only if the dashboard was down for at most this long
 
 Key: TypeAlias = tuple[str, str, Labels]  # group, rule's name, labels
 
 
 class State(StrEnum):
-    INACTIVE = "inactive"  # of a rule that finds nothing
+    INACTIVE = "inactive"  # a rule without alerts
     PENDING = "pending"
     FIRING = "firing"
     RESOLVED = "resolved"
@@ -51,13 +52,13 @@ class Alert:
     labels: dict[str, str]  # with alertname and severity
     annotations: dict[str, str]
     value: float
-    since_s: float  # the expression has held since
+    since_s: float  # when the expression began to hold
     state: State = State.PENDING
     fired_s: float | None = None
     resolved_s: float | None = None
     held_s: float = 0.0  # when it held for the last time
     acknowledged_by: str = ""
-    query: str = ""  # that has found it
+    query: str = ""  # the rule's expression
 
     @property
     def severity(self) -> str:
@@ -70,7 +71,7 @@ class Alert:
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """An alert has begun to fire, or is resolved."""
+    """A change of an alert's state to firing or to resolved."""
 
     at_s: float
     alert: Alert
@@ -79,7 +80,7 @@ class Transition:
 
 @dataclass(frozen=True, slots=True)
 class Silence:
-    """Until `ends_s` nobody is told of alerts that fit."""
+    """A period in which no notifications are sent for alerts whose labels satisfy all of `matchers`."""
 
     id: str
     matchers: tuple[LabelMatcher, ...]
@@ -97,14 +98,14 @@ class Silence:
 
 @dataclass(slots=True)
 class RuleHealth:
-    """How a rule is doing: what people look at when an alert does not come."""
+    """The result of a rule's latest evaluation, which helps users find out why an alert does not fire."""
 
     evaluated_s: float = 0.0
     error: str = ""
-    values: list[tuple[Labels, float]] = field(default_factory=list)  # of the newest evaluation
+    values: list[tuple[Labels, float]] = field(default_factory=list)
 
 
-Ask: TypeAlias = Callable[[Expression, Store, float], Sequence[Row]]  # what holds at a moment. Raises QueryError
+Ask: TypeAlias = Callable[[Expression, Store, float], Sequence[Row]]  # evaluates an instant query; raises QueryError
 
 
 def ask(expression: Expression, store: Store, at_s: float) -> Sequence[Row]:
@@ -112,7 +113,10 @@ def ask(expression: Expression, store: Store, at_s: float) -> Sequence[Row]:
 
 
 class Alerts:
-    """All alerts of one job. `ask`: who answers the rules' questions."""
+    """The alerts and silences of one job.
+
+    The `ask` argument is the function that evaluates a rule's expression at one time.
+    """
 
     def __init__(self, store: Store, rules: RuleFile, ask: Ask = ask) -> None:
         self._store = store
@@ -124,18 +128,21 @@ class Alerts:
         self._due_s: dict[str, float] = {}
 
     def replace_rules(self, rules: RuleFile) -> None:
-        """Alerts of rules that are the same go on; the others are gone without a word."""
+        """Switch to new rules, keeping the alerts of those whose group, name and query are unchanged.
+
+        Other alerts are dropped without being reported as resolved.
+        """
         kept = {(group.name, rule.name, rule.query) for group in self.rules.groups for rule in group.rules}
         still = {(g.name, r.name) for g in rules.groups for r in g.rules if (g.name, r.name, r.query) in kept}
         self._active = {key: alert for key, alert in self._active.items() if key[:2] in still}
         self.health = {key: health for key, health in self.health.items() if key in still}
-        self._due_s.clear()  # new ones are evaluated at once, also those of a job that is over
+        self._due_s.clear()  # evaluate the new rules at once, even if the job has ended
         self.rules = rules
 
     # ---- evaluation
 
     def evaluate(self, now_s: float) -> list[Transition]:
-        """Run the groups that are due; what has begun to fire or has been resolved."""
+        """Evaluate the rule groups that are due, and return the alerts that started firing or were resolved."""
         changed: list[Transition] = []
         for group in self.rules.groups:
             if now_s >= self._due_s.get(group.name, -np.inf):
@@ -152,14 +159,14 @@ class Alerts:
                 health.error = ""
             except QueryError as error:
                 health.error, rows = str(error), ()
-            if group.limit and len(rows) > group.limit:  # as in Prometheus: nothing of it counts, and no alert goes on
+            if group.limit and len(rows) > group.limit:  # as in Prometheus: discard the results and the alerts
                 health.error, rows = f"it finds {len(rows)} series; the group's limit is {group.limit}", ()
                 self._active = {key: alert for key, alert in self._active.items() if key[:2] != (group.name, rule.name)}
             health.evaluated_s = now_s
             health.values = [(row.labels, float(row.values[0])) for row in rows[:ALERTS_LIMIT]]
             if isinstance(rule, RecordingRule):
                 self._record(rule, rows, at_s)
-            elif not health.error:  # what cannot be asked is no evidence that all is well
+            elif not health.error:  # a failed query must not resolve alerts
                 yield from self._update(group, rule, rows[:ALERTS_LIMIT], now_s)
 
     def _record(self, rule: RecordingRule, rows: Iterable[Row], now_s: float) -> None:
@@ -197,7 +204,7 @@ class Alerts:
     # ---- across a restart
 
     def kept(self, now_s: float) -> list[tuple[str, str]]:
-        """What :meth:`resume` goes on with: (id, JSON) of each that is pending or firing."""
+        """Serialize each pending or firing alert as (id, JSON), for :meth:`resume` after a restart."""
         queries = self._queries()
         return [
             (alert.id, json.dumps([*key, queries[key[:2]], now_s, asdict(alert)]))
@@ -205,11 +212,13 @@ class Alerts:
         ]
 
     def resume(self, bodies: Iterable[str], now_s: float) -> float:
-        """Alerts of rules that are still the same go on, a pending one without the time that nobody watched.
+        """Restore alerts that :meth:`kept` serialized, and return the latest time at which a restored one was saved.
 
-        Returns when the newest of them was written down.
+        An alert is skipped if its rule has changed or it was saved more than AWAY_LIMIT_S ago. The downtime does not
+        count towards the `for` duration of a pending alert.
 
-        Raises ValueError, TypeError or KeyError at what :meth:`kept` has not written.
+        Raises:
+            ValueError, TypeError, KeyError: A body does not have the format of :meth:`kept`.
         """
         queries, newest_s = self._queries(), 0.0
         for body in bodies:
@@ -226,21 +235,21 @@ class Alerts:
     def _queries(self) -> dict[tuple[str, str], str]:
         return {(group.name, rule.name): rule.query for group in self.rules.groups for rule in group.rules}
 
-    # ---- what is asked
+    # ---- queries
 
     @property
     def active(self) -> list[Alert]:
-        """Pending and firing ones, the gravest first."""
+        """The active alerts: firing before pending, then the most severe first."""
         order = {"critical": 0, "warning": 1, "info": 2}
         return sorted(self._active.values(), key=lambda a: (a.state != State.FIRING, order.get(a.severity, 3), a.name))
 
     def state_of(self, group: str, rule: str) -> State:
-        """Of the gravest alert that it has found."""
+        """Return FIRING if any alert of the rule fires, else PENDING if any is pending, else INACTIVE."""
         states = {alert.state for key, alert in self._active.items() if key[:2] == (group, rule)}
         return next((state for state in (State.FIRING, State.PENDING) if state in states), State.INACTIVE)
 
     def muted_by(self, alert: Alert, now_s: float) -> str:
-        """Why nobody is told: "silence ID", "inhibited by NAME", or nothing."""
+        """Return why the alert's notifications are suppressed: "silence ID", "inhibited by NAME", or "" if not."""
         for silence in self.silences.values():
             if silence.mutes(alert.labels, now_s):
                 return f"silence {silence.id}"
@@ -255,10 +264,10 @@ class Alerts:
                     return f"inhibited by {source.name}"
         return ""
 
-    # ---- what people do
+    # ---- user actions
 
     def silence(self, matchers: Iterable[str], starts_s: float, ends_s: float, creator: str, comment: str) -> Silence:
-        """Raises RuleError."""
+        """Create a silence and return it. Raises RuleError if it is invalid or there are too many."""
         if len(self.silences) >= SILENCES_LIMIT:
             raise RuleError(f"there may be at most {SILENCES_LIMIT} silences: end some")
         parsed = tuple(matcher(text) for text in matchers)
@@ -271,7 +280,10 @@ class Alerts:
         return made
 
     def acknowledge(self, alert_id: str, who: str) -> Alert | None:
-        """Somebody has seen it: nobody else is told until it fires anew. None: there is no such alert."""
+        """Mark an alert as seen by `who`, which stops its notifications until it resolves and fires again.
+
+        Returns the alert, or None if no active alert has this id.
+        """
         found = next((alert for alert in self._active.values() if alert.id == alert_id), None)
         if found is not None:
             found.acknowledged_by = who
@@ -282,12 +294,12 @@ class Alerts:
 
 
 def _id(key: Key) -> str:
-    """The same for one rule and one set of labels."""
+    """Return a stable alert id, derived from the rule and the labels."""
     return hashlib.sha256(repr(key).encode()).hexdigest()[:12]
 
 
 def restored(body: str) -> Silence:
-    """A silence as `to_json` wrote it."""
+    """Parse a silence from the JSON encoding of `Silence.to_json`."""
     fields = json.loads(body)
     return Silence(**{**fields, "matchers": tuple(matcher(text) for text in fields["matchers"])})
 

@@ -1,6 +1,7 @@
-"""The dashboard without its network: what arrives is kept, watched and explained here, tick by tick.
+"""The dashboard's state and its periodic work: evaluating alerts, computing insights and saving history.
 
-One task calls :meth:`Board.run`. The disk is written in a thread; a tick that fails is logged and the next one comes.
+This module opens no ports. One task calls :meth:`Board.run`. Periodic disk writes run in a thread. If a tick fails, the
+error is logged and the next tick runs as usual.
 """
 
 import asyncio
@@ -41,17 +42,26 @@ NEW_SPANS_LIMIT = 2_000
 ALERT_EVENT = "orch.alert."
 HISTORY_EVENTS = frozenset({f"{ALERT_EVENT}{state}" for state in (State.FIRING, State.RESOLVED)})
 DROPS = "orch.dashboard.dropped"
-SILENCES, ALERTS = "silence", "alert"  # kinds of what is kept
-OTHERWISE_WRITTEN = (RuleError, ValueError, TypeError, KeyError)  # by another version: better lost than in the way
+SILENCES, ALERTS = "silence", "alert"  # kinds of records for `History.keep`
+OTHERWISE_WRITTEN = (RuleError, ValueError, TypeError, KeyError)  # from records of another version, which are skipped
 
 logger = logging.getLogger(__name__)
 
 
 class Board:
-    """One job's dashboard."""
+    """The state of one job's dashboard: its telemetry store, history, alerts, insights and live feed."""
 
     def __init__(self, job: Job, rules: Path | None = None, clock: Callable[[], float] = time.time) -> None:
-        """`rules`: None: `alerts.yaml` in the job's folder, else beside that. Raises HistoryError."""
+        """Open the job's history and set up an empty store.
+
+        Args:
+            job: The job to show.
+            rules: The user's rule file. Default: `alerts.yaml` in the job folder if it exists, else in its parent.
+            clock: Returns the current Unix time.
+
+        Raises:
+            HistoryError: The history database cannot be opened.
+        """
         self.job = job
         self.clock = clock
         self.store = Store(clock=clock)
@@ -60,7 +70,7 @@ class Board:
         self.rulebook = RuleBook(rules or _rules_beside(job.folder))
         self.alerts = Alerts(self.store, self.rulebook.rules)
         self.insights: list[Insight] = []
-        self.dismissed: set[str] = set()  # ids of insights; forgotten when the reason is gone
+        self.dismissed: set[str] = set()  # ids of insights; an id is removed once its insight no longer applies
         self.feed = Feed()
         self.sender = Sender()
         self._grouping = Grouping()
@@ -73,8 +83,10 @@ class Board:
         self.store.listeners.append(lambda event: self.feed.send("events", lambda: [event]))
 
     def load(self) -> None:
-        """What earlier dashboards of this job have kept, also of the runs that it continues. Ask for the job's status
-        first: it says which these are, and when "now" is."""
+        """Load the saved telemetry, silences and alerts of this job, and the telemetry of the runs that it resumed.
+
+        Fetch the job's status first: it lists those runs and determines `now_s`.
+        """
         Earlier(self.job.continued).load(self.store, self.now_s)
         self.history.load(self.store, self.now_s)
         for body in self.history.kept(SILENCES):
@@ -88,17 +100,17 @@ class Board:
         self._grouping.resume(self.alerts, kept_s)
 
     def logged_names(self) -> list[str]:
-        """Of everything that steps have logged since training began."""
+        """Return the names of all values that the script has logged, in this run and in the runs that it resumed."""
         return list(dict.fromkeys([*Earlier(self.job.continued).logged_names(), *self.history.logged_names()]))
 
     def logged(self, start_s: float, end_s: float) -> Iterator[Logged]:
-        """What the steps that ended in the span of time have logged, since training began."""
+        """Yield the logged values of each step that ended between `start_s` and `end_s`, including earlier runs."""
         yield from Earlier(self.job.continued).logged(start_s, end_s, self.history.first_logged())
         yield from self.history.logged(start_s, end_s)
 
     @property
     def now_s(self) -> float:
-        """The present; of a job that is over, its last moment."""
+        """The current time, or the time at which the job ended if it is over."""
         if not self.job.is_over:
             return self.clock()
         if self.job.ended_s is not None:
@@ -107,7 +119,7 @@ class Board:
         return newest_s if newest_s > 0 else self.clock()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Call :meth:`tick` every TICK_S seconds until cancelled."""
         while True:
             began = time.monotonic()
             try:
@@ -122,7 +134,7 @@ class Board:
             self._take_rules(now_s)
         for transition in self.alerts.evaluate(
             self.now_s
-        ):  # of a job that is over: once, as its end is always the same
+        ):  # after the job ends `now_s` is constant, so each group is evaluated only once
             self._tell(transition)
         if not self.job.is_over:
             for notification in self._grouping.due(self.alerts, now_s):
@@ -147,7 +159,7 @@ class Board:
         self.alerts.replace_rules(self.rulebook.rules)
 
     def _tell(self, transition: Transition) -> None:
-        """To the page, by an event, and to the log."""
+        """Record an alert's transition as an event, which the page shows, and in the log."""
         alert, is_firing = transition.alert, transition.state is State.FIRING
         severity = {"critical": "error", "warning": "warning"}.get(alert.severity, "info") if is_firing else "info"
         attributes: dict[str, Value] = {**alert.labels, "value": alert.value}
@@ -157,7 +169,10 @@ class Board:
         log("event=alert name=%s state=%s summary=%r", alert.name, transition.state.value, alert.summary)
 
     def describe_job(self) -> dict[str, Any]:
-        """Its status. Of a job that is over also when that was, and ages are those of that moment."""
+        """Return the job's status.
+
+        If the job is over, the status includes `ended_s`, and the checkpoint's age is relative to that time.
+        """
         status = self.job.status
         if not self.job.is_over:
             return status
@@ -171,7 +186,10 @@ class Board:
         return {**asdict(alert), "severity": alert.severity, "muted_by": self.alerts.muted_by(alert, self.clock())}
 
     def alert_history(self) -> list[dict[str, Any]]:
-        """What has begun to fire and been resolved, newest first. Kept as events, so it survives a restart."""
+        """Return the times at which alerts fired or were resolved, newest first.
+
+        The history is stored as events, so it survives a restart of the dashboard.
+        """
         with self.store.lock:
             events = [event for event in self.store.events if event.name in HISTORY_EVENTS]
         return [
@@ -205,10 +223,10 @@ class Board:
     def _keep(self, kind: str, bodies: list[tuple[str, str]]) -> None:
         try:
             self.history.keep(kind, bodies)
-        except sqlite3.Error as error:  # a full disk: they hold until the next restart
+        except sqlite3.Error as error:  # e.g. a full disk: the records stay in memory until the next restart
             logger.warning("event=not-kept kind=%s error=%r", kind, error)
 
-    # ---- what changes
+    # ---- live updates
 
     def _send_changes(self) -> None:
         self.feed.send_state("job", self.describe_job)
@@ -225,7 +243,7 @@ class Board:
                 self.feed.send(topic, partial(self._new_points, topic))
 
     def _send_phases(self) -> None:
-        """Those that have come since the last tick, by columns: the largest of all frames."""
+        """Send viewers the phases received since the last tick, in columnar form because this is the largest frame."""
         new = [self._new_phases.popleft() for _ in range(len(self._new_phases))]
         if new:
             names = ("start_s", "end_s", "step", "worker", "name")
@@ -258,7 +276,7 @@ class Board:
             "orch.dashboard.series": len(self.store.series),
             "orch.dashboard.viewers": len(self.feed),
         }.items():
-            if self.job.is_running:  # the last moment of a job that has ended is its own
+            if self.job.is_running:  # new points would move the apparent end of a finished job
                 self.store.set(name, now_s, float(value))
 
     # ---- disk
@@ -268,19 +286,24 @@ class Board:
         await self._write(is_last=self.job.is_over)
 
     async def keep_logged(self) -> None:
-        """What steps have logged is read from the disk only."""
+        """Write the buffered per-step logged values to the history database, which is the only place they are read
+        from.
+        """
         try:
             await asyncio.to_thread(self.history.write_logged, self.store.take_logged)
         except sqlite3.Error as error:
             self._lose(error)
 
     def _lose(self, error: sqlite3.Error) -> None:
-        """A full disk costs history, never the page."""
+        """Count and log a failed history write. A full disk must not take the page down."""
         self.store.counts["dropped.disk"] += 1
         logger.warning("event=history-failed error=%r", error)
 
     async def _write(self, *, is_last: bool) -> None:
-        """`is_last`: no more points come, so nothing waits for them."""
+        """Save the alerts, the logged values and new telemetry to disk.
+
+        Normally the newest LATE_S seconds of points are held back, because more may arrive. `is_last` includes them.
+        """
         await asyncio.to_thread(self._keep, ALERTS, self.alerts.kept(self.now_s))
         await self.keep_logged()
         until_s = self.now_s + (SEAL_S if is_last else -LATE_S)

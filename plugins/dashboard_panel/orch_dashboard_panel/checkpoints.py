@@ -1,4 +1,4 @@
-"""Checkpoints as rows: how far training was, what the copy and the write took, and what became of it."""
+"""The rows of the checkpoint table (step, copy time, write time, outcome), built from spans."""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ WRITE: Final = "write"
 
 
 def checkpoints(spans: Iterable[Span]) -> list[dict[str, Any]]:
-    """One per checkpoint that a worker has told of, newest first. Of what all members do, the longest is shown."""
+    """Return one row per checkpoint found in `spans`, newest first. Durations are the maximum over all members."""
     traces: defaultdict[str, list[Span]] = defaultdict(list)
     for span in spans:
         if span.name in (CHECKPOINT, COPY, WRITE):
@@ -30,7 +30,7 @@ def _row(trace: str, spans: list[Span]) -> dict[str, Any]:
         "step": members[0].attributes.get("orch.step"),
         "start_s": min(span.start_s for span in members),
         "end_s": max(span.end_s for span in members),
-        "bytes": size,  # of a whole one only
+        "bytes": size,  # None unless the checkpoint is complete
         "reasons": sorted({str(s.attributes["orch.reason"]) for s in members if "orch.reason" in s.attributes}),
         "copy_s": _longest(spans, COPY),
         "write_s": _longest(spans, WRITE),

@@ -1,5 +1,4 @@
-"""What the dashboards of earlier runs have kept, where a job continues them: a training is one, however often the power
-fails."""
+"""Access to the dashboard history of the earlier runs that a job resumed, so that charts cover the whole training."""
 
 import logging
 from collections.abc import Iterator, Sequence
@@ -13,13 +12,13 @@ logger = logging.getLogger(__name__)
 
 
 class Earlier:
-    """`runs`: their folders, the newest first. A file that cannot be read is left out."""
+    """The dashboard histories of earlier runs, given their folders (newest first). Unreadable files are skipped."""
 
     def __init__(self, runs: Sequence[Path]) -> None:
         self._runs = runs
 
     def load(self, store: Store, now_s: float) -> None:
-        """Into an empty store."""
+        """Load the telemetry of all earlier runs into an empty store, oldest run first."""
         for kept in _opened(reversed(self._runs)):
             kept.load(store, now_s)
 
@@ -27,8 +26,12 @@ class Earlier:
         return [name for kept in _opened(reversed(self._runs)) for name in kept.logged_names()]
 
     def logged(self, start_s: float, end_s: float, until: int | None) -> Iterator[Logged]:
-        """As :meth:`History.logged`, of each run up to the step with which the next one went on. `until`: the present
-        run's."""
+        """Yield the logged values of the earlier runs' steps that ended between `start_s` and `end_s`, oldest run
+        first.
+
+        Each run is cut off before the first step that a later run logged. `until` is the first step that the current
+        run logged, if any.
+        """
         limits = []
         for kept in _opened(self._runs):
             limits.append(until)
@@ -39,7 +42,7 @@ class Earlier:
 
 
 def _opened(runs: Iterator[Path] | Sequence[Path]) -> Iterator[History]:
-    """One after the other."""
+    """Open, yield and close the history of each run in turn, skipping missing and unreadable ones."""
     for run in runs:
         if (run / FILE).exists():
             try:

@@ -1,4 +1,4 @@
-"""Everything that is kept, for other programs: CSV, JSON and Prometheus' text. UTC, ISO 8601, streamed."""
+"""Streaming export of stored telemetry as CSV, JSON and Prometheus' text format. Times are UTC, in ISO 8601."""
 
 import csv
 import io
@@ -14,18 +14,18 @@ import orjson
 from orch_dashboard_panel.names import Kind
 from orch_dashboard_panel.store import Logged, Series, Store
 
-FORMULA: Final = ("=", "+", "-", "@", "\t", "\r")  # what a spreadsheet would run
-BYTE_ORDER_MARK = "\ufeff"  # without it, spreadsheets take a CSV file for one in a character set of the past
+FORMULA: Final = ("=", "+", "-", "@", "\t", "\r")  # prefixes that make a spreadsheet evaluate a cell as a formula
+BYTE_ORDER_MARK = "\ufeff"  # without it, spreadsheets assume a legacy encoding instead of UTF-8
 ROWS_AT_ONCE = 5000
 
 
 def iso(at_s: float) -> str:
-    """`2027-01-15T08:00:00.123456Z`."""
+    """Format a Unix time as ISO 8601 in UTC, such as `2027-01-15T08:00:00.123456Z`."""
     return datetime.fromtimestamp(at_s, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
 def as_csv(store: Store, chosen: Sequence[Series], start_s: float, end_s: float) -> Iterator[str]:
-    """One row per point: time_iso, time_unix, metric, a column per label, value."""
+    """Yield CSV text with one row per point: time_iso, time_unix, metric, a column per label, value."""
     keys = sorted({key for series in chosen for key, _ in series.labels})
     yield _rows([["time_iso", "time_unix", "metric", *keys, "value"]])
     for series in chosen:
@@ -39,7 +39,10 @@ def as_csv(store: Store, chosen: Sequence[Series], start_s: float, end_s: float)
 
 
 def as_json(store: Store, chosen: Sequence[Series], start_s: float, end_s: float, *, whole: bool) -> Iterator[bytes]:
-    """`{"series": [...]}`; `whole`: with events and spans. NaN and infinities are null."""
+    """Yield the chunks of a JSON object with the points of the chosen series; with `whole`, also events and spans.
+
+    NaN and infinities become null.
+    """
     yield b'{"version":1,"series":['
     for number, series in enumerate(chosen):
         times, values = store.points(series, start_s, end_s)
@@ -56,14 +59,14 @@ def as_json(store: Store, chosen: Sequence[Series], start_s: float, end_s: float
 
 
 def steps_as_csv(found: Iterable[Logged], names: Sequence[str]) -> Iterator[str]:
-    """One row per step: step, time, a column per name. What a step has not logged is empty."""
+    """Yield CSV text with one row per step: step, time, and a column per name. Missing values are empty cells."""
     yield _rows([["step", "time", *(_safe(column(name)) for name in names)]])
     for some in batched(found, ROWS_AT_ONCE):
         yield _rows([str(one.step), iso(one.at_s), *(_cell(one.values.get(name)) for name in names)] for one in some)
 
 
 def steps_as_json(found: Iterable[Logged], names: Sequence[str]) -> Iterator[bytes]:
-    """The same as an object per line."""
+    """Yield JSON Lines with one object per step: step, time, and a key per name."""
     for some in batched(found, ROWS_AT_ONCE):
         rows = (
             {"step": one.step, "time": iso(one.at_s), **{column(n): one.values.get(n) for n in names}} for one in some
@@ -72,7 +75,7 @@ def steps_as_json(found: Iterable[Logged], names: Sequence[str]) -> Iterator[byt
 
 
 def column(name: str) -> str:
-    """Of what scripts log under this name. Two names are taken."""
+    """Return the column name for a logged value. "step" and "time" are reserved, so they get the prefix "logged_"."""
     return f"logged_{name}" if name in ("step", "time") else name
 
 
@@ -98,7 +101,7 @@ def describe(series: Series) -> dict[str, Any]:
 
 
 def exposition(store: Store, now_s: float) -> str:
-    """Prometheus' text format: the newest value of every series that is not silent."""
+    """Return the latest value of every series that is not stale, in Prometheus' text format."""
     with store.lock:
         fresh = [s for s in store.series.values() if now_s - s.ring.newest_s <= s.stale_after_s]
     families: dict[str, list[Series]] = {}
@@ -118,7 +121,7 @@ def _family(name: str, members: list[Series]) -> str:
 
 
 def _order(series: Series) -> tuple[Any, ...]:
-    """Buckets of one histogram together, by rising bound, then its sum and count."""
+    """Return a sort key that keeps a histogram's series together: buckets by increasing bound, then sum and count."""
     labels = dict(series.labels)
     bound = float(labels.pop("le", "inf"))
     return (sorted(labels.items()), {"bucket": 0, "sum": 1, "count": 2}.get(series.part, 0), bound)

@@ -1,4 +1,4 @@
-"""What insights are computed from: short questions to the store at one moment, with plain numbers as answers."""
+"""Query helpers for insights, which evaluate PromQL at one point in time and return plain numbers."""
 
 import functools
 from collections.abc import Callable, Mapping
@@ -11,41 +11,47 @@ from orch_dashboard_panel.store import Event, Phase, Span, Store
 
 WORKER = "orch_worker"
 HOST = "host_name"
-SHARES_S, SHARES_STEPS = 60.0, 10  # whichever takes longer
-LEAST_S = 0.5  # of all workers: what is less says nothing about the rest of the time
+SHARES_S, SHARES_STEPS = 60.0, 10  # window of `phase_shares`: whichever is longer
+LEAST_S = 0.5  # minimum phase time, summed over all workers, for the shares to be meaningful
 _STEP = "sum(increase(orch_step_duration_seconds_sum[1h])) / sum(increase(orch_step_duration_seconds_count[1h]))"
 DIED = "orch.died"
 GONE_EVENTS = frozenset({DIED, "orch.exited"})
 
 
 class Figures:
-    """One store at one moment."""
+    """A read-only view of the telemetry store at the time `now_s`, from which insights are computed."""
 
     def __init__(self, store: Store, now_s: float) -> None:
         self._store = store
         self.now_s = now_s
 
     def by(self, label: str, query: str) -> dict[str, float]:
-        """The query's values by one of their labels. NaN is left out, and so are workers that have ended."""
+        """Evaluate `query` and return its values keyed by `label`, omitting NaN and keys that name an exited worker."""
         rows = evaluate(_parsed(query), self._store, np.array([self.now_s])).rows
         found = ((dict(row.labels).get(label, ""), float(row.values[0])) for row in rows)
         return {key: value for key, value in found if not np.isnan(value) and key not in self._gone}
 
     @functools.cached_property
     def _gone(self) -> frozenset[str]:
-        """Lives that do not come back. Their last figures look new for some seconds, and longer on a busy host."""
+        """The ids of the workers that have died or exited.
+
+        Their last points still look fresh for some seconds, and longer on a busy host.
+        """
         ended = (event.attributes.get("orch.worker") for event in self.events(np.inf) if event.name in GONE_EVENTS)
         return frozenset(str(worker) for worker in ended if worker)
 
     def value(self, query: str) -> float | None:
-        """The query's only value."""
+        """Evaluate `query` and return its value, or None unless the result is exactly one value that is not NaN."""
         rows = evaluate(_parsed(query), self._store, np.array([self.now_s])).rows
         return float(rows[0].values[0]) if len(rows) == 1 and not np.isnan(rows[0].values[0]) else None
 
     def line(
         self, name: str, last_s: float, fits: Callable[[Mapping[str, str]], bool] = lambda _: True
     ) -> tuple[Floats, Floats]:
-        """Times and values of the series of this name that has the most points; NaN stays in. `fits`: its labels."""
+        """Return the times and values of the last `last_s` seconds of the series called `name`, including NaN.
+
+        Of the series whose labels satisfy `fits`, the one with the most points is chosen.
+        """
         lines = [
             self._store.points(series, self.now_s - last_s, self.now_s)
             for series in self._store.named(name)
@@ -55,22 +61,25 @@ class Figures:
 
     @functools.cached_property
     def hosts(self) -> dict[str, str]:
-        """Where each worker runs."""
+        """The host name of each worker."""
         labels = (dict(series.labels) for series in self._store.named("orch.view.number"))
         return {of[WORKER]: of[HOST] for of in labels if WORKER in of and HOST in of}
 
     @functools.cached_property
     def has_new_view(self) -> bool:
-        """Somebody has come or gone in the last two minutes: what workers did then is not what they usually do."""
+        """Whether the membership changed in the last two minutes, which makes recent measurements atypical."""
         return bool(self.value("max(changes(orch_view_number[2m]))"))
 
     @functools.cached_property
     def step_s(self) -> float:
-        """How long a step takes on average; 0: nobody knows."""
+        """The mean step duration over the last hour, or 0 if unknown."""
         return self.value(_STEP) or 0.0
 
     def phase_shares(self) -> dict[str, float]:
-        """Which part of the workers' time went to which phase, in the last minute or ten steps; {}: too few yet."""
+        """Return the fraction of the workers' time spent in each phase, or {} if there is too little data.
+
+        The window is the last minute or the last ten steps, whichever is longer.
+        """
         since_s = self.now_s - max(SHARES_S, SHARES_STEPS * self.step_s)
         if self._store.phases_since_s > since_s:
             return {}

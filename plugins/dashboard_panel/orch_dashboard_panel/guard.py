@@ -1,14 +1,16 @@
-"""Who may do what, before anything else of the page's server runs. One ASGI layer for HTTP and WebSockets alike.
+"""Access control for the dashboard's web server: one ASGI middleware for both HTTP and WebSockets.
 
-* On loopback everybody on this host may look; acting (any method but GET and HEAD, but for queries) takes a token.
-* On other addresses, and under any other name, everything takes it, but for ``/healthz``. So a proxy needs no
-  permission, and a site whose name was turned to this host (DNS rebinding) finds nothing: it has no token.
-* WebSockets and writes that a browser sends for another site are refused, by Origin. A proxy may say under which name
-  it was asked (X-Forwarded-Host). No site can do that: browsers ask this server before they send such a header.
+* On loopback, any local user may read, query and send OTLP. Other requests with a method besides GET and HEAD need a
+  token.
+* On other addresses, and under any other host name, everything except ``/healthz`` needs a token. So a proxy needs no
+  special permission, and a site that points its name at this host (DNS rebinding) gets nothing.
+* Cross-site WebSockets and writes are rejected by their Origin header. A proxy may pass on the original host name in
+  X-Forwarded-Host. A site cannot forge that header, because browsers first send a CORS preflight request.
 
-The token is the job's, or :func:`page_token`, which is printed: it leaks into histories and proxies' logs, and whoever
-has the job's can join the job. Either comes as ``Authorization: Bearer``, or once as ``?token=`` in a page's address,
-which becomes a cookie. The cookie holds another keyed hash: other servers of this host would see the cookie.
+The token is either the job's token or :func:`page_token`. Only the page token is printed, because URLs leak into
+browser histories and proxy logs, and the job's token would allow joining the job. Either is sent as ``Authorization:
+Bearer``, or once as ``?token=`` in a URL, which is exchanged for a cookie. The cookie holds a different keyed hash,
+because other servers on this host receive the cookie too.
 """
 
 import hashlib
@@ -31,7 +33,7 @@ COOKIE = "orch_dashboard"
 OPEN_PATHS = frozenset({"/healthz"})
 SAFE_METHODS = frozenset({"GET", "HEAD"})
 OTLP_PREFIX = "/v1/"
-QUERIES = frozenset({"/api/v1/query", "/api/v1/query_range"})  # a POST asks there, too
+QUERIES = frozenset({"/api/v1/query", "/api/v1/query_range"})  # a POST to these paths only reads
 POLICY_VIOLATION = 1008
 LOCAL_NAMES = frozenset({"localhost", "127.0.0.1", "::1"})
 DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
@@ -39,13 +41,20 @@ ASKING: Final = Path(__file__).parent / "pages" / "asking.html"
 
 
 class Guard:
-    """Wraps the page's application."""
+    """ASGI middleware that checks the Host, Origin and token of each request before passing it to the application."""
 
     def __init__(
         self, app: ASGIApp, *, token: str, host: str, names: frozenset[str] = frozenset(), url: str = ""
     ) -> None:
-        """`token`: the job's. `host`: the address that is listened on. `names`: more names under which this host knows
-        itself. `url`: where a proxy shows the page to others; "": nobody has said that there is one."""
+        """Wrap `app` with access control.
+
+        Args:
+            app: The application to protect.
+            token: The job's token.
+            host: The address that the server listens on.
+            names: Additional host names to treat like localhost.
+            url: The dashboard's public URL behind a proxy, or "" if none is configured.
+        """
         self._app = app
         self._cookie = cookie_name(token)
         self._tokens, self._cookie_value = (token, page_token(token)), cookie_value(token)
@@ -94,20 +103,23 @@ class Guard:
         return _is_any(bearer, self._tokens) or _is_any(_cookie(headers, self._cookie), [self._cookie_value])
 
     def _given_in_address(self, scope: Scope, headers: Headers) -> Response | None:
-        """`/?token=...`: a cookie, and the same address without the token."""
+        """Handle a valid `?token=...`: return a redirect to the URL without it that sets the cookie.
+
+        Else return None.
+        """
         query = _query(scope)
         if not _asks_for_cookie(scope) or not _is_any(query["token"][0], self._tokens):
             return None
         rest = urlencode({key: values for key, values in query.items() if key != "token"}, doseq=True)
-        path = "/" + scope["path"].lstrip("/")  # never another site's: "//evil.example"
+        path = "/" + scope["path"].lstrip("/")  # prevents an open redirect such as "//evil.example"
         answer = RedirectResponse(path + (f"?{rest}" if rest else ""), status_code=303)
         answer.set_cookie(
             self._cookie,
             self._cookie_value,
-            path=None if path == "/" else "/",  # None: where the browser sees the page, below a proxy's prefix
+            path=None if path == "/" else "/",  # None: default to the page's path, under any proxy prefix
             secure=headers.get("x-forwarded-proto") == "https",
             httponly=True,
-            samesite="lax",  # a click in a chat opens the page; writes of other sites come without it
+            samesite="lax",  # sent when following a link, but not with cross-site writes
         )
         return answer
 
@@ -122,7 +134,7 @@ def is_loopback(host: str) -> bool:
 
 
 def page_token(token: str) -> str:
-    """With which a job's page is opened, and nothing else: the job's token cannot be found from it."""
+    """Derive the token that grants access to the dashboard only. The job's token cannot be recovered from it."""
     return _derived(token, "page")[:32]
 
 
@@ -131,7 +143,7 @@ def cookie_value(token: str) -> str:
 
 
 def cookie_name(token: str) -> str:
-    """Each job's own: browsers send a host's cookies to all of its ports."""
+    """Return a cookie name that is unique to the job, because browsers send a host's cookies to all of its ports."""
     return f"{COOKIE}_{_derived(token, 'name')[:8]}"
 
 
@@ -145,19 +157,19 @@ def _refused(code: int, sentence: str) -> Response:
 
 
 def _as_sent(scope: Scope, answer: Response) -> Response:
-    """Whoever sends OTLP understands nothing else."""
+    """Convert an error response on an OTLP path to the format that OTLP clients expect; leave others unchanged."""
     if not scope["path"].startswith(OTLP_PREFIX) or answer.status_code < 400:
         return answer
     return refusal(answer.status_code, orjson.loads(answer.body)["detail"], kind_of(Headers(scope=scope)))
 
 
 def _forwarded(headers: Headers) -> Sequence[str]:
-    """Under which names, with ports, proxies were asked."""
+    """Return the host names, with ports, in the X-Forwarded-Host header."""
     return [host.strip() for host in headers.get("x-forwarded-host", "").split(",")]
 
 
 def _same_origin(origin: str | None, hosts: Collection[str]) -> bool:
-    """No Origin: not a browser's script."""
+    """Return True if `origin` is one of `hosts`, or is absent, which means that no browser script sent the request."""
     if origin is None:
         return True
     sent = urlsplit(origin)
@@ -167,7 +179,7 @@ def _same_origin(origin: str | None, hosts: Collection[str]) -> bool:
 
 
 def _is_person(scope: Scope, headers: Headers) -> bool:
-    """In a browser, who has opened an address."""
+    """Return True if the request is a browser navigation: a GET that accepts HTML."""
     return scope["type"] == "http" and scope["method"] == "GET" and "text/html" in headers.get("accept", "")
 
 

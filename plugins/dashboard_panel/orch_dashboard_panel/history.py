@@ -1,8 +1,8 @@
-"""What the store holds, on disk: one SQLite file in the job's folder.
+"""Persistent storage of the dashboard's telemetry in one SQLite file in the job folder.
 
-Pieces of series are compressed blobs, hundreds of times fewer rows than points. A dashboard that starts again
-reads what its rings can hold and goes on; one that opens a finished job sees it as it was. The file has a size limit:
-the oldest and finest goes first. What is lost by a SIGKILL is what was not sealed yet.
+Series are stored as compressed chunks, so there are hundreds of times fewer rows than points. A restarted dashboard, or
+one that opens a finished job, loads as much as its in-memory store can hold. When the file exceeds its size limit, the
+oldest data of the finest resolution is deleted first. A SIGKILL loses only the data not yet written.
 """
 
 import json
@@ -37,8 +37,8 @@ FILE = "dashboard.db"
 VERSION = 1
 SIZE_LIMIT = 512 * 1024 * 1024  # bytes
 ROWS_LIMIT = 100_000
-STEPS_AT_ONCE = 5_000  # are read while nobody can write
-SHED = 0.1  # of the time that a kind of rows covers, when the file is too large
+STEPS_AT_ONCE = 5_000  # rows read per query, during which writers are blocked
+SHED = 0.1  # fraction of a table's time range to delete at once when the file is too large
 
 _TABLES = """
 create table if not exists series (
@@ -56,7 +56,7 @@ create index if not exists phases_start on phases (start);
 create index if not exists spans_start on spans (start);
 create index if not exists events_start on events (start);
 """
-_SHED_ORDER: Final = (  # table and which of its rows: the finest first
+_SHED_ORDER: Final = (  # (table, row filter), finest resolution first
     ("chunks", "tier = 'raw'"),
     ("phases", "true"),
     *(("chunks", f"tier = '{tier.name}'") for tier in WINDOWS),
@@ -67,14 +67,23 @@ _SHED_ORDER: Final = (  # table and which of its rows: the finest first
 
 
 class HistoryError(Exception):
-    """The file cannot be opened or is not ours. One sentence."""
+    """The history database cannot be opened or has an unknown format."""
 
 
 class History:
-    """One open file. Any thread may call; calls wait for each other and for the disk."""
+    """An open history database. Thread-safe: calls are serialized by a lock and block on disk I/O."""
 
     def __init__(self, path: Path, *, size_limit: int = SIZE_LIMIT, rows_limit: int = ROWS_LIMIT) -> None:
-        """`rows_limit`: of spans and of events. Raises HistoryError."""
+        """Open or create the database at `path`.
+
+        Args:
+            path: The SQLite file.
+            size_limit: The number of bytes above which old data is deleted.
+            rows_limit: The maximum number of spans, and also of events.
+
+        Raises:
+            HistoryError: The file cannot be opened or has another version.
+        """
         self._size_limit = size_limit
         self._rows_limit = rows_limit
         self._lock = threading.Lock()
@@ -100,7 +109,7 @@ class History:
 
     @property
     def size_bytes(self) -> int:
-        """Pages in use; the file itself may be larger, and is used again."""
+        """The size of the database pages in use. The file may be larger, because SQLite keeps free pages for reuse."""
         pages, free, size = (
             self._db.execute(f"pragma {name}").fetchone()[0] for name in ("page_count", "freelist_count", "page_size")
         )
@@ -115,7 +124,7 @@ class History:
         spans: Iterable[Span] = (),
         events: Iterable[Event] = (),
     ) -> None:
-        """One transaction; then what is over the size limit goes."""
+        """Write telemetry in one transaction, then delete old data if the size limit is exceeded."""
         with self._lock:
             self._db.execute("begin")
             try:
@@ -139,9 +148,9 @@ class History:
             self._shed()
 
     def write_logged(self, take: Callable[[], Sequence[Logged]]) -> None:
-        """`take` is called when it is this caller's turn. So whoever reads afterwards finds what others took before.
+        """Store the per-step logged values that `take` returns. A recomputed step replaces its earlier row.
 
-        A step that was computed again replaces the earlier one.
+        `take` is called under the lock, so a read that follows this call also sees what concurrent callers have taken.
         """
         with self._lock:
             taken = take()
@@ -157,7 +166,7 @@ class History:
             self._db.execute("commit")
 
     def keep(self, kind: str, bodies: Sequence[tuple[str, str]]) -> None:
-        """All there are of a kind, (id, JSON) each, in place of those before."""
+        """Replace all stored records of `kind` (silences or alerts) with `bodies`, a list of (id, JSON) pairs."""
         with self._lock:
             self._db.execute("begin")
             try:
@@ -182,7 +191,8 @@ class History:
         return int(known)
 
     def _trim(self) -> None:
-        """A flood of logs must not cost the points."""
+        """Delete the oldest spans and events beyond the row limit, so that a flood of logs cannot evict metric points.
+        """
         for table in ("spans", "events"):
             self._db.execute(
                 f"delete from {table} where rowid <= (select max(rowid) from {table}) - ?", (self._rows_limit,)
@@ -204,9 +214,9 @@ class History:
     # ---- reading
 
     def load(self, store: Store, now_s: float = np.inf) -> float:
-        """Fill an empty store with the newest that it can hold. Returns the time of the newest point, or -inf.
+        """Load the newest data that fits into an empty store, and return the time of the newest point (-inf if none).
 
-        `now_s`: pieces that begin later do not count. A job that is over may have some, from who looked at it since.
+        Chunks that start after `now_s` are ignored. A finished job may have some, written by a dashboard opened later.
         """
         with self._lock:
             [newest_s] = self._db.execute("select max(finish) from chunks where start <= ?", (now_s,)).fetchone()
@@ -223,18 +233,21 @@ class History:
             return [body for (body,) in self._db.execute("select body from kept where kind = ? order by id", (kind,))]
 
     def logged_names(self) -> list[str]:
-        """Of everything that steps have logged, the first one first."""
+        """Return the names of all values that the script has logged, in order of first appearance."""
         with self._lock:
             return [name for (name,) in self._db.execute("select name from logged order by rowid")]
 
     def first_logged(self) -> int | None:
-        """The first step of which there is something."""
+        """Return the lowest step number that has logged values, or None."""
         with self._lock:
             [step] = self._db.execute("select min(step) from steps").fetchone()
         return None if step is None else int(step)
 
     def logged(self, start_s: float, end_s: float) -> Iterator[Logged]:
-        """What the steps that ended in the span of time have logged, by their numbers. Not finite: NaN."""
+        """Yield the logged values of each step that ended between `start_s` and `end_s`, in step order.
+
+        Values that were not finite are returned as NaN.
+        """
         sql = "select step, start, body from steps where step > ? and start between ? and ? order by step limit ?"
         step = -1
         while True:
@@ -247,7 +260,8 @@ class History:
                 return
 
     def phases(self, start_s: float, end_s: float) -> list[Phase]:
-        """Those that begin in the span of time, also where memory has forgotten them."""
+        """Read from disk the step phases that start between `start_s` and `end_s`, including those evicted from memory.
+        """
         with self._lock:
             found = self._db.execute(
                 "select rows from phases where finish >= ? and start <= ? order by start", (start_s, end_s)

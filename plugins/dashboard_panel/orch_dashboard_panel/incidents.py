@@ -1,4 +1,4 @@
-"""Recoveries as cards: what happened, and how long each part took. From the spans of one trace."""
+"""Summaries of failure recoveries (cause, and duration of each part), each built from the spans of one trace."""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -11,7 +11,10 @@ PARTS: Final = ("detect", "agree", "reform", "redo")
 
 
 def incidents(spans: Iterable[Span]) -> list[dict[str, Any]]:
-    """One per trace that has a recovery, newest first. Every survivor tells its own: the longest is shown."""
+    """Return one summary per trace that contains a recovery, newest first.
+
+    Every surviving worker reports its own recovery span, and the longest is used.
+    """
     traces: defaultdict[str, list[Span]] = defaultdict(list)
     for span in spans:
         traces[span.trace].append(span)

@@ -1,8 +1,8 @@
-"""Advice that follows from the metrics: one function per insight, which reads :class:`Figures` and nothing else.
+"""Advice derived from a job's metrics: one function per insight, which reads only :class:`Figures`.
 
-An insight has the evidence in numbers, what could be gained, and the exact option to change. A function gives none if
-the series that it needs are missing, if their values are normal for this job, or if what it could advise costs about as
-much as it brings. One outlier is no reason for advice. `make judge` shows what each says about recorded jobs.
+An insight has numeric evidence, the possible gain, and the exact option to change. A function yields nothing if the
+series it needs are missing, if their values are normal for this job, or if the remedy would cost about as much as it
+gains. A single outlier never triggers advice. `make judge` shows the advice for the recorded jobs.
 """
 
 import re
@@ -17,30 +17,30 @@ from orch_dashboard_panel.figures import DIED, HOST, WORKER, Figures
 from orch_dashboard_panel.store import Store
 
 WINDOW_S = 600.0
-STRAGGLER_RATIO = 1.25  # of the others' median pass
-LEAST_GAIN = 0.05  # for which a worker is replaced
+STRAGGLER_RATIO = 1.25  # relative to the median pass time of the other workers
+LEAST_GAIN = 0.05  # smallest throughput gain that justifies replacing a worker
 SYNC_SHARE = 0.30
 INPUT_SHARE = 0.15
 COMPUTE_SHARE = 0.40
 SHORT_PASS_S = 0.005
-DEATHS = 3  # of one place within ten minutes: by default, one more ends the job
-LOST_SHARE = 0.05  # of the workers' time, to recoveries
+DEATHS = 3  # in one slot within ten minutes; by default, one more ends the job
+LOST_SHARE = 0.05  # fraction of the workers' time lost to recoveries
 CHURN = 3  # leader changes in ten minutes
 MEMORY_SHARE = 0.85
 MEMORY_ETA_S = 1800.0
-LASTING_S = 10.0  # a GradScaler leaves single steps out
+LASTING_S = 10.0  # how long the loss must stay non-finite, because a GradScaler skips single steps
 SPIKE_MADS = 6.0
-SPIKES = 3  # fewer are no reason to change a script
+SPIKES = 3  # fewer do not justify changing a script
 PLATEAU_S = 3000.0
 PLATEAU_POINTS = 200
-PLATEAU_BLOCKS = 10  # of each half of the window, whose means tell how much of a change is noise
-PLATEAU_CHANGE = 0.001  # from one half to the other
-PLATEAU_NOISE = 0.005  # with more, nobody can tell
+PLATEAU_BLOCKS = 10  # per half of the window; the variance of the block means estimates the noise
+PLATEAU_CHANGE = 0.001  # relative change between the two halves
+PLATEAU_NOISE = 0.005  # relative noise above which a plateau cannot be detected
 UNEVEN_RATIO = 1.3
-WHOLE = 0.8  # of the points of a window
+WHOLE = 0.8  # a worker with fewer than this fraction of another's points has just joined
 SKEW_S = 0.010
 SKEW_WINDOW_S = 60.0
-SLOW_RECOVERY_S = 0.5  # beside the interrupted step
+SLOW_RECOVERY_S = 0.5  # not counting the interrupted step
 RECOVERIES = 3
 RECOVERY_SHARE = 0.01  # of an hour
 SLOW_COMMIT_S = 0.25
@@ -55,7 +55,7 @@ class Insight:
     subject: str  # a worker, a host, or "job"
     severity: str  # info, warning, critical
     title: str
-    evidence: str  # with the figures in words
+    evidence: str  # a sentence with the key numbers
     gain: str
     action: str  # the option, command or line to change
     figures: Mapping[str, float] = field(default_factory=dict)
@@ -66,7 +66,8 @@ class Insight:
 
 
 def straggler(figures: Figures) -> Iterator[Insight]:
-    settled = figures.by(WORKER, "count_over_time(orch_pass_duration_seconds[2m] offset 15s)")  # the first are slower
+    # early passes are slower
+    settled = figures.by(WORKER, "count_over_time(orch_pass_duration_seconds[2m] offset 15s)")
     passes = figures.by(WORKER, "quantile_over_time(0.5, orch_pass_duration_seconds[2m])")
     passes = {worker: taken for worker, taken in passes.items() if worker in settled}
     for worker, taken in passes.items():
@@ -160,7 +161,7 @@ def small_batch(figures: Figures) -> Iterator[Insight]:
 
 
 def view_churn(figures: Figures) -> Iterator[Insight]:
-    """Deaths count by place: a place that dies has another worker, with another name, each time."""
+    """Yield advice if workers die often. Deaths are counted per slot, because each replacement has a new worker id."""
     lost = {str(e.attributes.get("orch.worker", "")) for e in figures.events(WINDOW_S) if e.name == DIED}
     if not lost:
         return
@@ -237,7 +238,10 @@ def slow_commit(figures: Figures) -> Iterator[Insight]:
 
 
 def fragile_quorum(figures: Figures) -> Iterator[Insight]:
-    """Those that have reported at all: one that is silent for a moment is another matter."""
+    """Yield advice if the number of coordinators is even or less than three.
+
+    Every coordinator that reported in the last ten minutes counts, even if it is silent at the moment.
+    """
     reported = "count(count by (instance) (count_over_time(orch_raft_term[10m]{})))"
     count, before = figures.value(reported.format("")), figures.value(reported.format(" offset 1m"))
     if count is None or count != before or count >= 3 and count % 2:
@@ -274,7 +278,10 @@ def memory(figures: Figures) -> Iterator[Insight]:
 
 
 def memory_growth(figures: Figures) -> Iterator[Insight]:
-    """As fast in the last five minutes as in the five before: one more buffer is no trend, and neither is a start."""
+    """Yield advice if the workers' memory growth would exhaust a host's memory within half an hour.
+
+    The lower slope of the last two five-minute windows is used, so one large allocation or the start-up is no trend.
+    """
     growth = 'deriv(process_memory_usage_bytes{{orch_role="worker"}}[5m]{})'
     now, before = figures.by(WORKER, growth.format("")), figures.by(WORKER, growth.format(" offset 5m"))
     settled = figures.by(WORKER, f'process_uptime_seconds{{orch_role="worker"}} > {WINDOW_S}')
@@ -349,7 +356,7 @@ def gradient_spike(figures: Figures) -> Iterator[Insight]:
 
 
 def loss_plateau(figures: Figures) -> Iterator[Insight]:
-    """The last half hour is no better than the one before, and the difference is less than their noise."""
+    """Yield advice if the mean loss of the last half hour is not significantly lower than in the half hour before."""
     times, values = figures.line("orch.train.loss", 6 * WINDOW_S)
     if len(values) < PLATEAU_POINTS or times[-1] - times[0] < PLATEAU_S or not np.isfinite(values).all():
         return
@@ -374,13 +381,13 @@ def loss_plateau(figures: Figures) -> Iterator[Insight]:
 
 def uneven_shards(figures: Figures) -> Iterator[Insight]:
     if figures.has_new_view:
-        return  # somebody was away
+        return  # a worker was absent for part of the window
     rates = figures.by(WORKER, "sum by (orch_worker) (rate(orch_train_samples_total[1m]))")
     passes = figures.by(WORKER, "orch_pass_duration_seconds")
     told = figures.by(WORKER, "count_over_time(orch_train_samples_total[1m])")
     rates = {worker: rate for worker, rate in rates.items() if worker in passes}  # the others are gone
     if rates and min(told[worker] for worker in rates) < WHOLE * max(told[worker] for worker in rates):
-        return  # somebody has just joined
+        return  # a worker has just joined
     if len(rates) < 2 or (mean := float(np.mean([*rates.values()]))) <= 0:
         return
     busiest = max(rates, key=lambda worker: rates[worker])
@@ -419,9 +426,9 @@ def clock_skew(figures: Figures) -> Iterator[Insight]:
 
 
 def clock_offsets(figures: Figures) -> dict[str, float]:
-    """How far each host's clock is ahead of the others'; nothing if there is one host.
+    """Estimate how many seconds each host's clock is ahead of the other hosts' clocks; {} for a single host.
 
-    All members leave a step's last exchange at the same moment: what their clocks say then differs by their skew.
+    All members finish a step's last exchange at the same moment, so their timestamps differ by the clock skew.
     """
     hosts = figures.hosts
     if len(set(hosts.values())) < 2:
@@ -440,7 +447,7 @@ def clock_offsets(figures: Figures) -> dict[str, float]:
 
 
 def keep_clock_offsets(store: Store, figures: Figures) -> None:
-    """For rules and charts: nobody else measures them."""
+    """Store the hosts' estimated clock offsets as the metric `orch.clock.offset`, for rules and charts."""
     for host, offset_s in clock_offsets(figures).items():
         store.set("orch.clock.offset", figures.now_s, offset_s, ((HOST, host),), "s")
 
@@ -462,7 +469,10 @@ def telemetry_drops(figures: Figures) -> Iterator[Insight]:
 
 
 def oversubscribed(figures: Figures) -> Iterator[Insight]:
-    """Only where the job itself needs the cores: workers that wait for a device, or for other programs, say nothing."""
+    """Yield advice if a saturated host has more workers than cores.
+
+    The workers themselves must use the cores. Workers that wait for a device or for other programs do not count.
+    """
     busy = figures.by(HOST, "max by (host_name) (avg_over_time(system_cpu_utilization_ratio[1m]))")
     if not any(share > BUSY for share in busy.values()):
         return
@@ -495,7 +505,7 @@ _ADVICE: Final[Mapping[str, str]] = {
 
 
 def slow_recovery(figures: Figures) -> Iterator[Insight]:
-    """The interrupted step is computed again, whatever one does. So only what a recovery takes beside that counts."""
+    """Yield advice if recoveries are slow, not counting the unavoidable recomputation of the interrupted step."""
     lasted: defaultdict[str, list[float]] = defaultdict(list)
     for span in figures.spans(6 * WINDOW_S, "recovery"):
         lasted[span.trace].append(span.end_s - span.start_s)
@@ -552,7 +562,7 @@ _ORDER: Final = {"critical": 0, "warning": 1, "info": 2}
 
 
 def compute(figures: Figures) -> list[Insight]:
-    """All insights, the gravest first."""
+    """Return all insights that currently apply, the most severe first."""
     found = [insight for function in INSIGHTS for insight in function(figures)]
     return sorted(found, key=lambda insight: _ORDER[insight.severity])
 

@@ -1,6 +1,6 @@
-"""What the job says of itself: its folder, and the one document that `orch status --json --watch` follows.
+"""The dashboard's client for a job: reads the job folder and follows `orch status --json --watch`.
 
-The dashboard is no part of the job: it asks through the command line as a person would, and orders in the same way.
+The dashboard is not part of the job. It gets the status and sends commands through the `orch` command line.
 """
 
 import asyncio
@@ -19,8 +19,8 @@ from orch_core.contracts.errors import ConfigurationError
 
 DESCRIPTION = "job.json"
 FINAL: Final = frozenset({"finished", "stopped", "failed", "interrupted"})
-UNKNOWN = "unknown"  # nobody has answered yet
-AGAIN_S = 5.0  # until a watch that has ended is tried again
+UNKNOWN = "unknown"  # no status has been received yet
+AGAIN_S = 5.0  # delay before restarting a watch that has exited
 ORDER_S = 20.0
 LINE_LIMIT = 4 * 1024 * 1024  # bytes of one status
 _ORCH: Final = (sys.executable, "-m", "orch_core.cli.main")
@@ -29,26 +29,27 @@ logger = logging.getLogger(__name__)
 
 
 class JobError(Exception):
-    """A folder without a job, or an order that was refused. One sentence."""
+    """A folder does not contain a job, or an `orch` command on the job failed."""
 
 
 class Job:
-    """One job's folder."""
+    """A handle on one job: its description from `job.json`, its latest status, and commands to it."""
 
     def __init__(self, folder: Path) -> None:
-        """Raises JobError."""
+        """Read `job.json` in `folder`. Raises JobError if it is missing or invalid."""
         self.folder = folder.absolute()
         try:
             described = json.loads((self.folder / DESCRIPTION).read_bytes())
             self.name, self.token = str(described["job"]), str(described["token"])
             self.spec: dict[str, Any] = dict(described.get("spec") or {})
             self.is_insecure = bool(described.get("insecure"))
-            self.host = _host(described) if described.get("on") else ""  # as agents on other hosts know it; "": none do
+            # this host's address for remote agents; "" if the job has none
+            self.host = _host(described) if described.get("on") else ""
             self.started_s = float(described.get("started_at") or 0.0)
         except (OSError, ValueError, LookupError, TypeError, ConfigurationError) as error:
             raise JobError(f"{folder} is no job's folder: {error}") from error
         self.status: dict[str, Any] = {"job": self.name, "status": UNKNOWN}
-        self.told_s = 0.0  # when it was that
+        self.told_s = 0.0  # when `status` was received
 
     @property
     def is_over(self) -> bool:
@@ -56,36 +57,39 @@ class Job:
 
     @property
     def is_running(self) -> bool:
-        """It is known to be."""
+        """Whether a status has been received and shows that the job has not ended."""
         return not self.is_over and self.status.get("status") != UNKNOWN
 
     @property
     def ended_s(self) -> float | None:
-        """None: it is not over, or has left no summary."""
+        """The Unix time at which the job ended, or None if it has not ended or left no summary."""
         wall_s = (self.status.get("summary") or {}).get("wall_s") if self.is_over else None
         return None if wall_s is None else self.started_s + float(wall_s)
 
     @property
     def continued(self) -> list[Path]:
-        """The folders of the runs that it continues, the newest first."""
+        """The folders of the earlier runs that this job resumed, newest first."""
         return [Path(run) for run in self.status.get("continues", ())]
 
     async def ask(self) -> None:
-        """Its status, once, however long that takes: who goes on without it shows a job of last night at today's time.
+        """Fetch the job's status once. If that fails, the status is left unchanged.
 
-        Without an answer it stays unknown.
+        There is no timeout, because without the status a job that ended last night would be shown at today's time.
         """
         await self._read("status", "--json")
 
     async def watch(self) -> None:
-        """Follow the status until the job is over. Cancel to stop."""
+        """Keep `status` up to date until the job ends or the task is cancelled."""
         while not self.is_over:
             await self._read("status", "--json", "--watch")
             if not self.is_over:
                 await asyncio.sleep(AGAIN_S)
 
     async def order(self, *words: str) -> str:
-        """`drain w1`, `scale 3`: what the command said. Raises JobError with its complaint."""
+        """Run an `orch` subcommand such as `drain w1` on this job and return its output.
+
+        Raises JobError if the command fails or times out.
+        """
         process = await self._start((*words, "--job", self.name))
         try:
             async with asyncio.timeout(ORDER_S):
@@ -99,7 +103,10 @@ class Job:
         return said.decode(errors="replace").strip()
 
     async def _read(self, *words: str) -> None:
-        """What has gone wrong is logged."""
+        """Run an `orch status` command and update `status` from each line of its output.
+
+        Errors are logged, not raised.
+        """
         try:
             process = await self._start((*words, "--job", self.name))
             assert process.stdout is not None and process.stderr is not None
@@ -128,7 +135,7 @@ class Job:
 
 
 def _host(described: Mapping[str, Any]) -> str:
-    """Coordinators of such a job run on this host."""
+    """Return the host of the first coordinator. For a job started with `--on`, that is the local host."""
     return split(str(described["coordinators"][0]["address"]))[0]
 
 

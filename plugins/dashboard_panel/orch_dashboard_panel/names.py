@@ -1,7 +1,7 @@
-"""What a metric is called: OpenTelemetry's dotted name, and the one that Prometheus makes of it.
+"""Translation of OpenTelemetry metric names and attributes to Prometheus names and labels.
 
-The translation is that of the OpenTelemetry specification (compatibility/prometheus_and_openmetrics): dots become
-underscores, units are spelt out at the end, counters end in ``_total``.
+It follows the OpenTelemetry specification (compatibility/prometheus_and_openmetrics): dots become underscores, the unit
+is spelled out as a suffix, and counters end in ``_total``.
 """
 
 import re
@@ -35,7 +35,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One instrument, as it describes itself."""
+    """The metadata of an OpenTelemetry metric: name, kind, unit and description."""
 
     name: str  # dotted
     kind: Kind = Kind.GAUGE
@@ -44,7 +44,7 @@ class Metric:
 
     @property
     def prometheus(self) -> str:
-        """Without the ``_bucket``, ``_sum`` and ``_count`` of a histogram's parts."""
+        """The metric's Prometheus name, without a histogram's ``_bucket``, ``_sum`` or ``_count`` suffix."""
         name = plain(self.name)
         unit = _unit(self.unit, self.kind)
         if unit and unit not in name.split("_"):
@@ -55,16 +55,16 @@ class Metric:
 
 
 def plain(name: str) -> str:
-    """Letters, digits, underscores and colons; not a digit in front."""
+    """Convert `name` to a valid Prometheus name: only letters, digits, underscores and colons, and no leading digit."""
     safe = re.sub(r"_{2,}", "_", re.sub(r"[^a-zA-Z0-9_:]", "_", name)) or "_"
     return f"_{safe}" if safe[0].isdigit() else safe
 
 
 def labels_of(resource: Mapping[str, str], point: Mapping[str, str]) -> Labels:
-    """A resource's attributes and a point's own, which win, as the labels of a series.
+    """Merge the attributes of a resource and of a data point into series labels. The point's take precedence.
 
-    What changes with every start, such as the pid, is left out where an instance id names the sender, so that the
-    series of a process that is started again goes on.
+    If the resource has an instance id, attributes that can change with each start, such as the pid, are omitted, so
+    that a restarted process continues the same series.
     """
     left_out = _OF_A_START if "service.instance.id" in resource else ()
     labels = {_RESOURCE.get(key, plain(key)): value for key, value in resource.items() if not key.startswith(left_out)}
@@ -82,7 +82,7 @@ def without(labels: Labels, keys: Iterable[str]) -> Labels:
 
 
 def _unit(unit: str, kind: Kind) -> str:
-    unit = re.sub(r"\{[^}]*\}", "", unit)  # {step} counts things and has no name
+    unit = re.sub(r"\{[^}]*\}", "", unit)  # annotations such as {step} are not part of the name
     if unit == "1":
         return "ratio" if kind is Kind.GAUGE else ""
     amount, _, per = unit.partition("/")

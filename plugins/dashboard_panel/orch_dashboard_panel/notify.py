@@ -1,8 +1,8 @@
-"""Telling people: which notifications are due, and how they are sent.
+"""Alert notifications: grouping, timing and delivery.
 
-Alerts of one name are one notification, so two hundred dead workers are one message. :class:`Grouping` decides, without
-I/O; :class:`Sender` posts to a webhook (Alertmanager's JSON) or runs a command (the same on its standard input). Both
-are bounded: a webhook that hangs costs its own notifications and nothing else.
+Alerts with the same name form one notification, so two hundred dead workers cause one message. :class:`Grouping`
+decides what is due, without I/O. :class:`Sender` posts Alertmanager's JSON to a webhook, or passes it to a command on
+stdin. Queues and send times are bounded, so a webhook that hangs affects only its own notifications.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ class Notification:
     resolved: tuple[Alert, ...]
 
     def to_json(self, page: str = "") -> dict[str, Any]:
-        """As Alertmanager's webhook, version 4. `page`: the dashboard's address."""
+        """Return the notification in Alertmanager's webhook format, version 4. `page` is the dashboard's URL."""
         alerts = [_alert_json(alert, page) for alert in (*self.firing, *self.resolved)]
         return {
             "version": "4",
@@ -54,7 +54,7 @@ class Notification:
 
 @dataclass(slots=True)
 class _Told:
-    """What one receiver knows about one group."""
+    """The alerts of one name that were last sent to one receiver, and when."""
 
     firing: dict[int, Alert] = field(default_factory=dict)  # by identity
     seen_s: float = math.inf
@@ -62,13 +62,16 @@ class _Told:
 
 
 class Grouping:
-    """Which notifications are due. Call `due` every second or so."""
+    """A scheduler that groups firing alerts by name into notifications. Call `due` about once per second."""
 
     def __init__(self) -> None:
         self._told: dict[tuple[Receiver, str], _Told] = {}
 
     def resume(self, alerts: Alerts, kept_s: float) -> None:
-        """After a restart: what had fired for long enough at `kept_s`, when it was written down, has been told."""
+        """Mark restored alerts as already sent, so that a restart of the dashboard does not repeat notifications.
+
+        An alert counts as sent if, when saved at `kept_s`, it had fired for at least the group wait and group interval.
+        """
         audible = _audible(alerts, kept_s)
         for receiver in alerts.rules.receivers:
             latest_s = kept_s - max(receiver.group_wait_s, receiver.group_interval_s)
@@ -110,7 +113,7 @@ class Grouping:
 
 
 def _audible(alerts: Alerts, now_s: float) -> dict[str, list[Alert]]:
-    """What fires and is neither seen nor silenced, by name."""
+    """Return the firing alerts that are not acknowledged, silenced or inhibited, grouped by name."""
     found: dict[str, list[Alert]] = {}
     for alert in alerts.active:
         if alert.state is State.FIRING and not alert.acknowledged_by and not alerts.muted_by(alert, now_s):
@@ -123,13 +126,13 @@ def _wanted(receiver: Receiver, alerts: Iterable[Alert]) -> list[Alert]:
 
 
 class Sender:
-    """Sends notifications, one at a time per receiver, in the background."""
+    """A background sender of notifications, with one queue and one task per receiver."""
 
     def __init__(self) -> None:
         self._queues: dict[Receiver, asyncio.Queue[Notification]] = {}
         self._tasks: list[asyncio.Task[None]] = []
-        self.page = ""  # where the dashboard is, once it is served
-        self.failures: dict[str, str] = {}  # receiver -> what went wrong last
+        self.page = ""  # the dashboard's URL, set once it is served
+        self.failures: dict[str, str] = {}  # receiver name -> error of its latest attempt
         self.dropped = 0
 
     def send(self, notification: Notification) -> None:
@@ -143,7 +146,7 @@ class Sender:
             self.dropped += 1
 
     async def drained(self) -> None:
-        """When all that was to be sent has been tried."""
+        """Wait until delivery of every queued notification has been attempted."""
         for queue in self._queues.values():
             await queue.join()
 
@@ -172,9 +175,9 @@ async def _post(address: str, body: bytes) -> None:
         request = urllib.request.Request(address, body, {"Content-Type": "application/json"})
         proxies: dict[str, str] | None = (
             {} if is_loopback(urlsplit(address).hostname or "") else None
-        )  # none leads to this host
+        )  # bypass proxies for loopback addresses
         opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxies))
-        with opener.open(request, timeout=SEND_S) as answer:  # the rule file names it, and only http(s) passes
+        with opener.open(request, timeout=SEND_S) as answer:  # the rule parser accepts only http(s) URLs
             answer.read(ANSWER_LIMIT)
 
     await asyncio.to_thread(post)
@@ -201,12 +204,12 @@ async def _execute(words: Sequence[str], body: bytes) -> None:
 
 
 def _common(tables: Sequence[Mapping[str, str]]) -> dict[str, str]:
-    """What is the same in all of them."""
+    """Return the key-value pairs that all of `tables` share."""
     return {key: value for key, value in tables[0].items() if all(table.get(key) == value for table in tables)}
 
 
 def fingerprint(labels: Mapping[str, str]) -> str:
-    """Prometheus' own, so that others recognise the alert: FNV-1a with 64 bits over the sorted labels."""
+    """Return Prometheus' fingerprint of an alert's labels (64-bit FNV-1a), so that other tools recognize the alert."""
     found = 0xCBF29CE484222325
     for word in (word for pair in sorted(labels.items()) for word in pair):
         for byte in (*word.encode(), 0xFF):

@@ -1,10 +1,10 @@
-"""What OTLP messages mean: requests in, series, phases, spans and events of the store out. No network here.
+"""Conversion of OTLP export requests into the store's series, phases, spans and events. No networking.
 
-A process' identity stands once per request, in the resource, so a point costs one look-up: resource, metric and the
-bytes of its own attributes name the series, and are taken apart the first time only.
+A data point costs one dictionary lookup: its resource, its metric and its serialized attributes identify the series,
+and are parsed only the first time.
 
-Exponential histograms become cumulative buckets like any other's, with bounds at powers of 2**(1/4): quantiles are then
-right to some percent, for every range of time, with the one mechanism that PromQL has.
+Exponential histograms are converted to cumulative buckets with bounds at powers of 2**(1/4). PromQL's ordinary
+`histogram_quantile` is then accurate to a few percent over any time range.
 """
 
 from collections import Counter
@@ -25,18 +25,18 @@ from orch_dashboard_panel.store import PHASES, Event, Logged, Phase, Series, Spa
 Attributes: TypeAlias = dict[str, Value]
 
 NS = 1e9
-FUTURE_S = 3600.0  # a clock that is further ahead would make everything else look old
+FUTURE_S = 3600.0  # reject points further in the future: they would make all other data look old
 TEXT_LIMIT = 1024  # characters of an attribute
 BODY_LIMIT = 16 * 1024  # characters of a log record
 ATTRIBUTES_LIMIT = 64
-KNOWN_LIMIT = 100_000  # look-ups that are remembered
-TOLD_LIMIT = 10_000  # events and spans
+KNOWN_LIMIT = 100_000  # cached resources, and cached series per resource
+TOLD_LIMIT = 10_000  # events and spans remembered to detect duplicates
 SCALE = 2  # an exponential histogram's bounds are powers of 2**(2**-SCALE)
-LOWEST, HIGHEST = -1022 * 2**SCALE, 1023 * 2**SCALE - 1  # buckets of a double
+LOWEST, HIGHEST = -1022 * 2**SCALE, 1023 * 2**SCALE - 1  # bucket indices within the range of a double
 BUCKETS_LIMIT = 640  # of one histogram: 160 octaves
 INFINITE = "+Inf"
 STEP = "orch.step"
-LOSS, LOGGED = "orch.loss", "orch.logged."  # attributes of a step: its loss, and what else it has logged
+LOSS, LOGGED = "orch.loss", "orch.logged."  # step span attributes: the loss, and the prefix of other logged values
 _SEVERITIES: Final = ((17, "error"), (13, "warning"), (9, "info"), (1, "debug"))
 _DELTA = pb.AGGREGATION_TEMPORALITY_DELTA
 _NO_VALUE = pb.DATA_POINT_FLAGS_NO_RECORDED_VALUE_MASK
@@ -55,10 +55,10 @@ class _Resource:
 
 @dataclass(slots=True)
 class _Spread:
-    """An exponential histogram at its last point, at our scale."""
+    """The bucket counts of an exponential histogram at its latest data point, converted to SCALE."""
 
-    at_s: float  # at first: since when it counts
-    low: float = 0.0  # at or below zero
+    at_s: float  # time of the latest point; initially the histogram's start time
+    low: float = 0.0  # count of values at or below zero
     counts: Counter[int] = field(default_factory=Counter)
 
 
@@ -66,7 +66,7 @@ _AnyPoint: TypeAlias = pb.NumberDataPoint | pb.HistogramDataPoint | pb.Exponenti
 
 
 class _Distribution:
-    """One point of a histogram, with what names its series."""
+    """A histogram data point, with the resource, metric and attributes that identify its series."""
 
     def __init__(
         self,
@@ -82,14 +82,14 @@ class _Distribution:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """What was understood and still not taken: the answer's partial success."""
+    """The number of items rejected from a well-formed request, and the reason: OTLP's partial success."""
 
     count: int = 0
     reason: str = ""
 
 
 class _Newest:
-    """What has come lately. A sender that gets no answer in time sends all of it again."""
+    """A bounded set of recently seen keys, to drop duplicates when a sender retries after a timeout."""
 
     def __init__(self) -> None:
         self._keys: dict[Hashable, None] = {}
@@ -104,7 +104,7 @@ class _Newest:
 
 
 class Intake:
-    """Takes requests into one store."""
+    """A converter that adds the contents of OTLP metric, trace and log requests to a store."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -195,7 +195,10 @@ class Intake:
             store.add(series, point.time_unix_nano / NS, value)
 
     def _histogram(self, of: "_Distribution", buckets: Mapping[str, float], *, delta: bool) -> None:
-        """`delta`: whether `buckets` are what has come since the last point. Count and sum say so themselves."""
+        """Store the count, sum and buckets of a histogram point.
+
+        `delta` is True if `buckets` are increments since the previous point. Count and sum use `of.delta` instead.
+        """
         self._part(of, "count", "", float(of.point.count), of.delta)
         if of.point.HasField("sum"):
             self._part(of, "sum", "", of.point.sum, of.delta)
@@ -234,7 +237,11 @@ class Intake:
         self._histogram(of, buckets, delta=False)
 
     def _backfill(self, of: "_Distribution", bound: str, spread: _Spread, value: float) -> None:
-        """A bucket that begins now was there before, with nothing or with everything below it: rates must know."""
+        """Add a point with `value` at the histogram's previous timestamp to a new bucket, so that its rate is correct.
+
+        A cumulative bucket below all earlier ones held only the non-positive values, and one above them held all
+        values.
+        """
         key = (of.metric.name, f"bucket{bound}", of.attributes)
         series = self._series(of.resource, of.metric, Kind.HISTOGRAM, key, of.point, "bucket", bound, zero=False)
         if series is not None and spread.at_s > 0:
@@ -252,13 +259,16 @@ class Intake:
         *,
         zero: bool = True,
     ) -> Series | None:
-        """The first time that a series is seen. A counter was zero when it started: its first rise counts."""
+        """Find or create the series for `point` and cache it under `key`. Return None if the store is full.
+
+        With `zero`, a new counter or histogram gets a point of 0 at its start time, so that its first increase counts.
+        """
         labels: Labels = labels_of(resource.attributes, _labels(point.attributes))
         if bound:
             labels = with_label(labels, "le", bound)
         about = Metric(metric.name[:TEXT_LIMIT], kind, metric.unit[:TEXT_LIMIT], metric.description[:TEXT_LIMIT])
         made = self._store.series_of(about, part, labels)
-        if made is None:  # who is refused asks again: there may be room then
+        if made is None:  # not cached, so that the next point tries again
             return None
         if len(resource.series) >= KNOWN_LIMIT:
             resource.series.clear()
@@ -291,16 +301,16 @@ class Intake:
     # ---- traces
 
     def _span(self, resource: _Resource, span: trace_pb2.Span, phases: list[Phase]) -> bool:
-        """Whether it is taken."""
+        """Append a step phase to `phases`, or store any other span. Return False if the span's times are invalid."""
         start_s, end_s = span.start_time_unix_nano / NS, span.end_time_unix_nano / NS
         if not 0 < start_s <= end_s:
             self._store.counts["dropped.time"] += 1
             return False
         name = span.name
-        if name in PHASES and (step := _step(span.attributes)) is not None:  # nearly all spans: little is done for them
+        if name in PHASES and (step := _step(span.attributes)) is not None:  # fast path for nearly all spans
             phases.append(Phase(start_s, end_s, step, resource.worker, name))
             if name == "step" and not span.parent_span_id and (values := _logged(_attributes(span.attributes))):
-                self._store.add_logged(Logged(step, end_s, values))  # one worker leads
+                self._store.add_logged(Logged(step, end_s, values))  # only one worker sends the step's root span
         elif self._told.is_new(span.span_id):
             failed = span.status.code == trace_pb2.Status.STATUS_CODE_ERROR
             self._store.add_span(
@@ -400,7 +410,10 @@ def _bounded(point: pb.HistogramDataPoint) -> dict[str, float]:
 
 
 def _rescaled(point: pb.ExponentialHistogramDataPoint) -> tuple[float, Counter[int]]:
-    """What is at or below zero, and the positive buckets at our scale. Two neighbours of a finer scale make one."""
+    """Return the count of non-positive values, and the positive buckets converted to SCALE.
+
+    Each step to a coarser scale merges two neighboring buckets.
+    """
     finer = point.scale - SCALE
     counts: Counter[int] = Counter()
     for index, count in enumerate(point.positive.bucket_counts, start=point.positive.offset):
@@ -415,7 +428,7 @@ def _bound(index: int) -> str:
 
 
 def _new_buckets(before: Iterable[int], now: Iterable[int]) -> Iterator[tuple[int, bool]]:
-    """The buckets between the extremes that were not there before, and whether each lies below those that were."""
+    """Yield (index, is_below) for each bucket by which the index range of `now` extends the range of `before`."""
     known, wanted = sorted(before), sorted(now)
     if not wanted:
         return

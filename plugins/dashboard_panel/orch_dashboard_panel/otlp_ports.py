@@ -1,7 +1,8 @@
-"""Where the job's processes send OTLP over gRPC: those of this host to one port, those of other hosts to another.
+"""The dashboard's two OTLP/gRPC ports: one for the job's local processes and one for those on other hosts.
 
-The second one takes connections with the job's certificates only, as coordinators do. It is the dashboard's and not
-theirs, because they must answer within milliseconds, whatever a thousand workers have to tell.
+Unless the job is insecure, the second port accepts only connections with the job's certificates, as coordinators do.
+Telemetry does not go through the coordinators, because they must respond within milliseconds, however much a thousand
+workers send.
 """
 
 from orch_core.contracts.address import joined
@@ -14,7 +15,10 @@ from orch_dashboard_panel.receiver import GrpcReceiver
 
 
 class OtlpPorts:
-    """`here` and `hosts` are their addresses, as http://HOST:PORT or https://HOST:PORT; "": there is none."""
+    """The OTLP/gRPC receivers of one dashboard.
+
+    `here` is the URL for local processes and `hosts` the URL for other hosts. Each is "" if that port is not open.
+    """
 
     def __init__(self, intake: Intake, job: Job) -> None:
         self._intake, self._job = intake, job
@@ -22,8 +26,17 @@ class OtlpPorts:
         self.here = self.hosts = ""
 
     async def open(self, host: str, here: str, hosts: str) -> None:
-        """`host`: where this host's processes send. `here`, `hosts`: the addresses of the job's last dashboard, used
-        again if they are free, because processes of the job still send there. Raises ConfigurationError."""
+        """Start the receiver for local processes and, if the job is running on several hosts, the one for the others.
+
+        Args:
+            host: The address on which to listen for local processes.
+            here: The previous dashboard's URL for local processes, or "". Its port is reused if free, because the job's
+                processes still send to it.
+            hosts: The previous dashboard's URL for other hosts, reused in the same way.
+
+        Raises:
+            ConfigurationError: No port can be opened.
+        """
         job = self._job
         self.here = f"http://{joined(host, await self._open(host, here, None if is_loopback(host) else job.token))}"
         if not job.host or job.is_over:
@@ -39,7 +52,7 @@ class OtlpPorts:
             await receiver.close()
 
     async def _open(self, host: str, before: str, token: str | None, tls_token: str = "") -> int:
-        """The port. `token`, `tls_token`: see `GrpcReceiver`."""
+        """Start a `GrpcReceiver` on the port of the URL `before`, or else on any free port, and return the port."""
         port = int(before.rpartition(":")[2]) if before else 0
         receiver = GrpcReceiver(self._intake, joined(host, port), token, tls_token=tls_token, host=self._job.host)
         try:

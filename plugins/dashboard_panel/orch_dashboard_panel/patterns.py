@@ -1,22 +1,22 @@
-"""Regular expressions that somebody else wrote: RE2's, as in Prometheus, because no pattern of those takes for ever."""
+"""Matching of user-supplied regular expressions with RE2, as in Prometheus, which guarantees linear time."""
 
 import re2
 
 _OPTIONS = re2.Options()
 _OPTIONS.dot_nl = True
 _OPTIONS.log_errors = False
-_SHOWN = 60  # characters of what RE2 found wrong
+_SHOWN = 60  # maximum length of RE2's error message
 
 
 class PatternError(ValueError):
-    """What is wrong with it, in words for its author."""
+    """A regular expression is not valid RE2 syntax."""
 
 
 class Pattern:
-    """Matches whole strings only, in time that grows with their length and no faster."""
+    """A compiled RE2 regular expression that matches whole strings only, in linear time."""
 
     def __init__(self, text: str) -> None:
-        """Raises PatternError."""
+        """Compile the regular expression `text`. Raises PatternError if it is invalid."""
         try:
             self._compiled = re2.compile(text, _OPTIONS)
         except re2.error as error:

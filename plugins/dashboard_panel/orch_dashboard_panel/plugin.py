@@ -1,7 +1,7 @@
-"""The entry point ``orch.dashboard:panel``. Light on purpose: the dashboard is a process of its own.
+"""The plugin entry point ``orch.dashboard:panel``. It imports little, because the dashboard is a separate process.
 
-That process holds nothing that a job needs. It receives OTLP, reads ``orch status --json --watch``, gives orders
-through the command line, and ends with the agent.
+The job does not depend on that process. It receives OTLP, reads ``orch status --json --watch``, sends commands through
+the command line, and exits with the agent.
 """
 
 from pathlib import Path
@@ -14,7 +14,7 @@ from orch_core.hookspecs import hookimpl
 
 @hookimpl
 def orch_make_dashboard(job: JobSpec, folder: Path, port: int, host: str, url: str) -> Dashboard:
-    """The page of `job`, which is served as soon as it is started."""
+    """Return a handle on the dashboard process of `job`. The page is served once the handle's `start` is called."""
     from orch_dashboard_panel.process import DashboardProcess
 
     return DashboardProcess(job.name, folder, port, host, url)
@@ -22,7 +22,7 @@ def orch_make_dashboard(job: JobSpec, folder: Path, port: int, host: str, url: s
 
 @hookimpl
 def orch_check_alerts(path: Path) -> str:
-    """How many rules are in a file."""
+    """Validate a rule file and return a line with its rule counts. Raises ConfigurationError if it is invalid."""
     from orch_dashboard_panel.rules import AlertRule, RuleError, check_file
 
     try:

@@ -1,7 +1,7 @@
-"""The dashboard's process, as its parent sees it: started with a pipe, over which it says its addresses.
+"""The parent's side of the dashboard process: starting it, reading its addresses from a pipe, and stopping it.
 
-The child keeps the other end of its standard input; when that closes, because the parent has ended in whatever way,
-the child writes its history and ends, too.
+The parent holds the write end of the child's stdin. When that closes, however the parent ended, the child saves its
+history and exits.
 """
 
 import json
@@ -16,15 +16,15 @@ from orch_core.contracts.errors import PluginError
 from orch_core.contracts.exporter import Dashboard
 from orch_core.contracts.ids import JobName
 
-START_S = 60.0  # imports, and the job's own answer, on a busy machine
-END_S = 30.0  # it writes down its history, on a busy machine, too
+START_S = 60.0  # enough for imports and for fetching the job's status on a busy machine
+END_S = 30.0  # enough to save the history on a busy machine
 
 
 class DashboardProcess(Dashboard):
-    """`python -m orch_dashboard_panel` for one job."""
+    """A handle on the child process that serves one job's dashboard (`python -m orch_dashboard_panel`)."""
 
     def __init__(self, job: JobName, folder: Path, port: int, host: str = "127.0.0.1", url: str = "") -> None:
-        """`host`: to listen on. `url`: where a proxy shows the page to others."""
+        """Prepare a dashboard that will listen on `host` and `port`. `url` is its public URL behind a proxy, if any."""
         self._job = job
         self._folder = folder
         self._place = ("--port", str(port), "--host", host, "--url", url)
@@ -32,7 +32,10 @@ class DashboardProcess(Dashboard):
         self.addresses: dict[str, Any] = {}  # server.Addresses
 
     def start(self) -> str:
-        """Raises PluginError with what the child has said last."""
+        """Start the process and return the URL to open.
+
+        Raises PluginError if it reports an error or does not respond.
+        """
         read_end, write_end = os.pipe()
         try:
             self._child = subprocess.Popen(

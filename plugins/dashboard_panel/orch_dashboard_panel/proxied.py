@@ -1,7 +1,7 @@
-"""The page behind a reverse proxy, under a prefix that the proxy keeps (``/jobs/demo/api``) or strips (``/api``).
+"""Support for a reverse proxy that serves the dashboard under a path prefix.
 
-All addresses in the page are relative, so it need not know the prefix. Redirects are made relative here, and a prefix
-that was kept is removed.
+The proxy may keep the prefix (``/jobs/demo/api``) or strip it (``/api``). All URLs in the page are relative, so the
+page does not need to know the prefix.
 """
 
 from collections.abc import MutableMapping
@@ -14,10 +14,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 
 class Proxied:
-    """Wraps the page's application."""
+    """ASGI middleware that strips a proxy's path prefix from requests and makes redirects relative."""
 
     def __init__(self, app: ASGIApp, url: str = "") -> None:
-        """`url`: where others see the page; "": no prefix is ever kept."""
+        """Wrap `app`. The path of `url`, the dashboard's public URL, is the prefix to strip; "" means no prefix."""
         self._app = app
         self._prefix = unquote(urlsplit(url).path).rstrip("/")
 
@@ -26,7 +26,7 @@ class Proxied:
             await self._app(scope, receive, send)
             return
         path = scope["path"]
-        if self._prefix and path == self._prefix:  # without its slash the page's addresses would lead elsewhere
+        if self._prefix and path == self._prefix:  # the page's relative URLs need the trailing slash
             query = scope["query_string"].decode("latin-1")
             answer = RedirectResponse(f"./{quote(path.rpartition('/')[2])}/{'?' if query else ''}{query}", 308)
             await answer(scope, receive, send)
@@ -46,7 +46,7 @@ class Proxied:
 
 
 def relative(path: str, location: str) -> str:
-    """`location`, an address of this server, as it is seen from `path`."""
+    """Convert `location`, a URL on this server, to a URL relative to the request path `path`."""
     to = urlsplit(location)
     up = "../" * (path.count("/") - 1) or "./"
     return f"{up}{to.path.lstrip('/')}{'?' if to.query else ''}{to.query}"

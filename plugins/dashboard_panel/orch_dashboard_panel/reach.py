@@ -1,11 +1,12 @@
-"""Who hears whom: what the leader and each worker have said of it, and which partitions there have been.
+"""The connectivity between the leader and the workers, and the history of network partitions.
 
-Nobody sees all links. The leader knows of whom it hears; a member says whom of its view it cannot greet, one that waits
-says who has answered it; whether a worker hears the leader shows in the view that it knows. So there are three answers,
-and the third is *unknown*. Each direction is a question of its own: a link may work one way.
+No process sees all links, so several reports are combined. The leader reports whose heartbeats it receives. A member
+reports which members of its view it cannot connect to, and a waiting worker reports which ones have answered it. The
+view number that a worker knows shows whether it receives from the leader. Each link is therefore up, down or *unknown*.
+The two directions are separate, because a link may work one way only.
 
-Partitions come from events (`orch.ends`), and last until the event that they are healed, or until the status lists them
-no more.
+Partitions come from events (attribute `orch.ends`). One lasts until an event reports it healed or the job's status no
+longer lists it.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -14,32 +15,32 @@ from typing import Any, TypeAlias
 
 from orch_dashboard_panel.store import Event, Store
 
-SILENT_S = 2.0  # as the leader counts
-FRESH_S = 5.0  # older figures tell nothing of the present
-ADOPTED_S = 3.0  # after which a new view is in the figures of everybody who hears of it
+SILENT_S = 2.0  # the leader's threshold for a silent worker
+FRESH_S = 5.0  # older metric points are ignored
+ADOPTED_S = 3.0  # time for a new view to appear in the metrics of every worker that received it
 CUTS_LIMIT = 50
 
-Link: TypeAlias = tuple[str, str]  # who should hear, whom
+Link: TypeAlias = tuple[str, str]  # (receiver, sender)
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """A partition: a place or a coordinator from everybody, or two places from each other."""
+    """A network partition: a slot or coordinator cut off from all others, or two slots cut off from each other."""
 
     ends: tuple[str, ...]
     text: str
     since_s: float
-    healed_s: float | None = None  # None: it lasts
+    healed_s: float | None = None  # None while the partition lasts
     took_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """Of every pair of `nodes` that is in neither list it is known that the first hears the second."""
+    """A connectivity matrix: every directed link between `nodes` works unless it is in `cut` or `unknown`."""
 
     leader: str
     nodes: tuple[str, ...]  # the leader first, then workers
-    cut: Mapping[Link, str]  # with the evidence, for people
+    cut: Mapping[Link, str]  # broken links, each with a human-readable reason
     unknown: tuple[Link, ...]
     cuts: tuple[Cut, ...]  # newest first
 
@@ -54,7 +55,7 @@ class Reach:
 
 
 def reach(status: Mapping[str, Any], store: Store, now_s: float) -> Reach:
-    """`status`: the job's, as it is now."""
+    """Compute the connectivity between the leader and the workers from the job's current status and its telemetry."""
     with store.lock:
         events = [event for event in store.events if event.name in ("orch.partition", "orch.healed")]
     cuts = partitions(events, lasting(status))
@@ -71,7 +72,11 @@ def reach(status: Mapping[str, Any], store: Store, now_s: float) -> Reach:
 
 
 def partitions(events: Iterable[Event], present: frozenset[tuple[str, ...]] | None) -> tuple[Cut, ...]:
-    """Newest first. `present`: those that last by the leader's word; None: it has none, so only events count."""
+    """Build the list of network partitions from partition and heal events, newest first.
+
+    `present` holds the endpoints of the partitions that the leader currently reports. Unhealed partitions that are not
+    in it are omitted. If it is None, only the events count.
+    """
     found: list[Cut] = []
     for event in events:
         ends = _ends(event)
@@ -86,14 +91,14 @@ def partitions(events: Iterable[Event], present: frozenset[tuple[str, ...]] | No
 
 
 def lasting(status: Mapping[str, Any]) -> frozenset[tuple[str, ...]] | None:
-    """The ends of each partition that lasts; None: this status does not know."""
+    """Return the endpoints of each current network partition, or None if `status` is stale or does not list them."""
     if status.get("stale") or "partitions" not in status:
         return None
     return frozenset(tuple(partition["ends"]) for partition in status["partitions"])
 
 
 class _Links:
-    """What is known of each, direction by direction."""
+    """A collector of the directed links that are broken (`cut`) or whose state is `unknown`."""
 
     def __init__(
         self, leader: str, workers: Mapping[str, Any], view: Mapping[str, Any], ends: set[tuple[str, ...]]
@@ -129,7 +134,11 @@ class _Links:
         self.cut |= {(worker, peer): "it reports that it cannot connect" for peer in row.get("unreachable") or ()}
 
     def _waiting(self, worker: str, row: Mapping[str, Any]) -> None:
-        """Who has answered it hears it, too. Of the others a member says nothing: it greets members only."""
+        """Record the links of a worker that is not a member.
+
+        A peer that has answered the worker is reachable both ways. Other links are unknown, because members probe only
+        each other. But if the worker is ready and a member has not answered, the link from that member is broken.
+        """
         others = [other for other in self.workers if other != worker]
         answered = set(row.get("reached") or ())
         for other in others:
@@ -151,7 +160,7 @@ def place(worker: str) -> str:
 
 
 def _life(member: Mapping[str, Any] | str) -> str:
-    """The status of a job that is over has names only."""
+    """Return the worker id of an entry in a view's member list. For a finished job, the entries are plain ids."""
     return member if isinstance(member, str) else str(member["worker"])
 
 
@@ -160,20 +169,24 @@ def _is_shown(row: Mapping[str, Any], ends: set[tuple[str, ...]]) -> bool:
 
 
 def _is_settled(status: Mapping[str, Any], now_s: float) -> bool:
-    """The present view is not so new that somebody may just not have told of it yet."""
+    """Return True if the current view is old enough that every worker that received it has reported it in its metrics.
+    """
     view = status.get("view") or {}
     return now_s - float(status.get("started_at") or 0.0) - float(view.get("at_s") or 0.0) > ADOPTED_S
 
 
 def _ends(event: Event) -> tuple[str, ...]:
-    """By place. An agent that hears no leader tells of itself only."""
+    """Return the endpoints (slots or coordinators) of a partition event.
+
+    An event without endpoints comes from an agent that has lost contact with the leader, so the agent is returned.
+    """
     if told := event.attributes.get("orch.ends"):
         return tuple(str(told).split(","))
     return (f"agent on {event.resource.get('host.name', 'a host')}",)
 
 
 def _newest(store: Store, metric: str, now_s: float) -> dict[str, float]:
-    """By worker, what has been told last, if that is new enough."""
+    """Return each worker's latest value of `metric`, omitting workers without a point in the last FRESH_S seconds."""
     found: dict[str, tuple[float, float]] = {}
     for series in store.named(metric):
         times, values = store.points(series, now_s - FRESH_S, now_s)

@@ -1,7 +1,7 @@
-"""OTLP from the network: gRPC, and HTTP as routes of the page's own server. Both take what stock exporters send.
+"""The OTLP receivers: a gRPC server, and HTTP routes on the dashboard's web server. Both accept standard exporters.
 
-Bytes go straight to the parser; gRPC's own serializers would only add a copy. Whatever is malformed, too large or not
-allowed is one clear answer to the sender and nothing else. Over HTTP that is a `google.rpc.Status`.
+Raw bytes go straight to the protobuf parser, because gRPC's deserializers would add a copy. A malformed, oversized or
+unauthorized request only causes an error response, which over HTTP is a `google.rpc.Status`.
 """
 
 import zlib
@@ -30,13 +30,13 @@ _SERVICE = "opentelemetry.proto.collector.{}.v1.{}Service"
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """One of OTLP's three kinds of requests."""
+    """The service name and message types of one OTLP signal: metrics, traces or logs."""
 
     name: str
     service: str
     request: Callable[[], Any]
     response: Callable[..., Any]
-    rejected: str  # the field of the partial success that counts
+    rejected: str  # the partial-success field that holds the number of rejected items
 
 
 SIGNALS: Final = (
@@ -65,18 +65,18 @@ SIGNALS: Final = (
 
 
 class Malformed(Exception):
-    """A request that is no OTLP. One sentence."""
+    """A request body is not valid OTLP or cannot be decompressed."""
 
 
 class TooLarge(Exception):
-    """A request beyond REQUEST_LIMIT."""
+    """A request body exceeds REQUEST_LIMIT bytes."""
 
     def __init__(self) -> None:
         super().__init__(f"a request may have {REQUEST_LIMIT} bytes: export more often, or in smaller batches")
 
 
 def take(intake: Intake, signal: Signal, body: bytes) -> bytes:
-    """One request into the store; the answer. Raises Malformed."""
+    """Parse an OTLP request, add its data to the store, and return the serialized response. Raises Malformed."""
     request = signal.request()
     try:
         request.ParseFromString(body)
@@ -99,13 +99,20 @@ def _answer(signal: Signal, rejected: Rejected) -> Message:
 
 
 class GrpcReceiver:
-    """OTLP/gRPC on one address."""
+    """An OTLP/gRPC server on one address."""
 
     def __init__(
         self, intake: Intake, address: str, token: str | None = None, *, tls_token: str = "", host: str = ""
     ) -> None:
-        """`token`: what senders must show as `authorization: Bearer`; None: anybody who can connect may send.
-        `tls_token`, `host`: see `calls.serve`. With them, only processes of the job can connect."""
+        """Configure the server without starting it.
+
+        Args:
+            intake: Stores the received data.
+            address: The HOST:PORT to listen on.
+            token: The token that senders must present as `authorization: Bearer`, or None to require none.
+            tls_token: If set, only processes of the job can connect, over TLS. See `calls.serve`.
+            host: Passed to `calls.serve` together with `tls_token`.
+        """
         self._intake = intake
         self._address = address
         self._token = token
@@ -113,7 +120,7 @@ class GrpcReceiver:
         self._server: grpc.aio.Server | None = None
 
     async def start(self) -> int:
-        """The port. Raises ConfigurationError if it is taken."""
+        """Start the server and return its port. Raises ConfigurationError if the port is in use."""
         self._server, port = await calls.serve(self._address, self._add_services, self._tls_token, host=self._host)
         return port
 
@@ -151,7 +158,7 @@ def _shows(metadata: Mapping[str, Any], token: str) -> bool:
 
 
 def routes(intake: Intake) -> list[Route]:
-    """POST /v1/metrics, /v1/traces and /v1/logs. Who may send is the guard's business."""
+    """Return the OTLP/HTTP routes: POST /v1/metrics, /v1/traces and /v1/logs. `Guard` does the access control."""
     return [Route(f"/v1/{signal.name}", _post(intake, signal), methods=["POST"]) for signal in SIGNALS]
 
 
@@ -178,7 +185,10 @@ def kind_of(headers: Mapping[str, str]) -> str:
 
 
 def refusal(code: int, sentence: str, kind: str) -> Response:
-    """A `google.rpc.Status` in the kind that the sender uses. OpenTelemetry's own has its message in the same field."""
+    """Return an OTLP error response: a `google.rpc.Status` in JSON if the content type `kind` is JSON, else protobuf.
+
+    OpenTelemetry's `Status` message stands in for it, because its `message` field has the same number.
+    """
     if kind == "application/json":
         return JSONResponse({"message": sentence}, code)
     return Response(Status(message=sentence).SerializeToString(), code, media_type=PROTOBUF)
@@ -195,12 +205,15 @@ async def _body(request: Request) -> bytes:
 
 
 def unpacked(body: bytes, encoding: str) -> bytes:
-    """Undo gzip or deflate; never more than REQUEST_LIMIT of it. Raises Malformed and TooLarge."""
+    """Decompress a gzip or deflate request body; return an uncompressed one unchanged.
+
+    Raises TooLarge if it inflates beyond REQUEST_LIMIT, and Malformed for corrupt data or an unknown encoding.
+    """
     if encoding in ("", "identity"):
         return body
     if encoding not in ("gzip", "deflate"):
         raise Malformed(f"content-encoding {encoding!r} is unknown here: use gzip")
-    inflater = zlib.decompressobj(zlib.MAX_WBITS | 32)  # either header
+    inflater = zlib.decompressobj(zlib.MAX_WBITS | 32)  # accept a gzip or a zlib header
     try:
         plain = inflater.decompress(body, REQUEST_LIMIT + 1)
     except zlib.error as error:

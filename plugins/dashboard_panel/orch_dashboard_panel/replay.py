@@ -1,11 +1,11 @@
-"""What rules and insights would have said about a job that is over, second by second.
+"""A command that replays alert rules and insights over the recorded telemetry of a finished job.
 
     python -m orch_dashboard_panel.replay .orch/JOB [--rules alerts.yaml]
 
-For whoever writes a rule: nights that have happened find more mistakes than those that one can think of.
+Use it to test a new rule: real recordings reveal more mistakes than invented cases.
 
-The whole telemetry is there from the start, but a question about a moment sees nothing that was measured later. So a
-rule is asked about ten minutes at once, which takes a hundredth of the time.
+All telemetry is loaded at the start, but a query at a given time sees no later data. So each rule can be evaluated for
+600 ticks at once, which is a hundred times faster.
 """
 
 import argparse
@@ -33,7 +33,10 @@ SUBJECTS: Final = ("orch_worker", "orch_place", "host_name", "instance", "orch_p
 
 @dataclass(slots=True)
 class Said:
-    """An alert that fired or a piece of advice, in its last words. Times are seconds since the first measurement."""
+    """An alert that fired or an insight that applied during a replay, with its final text.
+
+    Times are seconds since the first measurement.
+    """
 
     name: str
     subject: str
@@ -44,10 +47,13 @@ class Said:
 
 
 def replay(recorded: Store, rules: RuleFile, tick_s: int = 1) -> list[Said]:
-    """All that is said about a job, in the order of time. `tick_s`: how often rules are evaluated; 1, 2, 5 or 10."""
+    """Return all alerts and insights that the recorded job would have triggered, in order of their start.
+
+    `tick_s` is the interval between rule evaluations: 1, 2, 5 or 10 seconds.
+    """
     ends = [recorded.points(series, -np.inf, np.inf)[0][[0, -1]] for series in recorded.series.values()]
     began_s, ended_s = float(np.min(ends)), float(np.max(ends))
-    has_records = any(isinstance(rule, RecordingRule) for rule in rules.rules)  # which other rules read at once
+    has_records = any(isinstance(rule, RecordingRule) for rule in rules.rules)  # other rules read their output at once
     watch = Alerts(recorded, rules, alerts.ask if has_records else _Answers(began_s, tick_s).ask)
     said, advice, going_on = list[Said](), dict[str, Said](), dict[str, Said]()
     for at_s in range(0, int(ended_s - began_s) + 1, INSIGHTS_S):
@@ -69,7 +75,7 @@ def replay(recorded: Store, rules: RuleFile, tick_s: int = 1) -> list[Said]:
 
 
 class _Answers:
-    """What a rule asks at one tick, found for many of them."""
+    """A cache that evaluates each rule for AT_ONCE ticks in one query, and returns the results tick by tick."""
 
     def __init__(self, began_s: float, tick_s: int) -> None:
         self._began_s, self._tick_s = began_s, tick_s
@@ -96,7 +102,7 @@ def _advised(insight: Insight) -> Said:
 
 
 def load(path: Path) -> Store:
-    """`path`: a job's folder, or its dashboard.db. Raises HistoryError."""
+    """Load a job's history into a new store, given its folder or its dashboard.db. Raises HistoryError."""
     path = path / FILE if path.is_dir() else path
     if not path.is_file():
         raise HistoryError(f"{path} does not exist: did the job run with --dashboard?")

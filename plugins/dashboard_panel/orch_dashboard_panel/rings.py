@@ -1,7 +1,7 @@
-"""The points of one series in memory: raw for an hour, windows of 10 s for a day, windows of 1 min for 30 days.
+"""In-memory storage of one time series: raw points for an hour, 10 s windows for a day, 1 min windows for 30 days.
 
-Points arrive in lists (30 ns each) and become numpy columns when somebody reads or seals them. Windows are made when
-they are complete, from the raw points, so there is nothing to update per point.
+New points are appended to lists (30 ns each) and moved to numpy arrays when they are read or sealed, or in batches. A
+window is computed from the raw points once it is complete ("sealed"), so nothing is updated per point.
 """
 
 from dataclasses import dataclass
@@ -20,10 +20,10 @@ TIME, LAST, MINIMUM, MAXIMUM, MEAN, COUNT = range(6)  # the rows of a window; ra
 
 @dataclass(frozen=True, slots=True)
 class Tier:
-    """One resolution and how long it is kept.
+    """A storage resolution (`width_s`) and its retention time (`kept_s`).
 
-    On disk a series is cut in pieces of `piece_s`; the newest one is written again every `seal_s`. So what is behind a
-    crash is short, and pieces are few: an hour of 600 series is read in a second.
+    On disk, a series is split into chunks of `piece_s` seconds, and the newest chunk is rewritten every `seal_s`
+    seconds. So a crash loses little, and there are few chunks: an hour of 600 series loads in a second.
     """
 
     name: str
@@ -34,7 +34,7 @@ class Tier:
 
 
 RAW: Final = Tier("raw", 0.0, 3600.0, 300.0, 30.0)
-WINDOWS: Final = (  # until they are sealed, raw points of an hour can make them again
+WINDOWS: Final = (  # unsaved windows can be recomputed from the last hour of raw points
     Tier("10s", 10.0, 24 * 3600.0, 3600.0, 600.0),
     Tier("1min", 60.0, 30 * 24 * 3600.0, 6 * 3600.0, 1800.0),
 )
@@ -42,7 +42,9 @@ TIERS: Final = (RAW, *WINDOWS)
 
 
 class Columns:
-    """Float64 columns in the order of their first row, appended at the back and forgotten at the front."""
+    """A growable float64 matrix whose columns are sorted by row 0 (time), appended at the back and dropped at the
+    front.
+    """
 
     def __init__(self, height: int) -> None:
         self._cells: Floats = np.empty((height, FIRST_COLUMNS))
@@ -56,7 +58,7 @@ class Columns:
         return self._cells[:, self._begin : self._end]
 
     def append(self, columns: Floats) -> None:
-        """`columns`: (height, n). Copied. Their order is the caller's business."""
+        """Append a copy of `columns`, which has the shape (height, n). The caller must keep the times sorted."""
         count = columns.shape[1]
         if self._end + count > self._cells.shape[1]:
             self._make_room(count)
@@ -64,7 +66,7 @@ class Columns:
         self._end += count
 
     def between(self, start: float, end: float) -> Floats:
-        """start <= first row <= end. A view: copy what you keep."""
+        """Return the columns with `start` <= time <= `end`, as a numpy view that must be copied to be kept."""
         times = self.all[TIME]
         return self.all[:, times.searchsorted(start, "left") : times.searchsorted(end, "right")]
 
@@ -85,7 +87,7 @@ class Columns:
 
 
 class Ring:
-    """One series' points. Not locked: the store is."""
+    """The points of one series at all resolutions. Not thread-safe: hold the store's lock."""
 
     def __init__(self) -> None:
         self.newest_s = -np.inf
@@ -96,7 +98,7 @@ class Ring:
         self._windows = tuple(Columns(6) for _ in WINDOWS)
 
     def add(self, at_s: float, value: float) -> bool:
-        """False: it is not newer than the newest one, and is dropped."""
+        """Append a point. If it is not newer than the latest point, drop it and return False."""
         if at_s <= self.newest_s:
             return False
         self.newest_s, self.newest = at_s, value
@@ -107,7 +109,10 @@ class Ring:
         return True
 
     def between(self, start_s: float, end_s: float, row: int = LAST) -> tuple[Floats, Floats]:
-        """Times and values, oldest first: raw where there is raw, windows before. `row`: what to read of a window."""
+        """Return the times and values in a time range, oldest first, at the finest resolution available.
+
+        Data older than the raw points comes from downsampled windows, of which `row` selects the statistic.
+        """
         self._flush()
         times, values = self._parts(self._raw.between(start_s, end_s), LAST)
         begin = float(self._raw.all[TIME, 0]) if len(self._raw) else np.inf
@@ -120,12 +125,13 @@ class Ring:
         return times, values
 
     def rows(self, tier: Tier, start_s: float, end_s: float) -> Floats:
-        """One resolution alone, start <= time < end; a copy."""
+        """Return a copy of the data of one resolution with `start_s` <= time < `end_s`."""
         self._flush()
         return self._columns(tier).between(start_s, np.nextafter(end_s, -np.inf)).copy()
 
     def restore(self, tier: Tier, rows: Floats) -> None:
-        """Put back what `rows` gave, oldest first. What is there already is not put back again."""
+        """Append saved data in the format of :meth:`rows`, skipping points that are not newer than the tier's latest.
+        """
         columns = self._columns(tier)
         columns.append(rows[:, rows[TIME] > columns.all[TIME, -1]] if len(columns) else rows)
         newest_s, newest = columns.all[TIME, -1], columns.all[LAST, -1]
@@ -133,7 +139,10 @@ class Ring:
             self.newest_s, self.newest = float(newest_s), float(newest)
 
     def seal(self, tier: Tier, start_s: float, end_s: float) -> None:
-        """Make the windows of [start, end) out of raw points. Both are multiples of the tier's width."""
+        """Downsample the raw points in [start_s, end_s) into windows of `tier`.
+
+        Both bounds are multiples of its width.
+        """
         self._flush()
         raw = self._raw.between(start_s, np.nextafter(end_s, -np.inf))
         if raw.shape[1]:
@@ -144,10 +153,10 @@ class Ring:
             self._columns(tier).forget(now_s - tier.kept_s)
 
     def interval_s(self) -> float:
-        """How often it is measured, a median of the newest points; 0 if that is not known yet."""
+        """Return the median interval between the last eight raw points, or 0 if there are fewer than two."""
         self._flush()
         times = self._raw.all[TIME, -8:].tolist()
-        passed = sorted(later - earlier for earlier, later in pairwise(times))  # so few that numpy takes longer
+        passed = sorted(later - earlier for earlier, later in pairwise(times))  # faster than numpy for so few
         return passed[len(passed) // 2] if passed else 0.0
 
     def _columns(self, tier: Tier) -> Columns:
@@ -165,7 +174,10 @@ class Ring:
 
 
 def windows_of(raw: Floats, width_s: float) -> Floats:
-    """Raw points (2, n) -> windows (6, m). A window's time is that of its last point, so that it reads as a sample."""
+    """Downsample raw points of shape (2, n) into windows of shape (6, m): time, last, min, max, mean and count.
+
+    A window has the time of its last point, so it can be read like a sample.
+    """
     times, values = raw
     starts = np.flatnonzero(np.diff(times // width_s, prepend=-np.inf))
     ends = np.append(starts[1:], len(times)) - 1

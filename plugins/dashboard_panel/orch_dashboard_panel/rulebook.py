@@ -1,4 +1,4 @@
-"""The rules in force: the defaults and a person's file, read again when it changes. A bad file changes nothing."""
+"""The active alert rules: the defaults plus the user's rule file, which is reloaded when it changes."""
 
 from pathlib import Path
 
@@ -8,16 +8,19 @@ FILE = "alerts.yaml"
 
 
 class RuleBook:
-    """`path` may come, change and go while the dashboard runs."""
+    """The default rules merged with the file at `path`, which may be created, edited or deleted at any time."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.error = ""  # what is wrong with the file as it is now
+        self.error = ""  # why the current file is invalid, or ""
         self.rules: RuleFile = default_rules()
         self._seen: tuple[int, int] | None = None
 
     def poll(self) -> bool:
-        """Look at the file: have the rules changed, or become wrong? The old ones stay in force if it is wrong."""
+        """Reload the rule file if it has changed, and return whether it had.
+
+        If the file is invalid, `error` is set and the previous rules stay active.
+        """
         found = _fingerprint(self.path)
         if found == self._seen:
             return False

@@ -1,6 +1,6 @@
-"""Rule files: Prometheus' YAML form, checked as a whole, with a sentence that says where something is wrong.
+"""Parsing and validation of rule files in Prometheus' YAML format. Error messages give the location in the file.
 
-What Prometheus does not have stands where Alertmanager has it (``inhibit_rules``) or under ``x-orch`` (receivers).
+There are two extensions: Alertmanager's ``inhibit_rules``, and notification receivers under ``x-orch``.
 """
 
 import functools
@@ -20,7 +20,7 @@ from orch_dashboard_panel.promql import Expression, QueryError, parse
 from orch_dashboard_panel.promql.lexer import seconds
 from orch_dashboard_panel.promql.syntax import Kind, kind_of
 
-SEVERITIES: Final = ("info", "warning", "critical")  # that the page knows; a rule may have any
+SEVERITIES: Final = ("info", "warning", "critical")  # those that the page recognizes; a rule may use others
 DEFAULT_INTERVAL_S = 1.0
 LEAST_INTERVAL_S = 0.25
 SIZE_LIMIT = 1024 * 1024  # bytes
@@ -29,7 +29,7 @@ _NAME: Final = re.compile(r"[a-zA-Z_:][a-zA-Z0-9_:]*")
 
 
 class RuleError(ValueError):
-    """A rule file that is wrong. One sentence with the place in it."""
+    """A rule file, matcher or silence is invalid. For a file, the message includes the location of the error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +63,8 @@ class Group:
     name: str
     rules: tuple[Rule, ...]
     interval_s: float = DEFAULT_INTERVAL_S
-    limit: int = 0  # of what one rule may find; 0: none
-    query_offset_s: float = 0.0  # so far in the past rules are evaluated
+    limit: int = 0  # maximum number of series that one rule may return; 0: no limit
+    query_offset_s: float = 0.0  # rules are evaluated this far in the past
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,10 @@ class LabelMatcher:
 
 @dataclass(frozen=True, slots=True)
 class Inhibition:
-    """While an alert like `sources` fires, alerts like `targets` with the same `equal` labels are not sent."""
+    """A rule that suppresses notifications for some alerts while another alert fires, as in Alertmanager.
+
+    An alert that matches `targets` is muted by a firing one that matches `sources` and has the same `equal` labels.
+    """
 
     sources: tuple[LabelMatcher, ...]
     targets: tuple[LabelMatcher, ...]
@@ -95,7 +98,7 @@ class Inhibition:
 
 @dataclass(frozen=True, slots=True)
 class Receiver:
-    """Where notifications go, beside the page and the log."""
+    """A destination for alert notifications (a webhook or a command), with its filter and timing options."""
 
     name: str
     webhook: str = ""
@@ -118,21 +121,23 @@ class RuleFile:
         return [rule for group in self.groups for rule in group.rules]
 
     def __add__(self, other: "RuleFile") -> "RuleFile":
-        """Groups of `other` take the place of those with the same name."""
+        """Merge two rule files. A group in `other` replaces the group with the same name."""
         names = {group.name for group in other.groups}
         kept = tuple(group for group in self.groups if group.name not in names)
         return RuleFile(kept + other.groups, self.inhibitions + other.inhibitions, self.receivers + other.receivers)
 
 
 def default_rules() -> RuleFile:
-    """What is watched when nobody has written a file. Prometheus refuses a file with `inhibit_rules`, so they have one
-    of their own."""
+    """Return the built-in alert rules and inhibitions.
+
+    The inhibitions have a separate file, because Prometheus rejects a rule file that contains `inhibit_rules`.
+    """
     names = ("default_rules.yaml", "default_inhibitions.yaml")
     return functools.reduce(RuleFile.__add__, [read(files(__package__).joinpath(n).read_text(), n) for n in names])
 
 
 def check_file(path: Path) -> RuleFile:
-    """Raises RuleError."""
+    """Read and parse a rule file. Raises RuleError if it is unreadable, too large or invalid."""
     try:
         if path.stat().st_size > SIZE_LIMIT:
             raise RuleError(f"{path}: a rule file may have at most {SIZE_LIMIT} bytes")
@@ -143,7 +148,7 @@ def check_file(path: Path) -> RuleFile:
 
 
 def read(text: str, source: str) -> RuleFile:
-    """Raises RuleError."""
+    """Parse the YAML text of a rule file, which error messages call `source`. Raises RuleError if it is invalid."""
     try:
         document = yaml.safe_load(text)
     except (yaml.YAMLError, RecursionError, ValueError) as error:
@@ -165,7 +170,7 @@ def read(text: str, source: str) -> RuleFile:
 
 
 def matcher(text: str, where: str = "matcher") -> LabelMatcher:
-    """`severity="warning"`. Raises RuleError."""
+    """Parse a label matcher such as `severity="warning"`. Raises RuleError if it is invalid."""
     found = re.fullmatch(r"\s*([\w.]+)\s*(=~|!~|!=|=)\s*(.*?)\s*", text)
     if found is None:
         raise RuleError(f'{where}: {text!r} is not a valid matcher: write one such as severity="warning"')
@@ -179,7 +184,7 @@ def matcher(text: str, where: str = "matcher") -> LabelMatcher:
 
 
 class _Table:
-    """One mapping of the file: values are taken out by kind, and what is left over is an error."""
+    """A YAML mapping whose values are consumed by typed getters. `finish` rejects any keys that remain."""
 
     def __init__(self, value: Any, where: str) -> None:
         if not isinstance(value, dict):
@@ -273,7 +278,7 @@ def _group(table: _Table) -> Group:
 
 
 def _rule(table: _Table, shared: Mapping[str, str]) -> Rule:
-    """`shared`: labels of the group, which the rule's own replace."""
+    """Parse an alerting or recording rule. `shared` holds the group's labels, which the rule's own labels override."""
     if table.has("alert") == table.has("record"):
         raise table.error("a rule has either alert or record")
     is_alert = table.has("alert")

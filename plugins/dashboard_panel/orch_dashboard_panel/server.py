@@ -1,6 +1,6 @@
-"""The dashboard's process: ports, the board's task, and an orderly end.
+"""Startup and shutdown of the dashboard's web server, OTLP receivers and background tasks.
 
-One dashboard per job: a lock in the job's folder says whether there is one, and ``dashboard.json`` where.
+A job has at most one dashboard. A lock file in the job folder enforces that, and ``dashboard.json`` has the addresses.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from orch_dashboard_panel.share import Share, own_session
 PORT = 8080
 PORTS_TRIED = 100
 LOCK, ADDRESSES = "dashboard.lock", "dashboard.json"
-NICENESS = 10  # a page may be late, a step may not; with 10 it still gets a tenth of a core that is busy
+NICENESS = 10  # training has priority; at 10 the dashboard still gets a tenth of a busy core
 ANY_ADDRESS = ("0.0.0.0", "::")
 NOT_ENCRYPTED = (
     "the page is not encrypted, so others on the network could read along: put a proxy with TLS in front of it, or use"
@@ -46,55 +46,61 @@ END_S = 2
 
 
 class ServeError(Exception):
-    """The dashboard cannot be served. One sentence."""
+    """The dashboard cannot start, for example because no port is free or the job already has a dashboard."""
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What the command line says."""
+    """The options of the dashboard process, from its command line."""
 
     job_folder: Path
     host: str = "127.0.0.1"
     port: int = PORT
     rules: Path | None = None
     insecure: bool = False
-    url: str = ""  # where a proxy shows the page to others
-    cache: Path | None = None  # a folder that keeps the drawn page for the next dashboard
+    url: str = ""  # the public URL behind a proxy
+    cache: Path | None = None  # the folder that caches the rendered page
 
 
 @dataclass(frozen=True, slots=True)
 class Addresses:
-    """Where everything is. Also ``dashboard.json``."""
+    """The URLs and process id of a running dashboard, as announced at startup and stored in ``dashboard.json``."""
 
     page: str = ""
     otlp_grpc: str = ""
     otlp_http: str = ""
     pid: int = 0
-    note: str = ""  # what a person should know: another port than was asked for
+    note: str = ""  # a notice for the user, e.g. that the requested port was in use
     version: int = 1
     otlp_hosts: str = ""  # for the job's processes on other hosts; "": there are none
-    visit: str = ""  # what a person opens, with a token where it takes one
+    visit: str = ""  # the URL to open in a browser, including a token if one is needed
 
 
 async def serve(settings: Settings, announce: Any, ended: asyncio.Event) -> None:
-    """Until `ended`. `announce` gets the addresses when all ports listen.
+    """Load a job's history and serve its dashboard until `ended` is set.
 
-    Raises ServeError, JobError, HistoryError, ConfigurationError.
+    Args:
+        settings: The job folder and the server's options.
+        announce: Called with the `Addresses` once all ports are listening.
+        ended: Set this event to shut down.
+
+    Raises:
+        ServeError, JobError, HistoryError, ConfigurationError: The dashboard cannot start.
     """
     job = Job(settings.job_folder)
     with _only_one(job.folder):
-        if (job.folder / HISTORY).exists():  # whether that ends now or has ended long ago, the job must say first
+        if (job.folder / HISTORY).exists():  # loading history requires knowing whether, and when, the job ended
             asking = asyncio.create_task(job.ask(), name="ask")
             await _first(asking, ended)
             asking.cancel()
-        os.nice(NICENESS)  # not before: at this priority a busy machine would let a visitor wait for the job's answer
+        os.nice(NICENESS)  # only now: at low priority, fetching the status would be slow on a busy machine
         board = Board(job, settings.rules)
         await asyncio.to_thread(board.load)
         await serve_board(board, settings, announce, ended)
 
 
 async def serve_board(board: Board, settings: Settings, announce: Any, ended: asyncio.Event) -> None:
-    """As `serve`, with everything that it has prepared."""
+    """Serve an already loaded `board` until `ended` is set, then close it. `announce` is called with the addresses."""
     before = _addresses_in(board.job.folder) or Addresses()
     listening, note = _listen(settings.host, settings.port)
     site = Site(settings.cache)
@@ -119,7 +125,7 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
         board.sender.page = settings.url or addresses.page
         _write_private(board.job.folder / ADDRESSES, json.dumps(asdict(addresses)))
         announce(addresses)
-        tasks.append(asyncio.create_task(share.run(lambda: _waiting(board)), name="share"))  # now the job begins
+        tasks.append(asyncio.create_task(share.run(lambda: _waiting(board)), name="share"))  # training starts now
         await _first(serving, ended)
         share.hurry()
         web.should_exit = True
@@ -135,7 +141,8 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
 
 
 def _waiting(board: Board) -> int:
-    """How many people wait for the dashboard: viewers, and at a job's end who has started it."""
+    """Return the number of connected viewers, plus one if the job has ended, because its user then waits for the exit.
+    """
     return len(board.feed) + board.job.is_over
 
 
@@ -148,18 +155,19 @@ async def _first(serving: asyncio.Task[None], ended: asyncio.Event) -> None:
 class _Web(uvicorn.Server):
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Signals are this process's business, and it has more to end than the page."""
+        """Disable uvicorn's signal handlers, because the process has more to shut down than the web server."""
         yield
 
 
 def existing(folder: Path) -> Addresses | None:
-    """Where this job's dashboard is, if one runs."""
+    """Return the addresses of the running dashboard of the job in `folder`, or None if none runs or is ready yet."""
     try:
         with _only_one(folder):
             return None
     except ServeError:
         found = _addresses_in(folder)
-        return found if found is not None and Path(f"/proc/{found.pid}").exists() else None  # it has just begun
+        # None: it is still starting
+        return found if found is not None and Path(f"/proc/{found.pid}").exists() else None
 
 
 def _addresses_in(folder: Path) -> Addresses | None:
@@ -170,7 +178,7 @@ def _addresses_in(folder: Path) -> Addresses | None:
 
 
 def end_with_signals(ended: asyncio.Event, *, with_stdin: bool) -> None:
-    """SIGTERM, SIGINT and, if asked for, the end of standard input set `ended`."""
+    """Make SIGTERM and SIGINT set the event `ended`; with `with_stdin`, also end of file on stdin."""
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, ended.set)
@@ -187,7 +195,7 @@ def _drain_stdin(loop: asyncio.AbstractEventLoop, ended: asyncio.Event) -> None:
 
 @contextlib.contextmanager
 def _only_one(folder: Path) -> Iterator[None]:
-    """Raises ServeError if another dashboard serves this job."""
+    """Hold the job's dashboard lock. Raises ServeError if another dashboard has it or the folder is not writable."""
     try:
         descriptor = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
@@ -202,7 +210,10 @@ def _only_one(folder: Path) -> Iterator[None]:
 
 
 def _listen(host: str, port: int) -> tuple[socket.socket, str]:
-    """The port or the next free one, and what to say about it. Raises ServeError."""
+    """Listen on `port` or the next free port.
+
+    Return the socket, and a notice if the port differs. Raises ServeError.
+    """
     for tried in range(port, min(port + PORTS_TRIED, 65_536)) if port else (0,):
         try:
             made = links.listen(host, tried)

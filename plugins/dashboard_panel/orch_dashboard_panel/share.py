@@ -1,8 +1,8 @@
-"""The part of the cores that the dashboard gets beside who trains: little while nobody looks, enough for a page else.
+"""The dashboard's CPU priority relative to training: very low while nobody has the page open, higher otherwise.
 
-Linux gives every session the same share of a busy core, whatever the nice values of the processes in it, unless the
-session has a nice value of its own (sched(7), "The autogroup feature"). The dashboard is a session, and so is each
-worker. Where the kernel does not do that, the process's nice value counts.
+Linux gives every session an equal share of a busy core, regardless of the nice values of its processes, unless the
+session has its own nice value (sched(7), "The autogroup feature"). The dashboard is a session, and so is each worker.
+On kernels without autogroups, the process's nice value applies.
 """
 
 import asyncio
@@ -16,27 +16,33 @@ from typing import Final
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 UNWATCHED, WATCHED = 15, 5  # nice values: a thirtieth of a core that a worker keeps busy, and a quarter
-PATIENCE_S = 10.0  # after a person's last request
+PATIENCE_S = 10.0  # how long the higher priority lasts after a user's request
 LOOK_S = 1.0
-OF_PROGRAMS: Final = ("/v1/", "/healthz", "/metrics")  # whose requests are no person's
+OF_PROGRAMS: Final = ("/v1/", "/healthz", "/metrics")  # paths that programs request, not users
 
 
 def own_session() -> Path | None:
-    """Where this session's nice value is. None: another process has begun it, a shell or a test."""
+    """Return the file that sets this session's nice value, or None if this process is not the session leader.
+
+    In that case the session belongs to a shell or a test, and must be left alone.
+    """
     return Path("/proc/self/autogroup") if os.getsid(0) == os.getpid() else None
 
 
 class Share:
-    """A session's. It has its full share until it is settled for the first time."""
+    """A controller of the session's nice value, which it sets by whether anyone is viewing the dashboard.
+
+    The session keeps its normal priority until the first call of `settle`.
+    """
 
     def __init__(self, autogroup: Path | None, clock: Callable[[], float] = time.monotonic) -> None:
-        """`autogroup`: the file with the session's nice value; None: leave that alone."""
+        """Control the nice value in the file `autogroup`, or do nothing if that is None."""
         self._autogroup, self._clock = autogroup, clock
         self._looked_at = -math.inf
         self._niceness = 0
 
     async def run(self, viewers: Callable[[], int]) -> None:
-        """Until cancelled. `viewers`: how many there are that stay."""
+        """Update the priority every second until cancelled. `viewers` returns the number of connected viewers."""
         while True:
             self.settle(viewers())
             await asyncio.sleep(LOOK_S)
@@ -48,17 +54,19 @@ class Share:
             return
         try:
             self._autogroup.write_text(str(niceness))
-        except OSError:  # another kernel, or too soon after the last time
+        except OSError:  # no autogroup support, or the kernel's rate limit
             return
         self._niceness = niceness
 
     def hurry(self) -> None:
-        """Somebody waits: for an answer, or for this process to end."""
+        """Raise the priority for PATIENCE_S seconds, because a user is waiting for a response or for this process to
+        exit.
+        """
         self._looked_at = self._clock()
         self.settle(0)
 
     def noticing(self, app: ASGIApp) -> ASGIApp:
-        """`app`, of which a person's requests are noticed."""
+        """Wrap `app` so that requests raise the CPU priority, except OTLP exports, health checks and metric scrapes."""
 
         async def noticed(scope: Scope, receive: Receive, send: Send) -> None:
             if not scope.get("path", "").startswith(OF_PROGRAMS):

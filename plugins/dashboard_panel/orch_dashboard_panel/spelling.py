@@ -1,6 +1,6 @@
-"""What is wrong with a selector that finds nothing: an empty file looks like an answer.
+"""Spelling hints for a selector that matches no series, because an empty export would look like a valid result.
 
-A metric that orch sends, but has not sent yet, is no mistake: there is no recovery before the first failure.
+A metric that orch can send but has not sent yet is not a mistake: there is no recovery before the first failure.
 """
 
 import difflib
@@ -30,7 +30,7 @@ SENT: Final = frozenset(  # docs/telemetry.md says what they mean
 
 
 def mistake(store: Store, matchers: Sequence[Matcher]) -> str:
-    """A sentence. "": these series may come yet."""
+    """Return a sentence that explains why `matchers` select nothing, or "" if the metric has just not been sent yet."""
     with store.lock:
         series = list(store.series.values())
     for matcher in (one for one in matchers if one.label == NAME and one.operator == "="):

@@ -1,7 +1,7 @@
-"""All that the dashboard knows, in memory and bounded: series, phases of steps, spans and events.
+"""The dashboard's in-memory store of telemetry: metric series, step phases, spans and events.
 
-Every number here has a bound, so that no feed can grow this process: series by `series_limit` (the newest are refused
-and counted), the rest by rings. Methods may be called from any thread; none waits for a disk.
+Memory is bounded, whatever senders do. New series beyond `series_limit` are rejected and counted, and all other data is
+in ring buffers. Methods may be called from any thread, and none does disk I/O.
 """
 
 import threading
@@ -22,10 +22,10 @@ UNSAVED_PHASES_LIMIT = 100_000
 UNSAVED_LOGGED_LIMIT = 100_000
 SPANS_LIMIT = 10_000
 EVENTS_LIMIT = 5_000
-NAMES_LIMIT = 10_000  # workers and phases that differ
-MISSED_INTERVALS = 3  # after so many a series is silent, and is no longer shown with its last value
+NAMES_LIMIT = 10_000  # distinct worker and phase names
+MISSED_INTERVALS = 3  # missed exports after which a series is stale, and queries omit its last value
 STALE_AFTER_S = (5.0, 300.0)  # at least, at most
-STALE_UNKNOWN_S = 10.0  # told once: by somebody who died then, as a rule, and not by one who tells seldom
+STALE_UNKNOWN_S = 10.0  # for a series with one point, whose sender has more likely died than is slow to report
 PHASES: Final = frozenset({"step", "data", "compute", "forward", "backward", "sync", "optimizer", "wait"})
 
 Value: TypeAlias = str | int | float | bool
@@ -35,14 +35,14 @@ SeriesKey: TypeAlias = tuple[str, Part, Labels]
 
 @dataclass(slots=True, eq=False)
 class Series:
-    """One line of a chart: a metric, or a part of a histogram, with its labels. Its points are the store's to lock."""
+    """One time series: a metric, or one part of a histogram, with its labels. The store's lock guards its points."""
 
     metric: Metric
     part: Part
     labels: Labels
     ring: Ring = field(default_factory=Ring)
-    accumulated: float = 0.0  # what delta points have added up to
-    sealed: dict[Tier, float] = field(default_factory=dict)  # up to where windows are made and points are stored
+    accumulated: float = 0.0  # running total of delta points
+    sealed: dict[Tier, float] = field(default_factory=dict)  # per tier: end of the time range already sealed
     name: str = ""  # dotted
     prometheus: str = ""
 
@@ -56,7 +56,7 @@ class Series:
 
     @property
     def stale_after_s(self) -> float:
-        """Hold the store's lock."""
+        """The time without a new point after which the series is stale. Hold the store's lock to read it."""
         least, most = STALE_AFTER_S
         interval_s = self.ring.interval_s()
         return min(max(MISSED_INTERVALS * interval_s, least), most) if interval_s else STALE_UNKNOWN_S
@@ -64,7 +64,7 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """A part of a step of one worker; "step" is the whole."""
+    """One timed part of a worker's step, such as "forward" or "sync". The name "step" stands for the whole step."""
 
     start_s: float
     end_s: float
@@ -75,7 +75,7 @@ class Phase:
 
 @dataclass(frozen=True, slots=True)
 class Logged:
-    """What one step has logged, as means over its batch."""
+    """The values that the script logged in one step, averaged over the step's batch."""
 
     step: int
     at_s: float  # when it ended
@@ -97,7 +97,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A log record: something that happened and that a person may want to read."""
+    """A log record that reports an event to the user, such as a worker's death or an alert."""
 
     at_s: float
     name: str
@@ -110,7 +110,7 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """What one series has between two multiples of `tier.piece_s`, as it stands on disk."""
+    """A chunk of one series as stored on disk: its data between two consecutive multiples of `tier.piece_s`."""
 
     series: Series
     tier: Tier
@@ -119,14 +119,14 @@ class Piece:
 
 
 class Names:
-    """Texts <-> small numbers, so that phases are columns of numbers."""
+    """A two-way mapping between strings and small integers, so that phases can be stored in numeric arrays."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, int] = {}
         self._texts: list[str] = []
 
     def number(self, text: str) -> int:
-        """The last number of all stands for every text beyond the limit."""
+        """Return the number for `text`, assigning one if it is new. Beyond NAMES_LIMIT, use the number of "other"."""
         if text not in self._numbers:
             if len(self._texts) >= NAMES_LIMIT:
                 return self.number("other")
@@ -139,7 +139,7 @@ class Names:
 
 
 class Store:
-    """Everything that has arrived, newest last."""
+    """The in-memory telemetry of one job: series, phases, spans and events, oldest first."""
 
     def __init__(self, series_limit: int = SERIES_LIMIT, clock: Callable[[], float] = time.time) -> None:
         self.clock = clock
@@ -160,10 +160,10 @@ class Store:
         self._unsaved_spans: deque[Span] = deque(maxlen=SPANS_LIMIT)
         self._unsaved_events: deque[Event] = deque(maxlen=EVENTS_LIMIT)
 
-    # ---- what arrives
+    # ---- writing
 
     def series_of(self, metric: Metric, part: Part, labels: Labels) -> Series | None:
-        """The series, made if it is new. None: there are too many, and it is counted."""
+        """Return a series, creating it if it is new. If the series limit is reached, count a drop and return None."""
         key = (metric.name, part, labels)
         known = self.series.get(key)
         if known is None:
@@ -181,7 +181,7 @@ class Store:
             self.counts["dropped.out_of_order"] += 1
 
     def set(self, name: str, at_s: float, value: float, labels: Labels = (), unit: str = "") -> None:
-        """A gauge of the dashboard's own, or of a recording rule."""
+        """Add a point to a gauge that the dashboard itself or a recording rule produces."""
         with self.lock:
             series = self.series_of(Metric(name, Kind.GAUGE, unit), "", labels)
             if series is not None:
@@ -195,7 +195,7 @@ class Store:
             listener(phases)
 
     def add_logged(self, logged: Logged) -> None:
-        """It is kept on disk only."""
+        """Buffer a step's logged values until they are written to disk. They cannot be queried from the store."""
         with self.lock:
             self._unsaved_logged.append(logged)
 
@@ -215,10 +215,10 @@ class Store:
         for listener in self.listeners:
             listener(event)
 
-    # ---- what is asked
+    # ---- reading
 
     def named(self, name: str) -> Sequence[Series]:
-        """Series of a dotted or a Prometheus name."""
+        """Return all series with the given name, in either its dotted or its Prometheus form."""
         return self._by_name.get(name, ())
 
     def points(self, series: Series, start_s: float, end_s: float, row: int = LAST) -> tuple[Floats, Floats]:
@@ -226,12 +226,14 @@ class Store:
             return series.ring.between(start_s, end_s, row)
 
     def metrics(self) -> dict[Metric, int]:
-        """Every metric with its number of series."""
+        """Return the number of series of each metric."""
         with self.lock:
             return dict(Counter(series.metric for series in self.series.values()))
 
     def phases(self, start_s: float, end_s: float, name: str | None = None) -> list[Phase]:
-        """Those (of a name) that begin in the span of time, oldest first."""
+        """Return the phases that start between `start_s` and `end_s`, oldest first, optionally only those called
+        `name`.
+        """
         with self.lock:
             found = self._phases.between(start_s, end_s)
             rows = (found if name is None else found[:, found[4] == self._phase_names.number(name)]).T.tolist()
@@ -239,7 +241,7 @@ class Store:
         return [Phase(start, end, int(step), text(worker), text(name)) for start, end, step, worker, name in rows]
 
     def phase_seconds(self, start_s: float, end_s: float) -> dict[str, float]:
-        """How long the phases that begin in the span of time have lasted altogether, by name."""
+        """Return the total duration, per phase name, of the phases that start between `start_s` and `end_s`."""
         with self.lock:
             begin, end, _, _, names = self._phases.between(start_s, end_s)
             seconds = np.bincount(names.astype(np.int64), weights=end - begin)
@@ -247,22 +249,23 @@ class Store:
 
     @property
     def phases_since_s(self) -> float:
-        """Where memory begins for phases; before that there is only the disk."""
+        """The start time of the oldest phase in memory (inf if none). Older phases are only on disk."""
         with self.lock:
             return float(self._phases.all[TIME, 0]) if len(self._phases) else np.inf
 
     @property
     def newest_s(self) -> float:
-        """When the newest point was measured; -inf: there is none. A finished job's "now"."""
+        """The time of the newest point in any series, or -inf if there is none."""
         with self.lock:
             return max((series.ring.newest_s for series in self.series.values()), default=-np.inf)
 
-    # ---- keeping
+    # ---- persistence
 
     def seal(self, until_s: float, *, force: bool = False) -> list[Piece]:
-        """Make the windows that are complete, forget what is too old, return the pieces that have grown.
+        """Downsample the data up to `until_s`, drop expired points, and return the chunks that must be written to disk.
 
-        `force`: also what is not due. Takes the lock for one series at a time, so a thread may do it.
+        With `force`, also seal the tiers whose `seal_s` has not elapsed. The lock is taken for one series at a time, so
+        this can run in a background thread.
         """
         with self.lock:
             everything = list(self.series.values())
@@ -274,7 +277,10 @@ class Store:
         return pieces
 
     def take_unsaved(self) -> tuple[list[Phase], list[Span], list[Event]]:
-        """What has come since the last call; phases by their beginning, which may be long ago."""
+        """Return the phases, spans and events added since the last call.
+
+        The phases are sorted by their start, which may be long ago.
+        """
         with self.lock:
             phases = sorted(self._unsaved_phases, key=lambda phase: phase.start_s)
             taken = phases, list(self._unsaved_spans), list(self._unsaved_events)
@@ -284,7 +290,7 @@ class Store:
             return taken
 
     def take_logged(self) -> list[Logged]:
-        """What has come since the last call."""
+        """Return the per-step logged values added since the last call, and clear the buffer."""
         with self.lock:
             taken = list(self._unsaved_logged)
             self._unsaved_logged.clear()
@@ -311,7 +317,10 @@ class Store:
                 self.counts["phases"] += len(rows)
 
     def _append_phases(self, rows: Floats) -> None:
-        """Workers send every second or so, each its own: kept in order by merging at the end only."""
+        """Insert a sorted batch of phases, re-sorting only the stored tail that overlaps it.
+
+        Batches overlap because each worker sends its own, about once per second.
+        """
         begin = rows[TIME, 0]
         if len(self._phases) and self._phases.all[TIME, -1] > begin:
             late = self._phases.between(begin, np.inf).copy()
@@ -335,7 +344,7 @@ def _seal(series: Series, until_s: float, *, force: bool) -> Iterable[Piece]:
 
 
 def _pieces(series: Series, tier: Tier, start_s: float, end_s: float) -> Iterable[Piece]:
-    """The pieces that [start, end) lies in, as far as they go."""
+    """Yield the on-disk chunks that have points in [start_s, end_s), each from its own start up to at most `end_s`."""
     new = series.ring.rows(tier, start_s, end_s)
     if not new.shape[1]:
         return
@@ -348,5 +357,5 @@ def _pieces(series: Series, tier: Tier, start_s: float, end_s: float) -> Iterabl
 
 
 def _behind(tier: Tier, newest_s: float) -> float:
-    """Where the next piece begins, if the last one ends with a point at `newest_s`."""
+    """Return the time from which sealing continues, given that the tier's last saved point is at `newest_s`."""
     return float(np.nextafter(newest_s, np.inf)) if tier is RAW else (newest_s // tier.width_s + 1) * tier.width_s

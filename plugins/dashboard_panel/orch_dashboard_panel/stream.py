@@ -1,7 +1,7 @@
-"""The live feed: what has changed, encoded once for all viewers.
+"""The live feed that sends updates to browsers over WebSockets, encoding each frame once for all viewers.
 
-A viewer subscribes to topics. Each has a queue with a bound; one that does not keep up loses what waits for it and is
-told so with a `gap` frame, upon which it asks for the present state again. Nothing waits for a viewer.
+A viewer subscribes to topics and has a bounded queue. If the queue overflows, it is emptied and the viewer receives a
+`gap` frame, after which it fetches the current state again. The feed never waits for a viewer.
 """
 
 import asyncio
@@ -19,11 +19,11 @@ ENCODING: Final = orjson.OPT_SERIALIZE_NUMPY | orjson.OPT_NON_STR_KEYS | orjson.
 
 
 class StreamError(ValueError):
-    """What a viewer has asked for and cannot get. One sentence."""
+    """A viewer requested an unknown topic, or a limit on topics or viewers was exceeded."""
 
 
 class Viewer:
-    """One open WebSocket, seen from the feed."""
+    """The subscriptions and the outgoing frame queue of one WebSocket client."""
 
     def __init__(self) -> None:
         self.topics: frozenset[str] = frozenset()
@@ -31,7 +31,7 @@ class Viewer:
         self._queue: asyncio.Queue[bytes] = asyncio.Queue(QUEUE_LIMIT)
 
     def subscribe(self, topics: Iterable[str]) -> None:
-        """In place of what was. Raises StreamError."""
+        """Replace the viewer's topics. Raises StreamError for an unknown topic or too many topics."""
         wanted = frozenset(topics)
         for topic in wanted:
             if topic not in TOPICS and not (topic.startswith(METRIC) and len(topic) > len(METRIC)):
@@ -54,7 +54,7 @@ class Viewer:
 
 
 class Feed:
-    """All viewers."""
+    """A publisher that sends frames to the WebSocket viewers that subscribe to their topic."""
 
     def __init__(self) -> None:
         self._viewers: set[Viewer] = set()
@@ -64,7 +64,7 @@ class Feed:
         return len(self._viewers)
 
     def join(self) -> Viewer:
-        """Raises StreamError if there are too many."""
+        """Register and return a new viewer. Raises StreamError if there are too many."""
         if len(self._viewers) >= VIEWERS_LIMIT:
             raise StreamError(f"there are {VIEWERS_LIMIT} viewers already: close some")
         viewer = Viewer()
@@ -76,11 +76,14 @@ class Feed:
 
     @property
     def topics(self) -> frozenset[str]:
-        """What anybody listens to: nothing else is worth computing."""
+        """The topics that have at least one subscriber. Data for other topics need not be computed."""
         return frozenset().union(*(viewer.topics for viewer in self._viewers))
 
     def send(self, topic: str, data: Callable[[], Any]) -> None:
-        """`data` is made and encoded once, if anybody wants it."""
+        """Send the result of `data()` to the subscribers of `topic`.
+
+        `data` is called once, and only if there are any.
+        """
         wanting = [viewer for viewer in self._viewers if topic in viewer.topics]
         if wanting:
             frame = encode(topic, data())
@@ -88,7 +91,9 @@ class Feed:
                 viewer.offer(frame)
 
     def send_state(self, topic: str, data: Callable[[], Any]) -> None:
-        """For topics whose newest frame is all that counts: sent if it differs from the last one."""
+        """Send the result of `data()` to the subscribers of `topic`, unless it equals the last frame sent on that
+        topic.
+        """
         wanting = [viewer for viewer in self._viewers if topic in viewer.topics]
         frame = encode(topic, data()) if wanting else b""
         if wanting and frame != self._states.get(topic):
@@ -97,7 +102,7 @@ class Feed:
                 viewer.offer(frame)
 
     def subscribe(self, viewer: Viewer, topics: Iterable[str]) -> None:
-        """In place of what was; states are told at once. Raises StreamError."""
+        """Replace a viewer's topics and send it the latest frame of each state topic. Raises StreamError."""
         viewer.subscribe(topics)
         for topic in viewer.topics & self._states.keys():
             viewer.offer(self._states[topic])

@@ -1,6 +1,6 @@
-"""Messages of alerts: `{{ $labels.orch_worker }} takes {{ $value | printf "%.2f" }} s`. Part of Go's templates.
+"""A subset of Go templates for alert messages: `{{ $labels.orch_worker }} takes {{ $value | printf "%.2f" }} s`.
 
-A template is checked when its rule file is read, so that a message cannot fail at the moment it is needed.
+Templates are checked when their rule file is read, so that errors appear before an alert needs the message.
 """
 
 import math
@@ -22,23 +22,23 @@ _BINARY = ("", "ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi")
 
 
 class TemplateError(ValueError):
-    """A template that cannot be understood. One sentence."""
+    """An alert message template is invalid or cannot be evaluated."""
 
 
 def render(template: str, labels: Mapping[str, str], value: float) -> str:
-    """Raises TemplateError."""
+    """Expand a template with an alert's labels and value. Raises TemplateError."""
     return _ACTION.sub(lambda action: _text(_action(action[1], labels, value)), template)
 
 
 def check(template: str) -> None:
-    """Raises TemplateError."""
+    """Validate a template by rendering it with dummy values. Raises TemplateError if it is invalid."""
     if "{{" in _ACTION.sub("", template):
         raise TemplateError(f"a {{{{ has no }}}} in {template!r}")
     render(template, {}, 1.0)
 
 
 def _action(action: str, labels: Mapping[str, str], value: float) -> Item:
-    """One pipeline: each stage's value is the last argument of the next."""
+    """Evaluate the pipeline inside one `{{ }}`. Each stage's result is the last argument of the next stage."""
     stages: list[list[Item | Callable[..., Item]]] = [[]]
     position = 0
     while position < len(action.rstrip()):
@@ -111,7 +111,7 @@ def _scaled(value: Item, base: float, large: tuple[str, ...], small: tuple[str, 
 
 
 def _duration(value: Item) -> str:
-    """`humanizeDuration`: 3725 -> 1h 2m 5s."""
+    """Format seconds like Prometheus' `humanizeDuration`: 3725 gives "1h 2m 5s"."""
     seconds = float(value)
     if not math.isfinite(seconds):
         return f"{seconds}"

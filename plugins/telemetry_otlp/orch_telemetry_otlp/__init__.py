@@ -1,1 +1,1 @@
-"""OTLP export for orch: `orch run --telemetry otlp`."""
+"""The plugin that exports orch's telemetry over OTLP: `orch run --telemetry otlp`."""

@@ -1,6 +1,6 @@
-"""Spans that the core tells afterwards, straight to protobuf: 3 us each, where the SDK takes 19 us to build and encode.
+"""Fast protobuf encoding of the core's `PastSpan` records: 3 us each, where the SDK takes 19 us per span.
 
-Of each step there are some ten and more per worker, and whatever an export thread does, its process's others wait for.
+Each worker produces ten or more spans per step, and the export thread holds up its process's other threads.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -23,7 +23,8 @@ LOCAL_PARENT = 0x100 | 0x01  # flags: it is known that the parent is not remote;
 
 
 class SpanEncoder:
-    """Takes the place of the SDK's own function in its exporters, and leaves to it what the core has not told."""
+    """A replacement for the SDK's `encode_spans` that encodes `PastSpan`s directly and passes other spans to the SDK.
+    """
 
     def __init__(self, resource_for: ResourceFor, encode: Encode) -> None:
         self._resource_for, self._encode = resource_for, encode
@@ -39,11 +40,11 @@ class SpanEncoder:
             frame = request.resource_spans.add()
             frame.CopyFrom(self._frames.get(sender) or self._frame(sender))
             _add(past, frame.scope_spans[0])
-        self._frames = {sender: self._frames[sender] for sender in by_sender}  # the others may have ended
+        self._frames = {sender: self._frames[sender] for sender in by_sender}  # other senders may have exited
         return request
 
     def _frame(self, sender: Sender | None) -> ResourceSpans:
-        """What stands around the spans of one sender; kept, for it is as much work as a hundred spans."""
+        """Build and cache the empty `ResourceSpans` envelope for a sender, which costs as much as a hundred spans."""
         resource, context = self._resource_for(sender), SpanContext(1, 1, is_remote=False, trace_flags=TraceFlags(1))
         model = ReadableSpan("", context=context, resource=resource, instrumentation_scope=InstrumentationScope(SCOPE))
         frame = self._encode([model]).resource_spans[0]
@@ -53,7 +54,7 @@ class SpanEncoder:
 
 
 def _add(spans: Sequence[PastSpan], to: ScopeSpans) -> None:
-    """In place: a list of messages would be copied."""
+    """Encode `spans` directly into the message `to`, because a list of separate messages would be copied."""
     known: dict[int, list[KeyValue]] = {}  # phases of one step share their attributes
     for name, trace_id, span_id, parent_id, start_ns, end_ns, attributes, _ in spans:
         values = known.get(id(attributes))

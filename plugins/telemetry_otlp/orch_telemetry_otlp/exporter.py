@@ -1,15 +1,15 @@
-"""Installs the OpenTelemetry SDK in a process of a job, and one thread that sends what comes of it.
+"""The OTLP exporter: installs the OpenTelemetry SDK in a process of a job and sends its data from one thread.
 
-The SDK's own batch processors and its periodic reader are not used, for three reasons. They start again in every child
-that the process forks (a data loader's), which would then write into its parent's connection. They wait at the end for
-as long as a receiver makes them wait. And each has a thread and a queue of its own, where the order of things, the
-steps' spans before the metrics that are made of them, needs one.
+The SDK's batch processors and periodic reader are not used, for three reasons. They restart in every forked child, such
+as a data loader worker, which would then write to its parent's connection. At exit, they wait as long as the receiver
+makes them. And each has its own thread and queue, whereas the steps' spans must be collected before the metrics derived
+from them.
 
-Each signal is judged by itself, for they may go to different receivers, and many a receiver takes one kind only.
+Failures are tracked per signal, because signals may go to different receivers, and many receivers accept only one.
 
-Nothing here is load-bearing. Queues are bounded and count what they drop; a receiver that is not there is tried ever
-more seldom and named once; the end of a process waits for a last export no longer than it is told to, and not at all
-if the one before has failed.
+The job never depends on telemetry. Queues are bounded and count what they drop. An unreachable receiver is logged once
+and retried with exponential backoff. At exit, the final export has a timeout, and is skipped for any signal whose
+previous export failed.
 """
 
 import copy
@@ -54,8 +54,8 @@ from orch_telemetry_otlp.settings import Settings, Signal
 from orch_telemetry_otlp.voices import Voices
 from orch_telemetry_otlp.waiting import Waiting
 
-PATIENCE_S, LONGEST_PATIENCE_S = 0.5, 5.0  # between attempts, while the receiver cannot be reached
-BREAK_OFF_S = 0.1  # of the time to close, for a thread that is told to let go
+PATIENCE_S, LONGEST_PATIENCE_S = 0.5, 5.0  # initial and maximum backoff after a failed export
+BREAK_OFF_S = 0.1  # part of the close timeout that is reserved for aborting an export in progress
 DROPPED = "orch.telemetry.dropped"
 UNREACHABLE = "event=telemetry-unreachable"
 
@@ -65,7 +65,7 @@ logger = logging.getLogger(__name__)
 
 
 class OtlpExporter(Exporter):
-    """One per process. Making it imports; `start` does the rest."""
+    """The OTLP exporter of one process. The constructor only loads the SDK's modules; `start` begins exporting."""
 
     def __init__(self, process: ProcessResource, settings: Settings) -> None:
         self._process, self._settings = process, settings
@@ -113,7 +113,10 @@ class OtlpExporter(Exporter):
 
 
 class Courier:
-    """What one round of sending does. Used by one thread; spans and events may be put by any."""
+    """The export loop's state: queues, schedule and backoff for metrics, spans and events.
+
+    Only the export thread sends, but any thread may enqueue spans and events.
+    """
 
     def __init__(
         self, settings: Settings, receivers: Receivers, voices: Voices, words: LastWords, *, warns: bool
@@ -127,15 +130,18 @@ class Courier:
         self._reader: InMemoryMetricReader | None = None
         self._sampler: Sampler | None = None
         self._due: dict[Signal, float] = dict.fromkeys(settings.targets, 0.0)
-        self._own_due = 0.0  # what this process measures of itself
-        self._patience_s: dict[Signal, float] = {}  # of those whose last export has failed
+        self._own_due = 0.0  # when this process's own metrics are due next
+        self._patience_s: dict[Signal, float] = {}  # current backoff of each signal whose last export failed
         self._told: set[str] = set()
         self._drain_failed = False
         self.rounds = self.failures = 0
         self.receivers = receivers
 
     def install(self, resource: Resource, role: str) -> None:
-        """Be what the API speaks to in this process. An agent measures its host, too, and each worker's process."""
+        """Install the SDK's providers as this process's global OpenTelemetry providers, and register resource metrics.
+
+        An agent also measures its host and GPUs, and the process of each of its workers.
+        """
         if self.receivers.metrics is not None:
             self._reader = _reader(self.receivers.metrics)
             meters = MeterProvider([self._reader], resource, shutdown_on_exit=False)
@@ -161,11 +167,11 @@ class Courier:
             gpus.observe_gpus(meter)
 
     def due_in(self) -> float:
-        """Seconds until there is something to do."""
+        """Return the seconds until the next export is due."""
         return max(0.0, min(self._due.values()) - time.monotonic())
 
     def go(self, now: float) -> None:
-        """Send each signal whose time has come."""
+        """Export each signal that is due at `now`, and back off on those that fail."""
         self._collect()
         failures = self.failures
         for signal in [signal for signal, at in self._due.items() if at <= now]:
@@ -179,7 +185,7 @@ class Courier:
         self.rounds += 1
 
     def go_last(self) -> None:
-        """Everything, but for what nobody has taken the last time."""
+        """Export all remaining data before exit, skipping the signals whose previous export failed."""
         self._collect()
         self._own_due = 0.0
         for signal in [signal for signal in self._due if signal not in self._patience_s]:
@@ -197,7 +203,7 @@ class Courier:
             self._spans.put(_sampled(spans, self._sampler))
 
     def _send(self, signal: Signal) -> bool:
-        """False: nobody has taken all of it."""
+        """Export the pending data of one signal, and return True if the receiver accepted all of it."""
         match signal:
             case "metrics":
                 sent = self._tried(signal, self._export_metrics)
@@ -231,7 +237,10 @@ class Courier:
         return True
 
     def _send_all(self, signal: Signal, waiting: Waiting[T], most: int, export: Callable[[Sequence[T]], bool]) -> bool:
-        """What the receiver refuses is lost; what does not reach it waits."""
+        """Export a queue in batches of `most` items, and return False at the first failure.
+
+        A batch that the receiver rejects permanently is dropped. After any other failure, it is put back in the queue.
+        """
         while items := waiting.take(most):
             if not self._tried(signal, partial(export, items)):
                 if self._words.is_refusal:
@@ -245,14 +254,14 @@ class Courier:
         self._words.forget()
         try:
             sent = export()
-        except Exception as error:  # noqa: BLE001 - whatever a library does about a network ends here
+        except Exception as error:  # noqa: BLE001  # no exception of a network library may end the thread
             self._words.said, sent = repr(error), False
         if not sent:
             self._say(f"event=telemetry-refused signal={signal}" if self._words.is_refusal else UNREACHABLE)
         return sent
 
     def _say(self, what: str) -> None:
-        """Once."""
+        """Log an export failure with its reason, only once for each distinct message `what`."""
         if what not in self._told:
             self._told.add(what)
             level = logging.WARNING if self._warns else logging.INFO
@@ -266,17 +275,17 @@ class Courier:
 
 
 def _reader(exporter: MetricExporter) -> InMemoryMetricReader:
-    """It takes what the environment says of temporality and aggregation from the exporter, as the SDK's own does.
+    """Create a metric reader with the exporter's preferred temporality and aggregation, as the SDK's own reader does.
 
-    A gauge has no temporality on the wire. Here DELTA makes the SDK forget it once it is sent: what nobody measures any
-    more, a heartbeat of a worker that is gone, ends, and is not told with its last value for ever.
+    Gauges are the exception. They have no temporality on the wire, but DELTA makes the SDK forget a value once it is
+    collected. So a gauge that is no longer set, such as a dead worker's heartbeat age, is not repeated forever.
     """
     temporality = {**(exporter._preferred_temporality or {}), Gauge: AggregationTemporality.DELTA}
     return InMemoryMetricReader(temporality, exporter._preferred_aggregation)
 
 
 class SecretIds(IdGenerator):
-    """Not from the `random` module, whose state belongs to the script."""
+    """A generator of span and trace ids that uses `secrets`, because the state of `random` belongs to the script."""
 
     def generate_span_id(self) -> int:
         return secrets.randbits(64) or 1
@@ -302,7 +311,7 @@ class _EventsTo(LogRecordProcessor):
     def on_emit(self, log_record: ReadWriteLogRecord) -> None:
         telemetry.hurry()
         record = copy.copy(log_record.log_record)
-        record.context = Context()  # what it holds may be large
+        record.context = Context()  # the original context may hold large objects
         resource = log_record.resource or Resource.get_empty()
         self._waiting.put(
             [ReadableLogRecord(record, resource, log_record.instrumentation_scope, limits=log_record.limits)]
@@ -315,7 +324,10 @@ class _EventsTo(LogRecordProcessor):
 
 
 def resource_of(process: ProcessResource, sender: Sender | None = None) -> Resource:
-    """Who sends, or in whose name. What ``OTEL_RESOURCE_ATTRIBUTES`` and ``OTEL_SERVICE_NAME`` say wins."""
+    """Return the OpenTelemetry resource of `process`, or of the worker `sender` on whose behalf it exports.
+
+    ``OTEL_RESOURCE_ATTRIBUTES`` and ``OTEL_SERVICE_NAME`` override the attributes.
+    """
     if sender is not None:
         process = replace(process, process=sender.worker, role="worker")
     facts: dict[str, str | int] = {
@@ -335,7 +347,7 @@ def resource_of(process: ProcessResource, sender: Sender | None = None) -> Resou
 
 
 def _sampled(spans: Sequence[PastSpan], sampler: Sampler) -> list[PastSpan]:
-    """A sampler decides by the trace, so all processes agree on it."""
+    """Return the spans whose trace `sampler` keeps. The decision is per trace id, so all processes agree on it."""
     known: dict[int, bool] = {}
     for span in spans:
         if span.trace_id not in known:
@@ -344,7 +356,7 @@ def _sampled(spans: Sequence[PastSpan], sampler: Sampler) -> list[PastSpan]:
 
 
 def _be_ordinary() -> None:
-    """A control process runs with real-time priority, and its threads would, too."""
+    """Give the calling thread normal scheduling, because it inherits real-time priority in a control process."""
     try:
         os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
     except OSError:

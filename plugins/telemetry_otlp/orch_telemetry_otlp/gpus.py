@@ -1,7 +1,7 @@
-"""What this host's GPUs do, as NVIDIA's management library tells it: for the one process per host that is its agent.
+"""GPU metrics from NVIDIA's management library (NVML), which the agent of each host reports.
 
-The library is looked for at the first export, in the exporter's thread, because it may take a second to answer. Where
-there is no driver nothing is imported, and nothing is sent.
+NVML is initialized at the first export, in the export thread, because that may take a second. Without a driver, nothing
+is imported or sent.
 """
 
 import ctypes
@@ -17,12 +17,12 @@ LIBRARY = "libnvidia-ml.so.1"
 
 logger = logging.getLogger(__name__)
 
-Read = Callable[[Any, Any], float]  # from the library, of one device
+Read = Callable[[Any, Any], float]  # (pynvml module, device handle) -> value
 Find = Callable[[], Any]
 
 
 def find_library() -> Any:
-    """The module that speaks to it, ready to be asked; None if there is no driver, or it cannot be asked."""
+    """Return the initialized `pynvml` module, or None if the driver or module is missing or initialization fails."""
     if not _has_driver():
         return None
     try:
@@ -39,7 +39,7 @@ def find_library() -> Any:
 
 
 def observe_gpus(meter: Meter, find: Find = find_library) -> None:
-    """Utilization and memory of each, by the names of OpenTelemetry's semantic conventions."""
+    """Register utilization and memory metrics for each GPU, named by OpenTelemetry's semantic conventions."""
     gpus = _Gpus(find)
     meter.create_observable_gauge(
         "hw.gpu.utilization",
@@ -62,12 +62,12 @@ def observe_gpus(meter: Meter, find: Find = find_library) -> None:
 
 
 class _Gpus:
-    """All of this host's. Asked by one thread."""
+    """The host's GPUs, discovered at the first reading. Not thread-safe."""
 
     def __init__(self, find: Find) -> None:
         self._find = find
         self._library: Any = None
-        self._known: list[tuple[Any, dict[str, str]]] | None = None  # each with who it is
+        self._known: list[tuple[Any, dict[str, str]]] | None = None  # (device handle, attributes)
 
     def reading(self, read: Read) -> Callable[[CallbackOptions], Iterable[Observation]]:
         def observe(_: CallbackOptions) -> Iterable[Observation]:
@@ -92,7 +92,7 @@ class _Gpus:
             return []
 
     def _observed(self, read: Read, gpu: Any, who: dict[str, str]) -> list[Observation]:
-        """What this one does not tell (one that is cut in parts has no utilization of its own) is left out."""
+        """Read one value from a GPU. Return [] if it is unavailable, as utilization is on a partitioned (MIG) GPU."""
         try:
             return [Observation(read(self._library, gpu), who)]
         except self._library.NVMLError:

@@ -1,7 +1,7 @@
-"""What processes and, from the agent, this host use, by the names of OpenTelemetry's semantic conventions.
+"""Resource usage metrics of processes and of the host, named by OpenTelemetry's semantic conventions.
 
-Nothing runs before an export asks for it. In a container that has a limit, the host's CPUs and memory are those that
-the container may use: nobody there can have more.
+Values are read on demand, at each export. In a container with limits, the host's CPUs and memory are those that the
+container may use.
 """
 
 import math
@@ -16,14 +16,14 @@ from opentelemetry.metrics import CallbackOptions, Meter, Observation
 from orch_core.telemetry import cgroups
 
 LOOPBACK = "lo"
-FRESH_S = 0.1  # within which an export asks for everything
+FRESH_S = 0.1  # how long /proc/PID/stat is cached, so that one export reads it once
 PAGE, TICKS_PER_S = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
 
 Read = Callable[[], Iterable[Observation]]
 
 
 def observe_process(meter: Meter, pid: int | None = None) -> None:
-    """CPU, memory and threads of a process of this user; None: of this one."""
+    """Register CPU, uptime, memory and thread metrics for the process `pid` (None: the current process)."""
     try:
         process = Process(os.getpid() if pid is None else pid)
         utilization = Utilization(process)
@@ -50,7 +50,7 @@ def observe_process(meter: Meter, pid: int | None = None) -> None:
 
 
 def observe_host(meter: Meter) -> None:
-    """CPU, memory, network and disks of this host: for the one process per host that is its agent."""
+    """Register CPU, memory, network and disk metrics for this host. Only the host's agent calls this."""
     meter.create_observable_gauge(
         "system.cpu.utilization",
         [_safe(_HostUtilization())],
@@ -73,13 +73,13 @@ def observe_host(meter: Meter) -> None:
 
 
 class Process:
-    """A process by its /proc/PID/stat (proc(5)), read once for all that an export tells of it.
+    """A reader of a process's /proc/PID/stat (see proc(5)) that reads the file once per export.
 
-    An agent measures each worker twice a second, on the cores that train.
+    It must be cheap: an agent measures each worker twice per second, on the cores that train.
     """
 
     def __init__(self, pid: int) -> None:
-        """Raises psutil.Error if there is none, as all here raise OSError."""
+        """Look up the process `pid`. Raises psutil.Error if it does not exist; the other methods raise OSError."""
         self.pid, self.began_s = pid, psutil.Process(pid).create_time()
         self._stat, self._read_at = list[bytes](), -math.inf
 
@@ -94,7 +94,8 @@ class Process:
         return int(self._look()[21]) * PAGE
 
     def _look(self) -> list[bytes]:
-        """Its fields, counted from the state: the program's name before that may have blanks."""
+        """Return the cached fields of /proc/PID/stat, starting at the state, as the name before it may contain spaces.
+        """
         if time.monotonic() - self._read_at > FRESH_S:
             self._stat = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()
             self._read_at = time.monotonic()
@@ -102,7 +103,10 @@ class Process:
 
 
 class Utilization:
-    """Since it was last asked; at first since the process began, for CPU time comes in pieces of 10 ms."""
+    """A callable that reports a process's CPU utilization since the previous call.
+
+    The first call covers the time since the process started, because CPU time has a resolution of only 10 ms.
+    """
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -117,10 +121,10 @@ class Utilization:
 
 
 class _HostUtilization:
-    """Since it was last asked."""
+    """A callable that reports the CPU utilization of the host, or of the container, since the previous call."""
 
     def __init__(self) -> None:
-        psutil.cpu_percent()  # the first answer is about nothing
+        psutil.cpu_percent()  # the first call only sets the baseline
         self._before = (time.monotonic(), cgroups.cpu_time_s())
 
     def __call__(self) -> Iterable[Observation]:
@@ -132,7 +136,7 @@ class _HostUtilization:
 
 
 def _memory() -> tuple[int, int]:
-    """Bytes: used, and all there are."""
+    """Return the used and the total memory in bytes, of the container if it has a limit and otherwise of the host."""
     host, used = psutil.virtual_memory(), cgroups.memory_used()
     return (host.total - host.available, host.total) if used is None else (used, cgroups.memory_limit())
 
@@ -162,7 +166,7 @@ def _disk() -> Iterable[Observation]:
 
 
 def _safe(read: Read) -> Callable[[CallbackOptions], Iterable[Observation]]:
-    """What this machine does not tell (a container without /proc/diskstats, say) is left out."""
+    """Wrap `read` as a metric callback that reports nothing on errors, as in a container without /proc/diskstats."""
 
     def observe(_: CallbackOptions) -> Iterable[Observation]:
         try:

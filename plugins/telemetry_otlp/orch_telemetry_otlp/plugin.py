@@ -1,4 +1,4 @@
-"""The entry point ``orch.telemetry:otlp``. Light on purpose: the SDK is imported when an exporter is made."""
+"""The plugin entry point ``orch.telemetry:otlp``. The SDK is imported only when an exporter is created."""
 
 from orch_core.contracts.exporter import Exporter, ProcessResource
 from orch_core.hookspecs import hookimpl
@@ -6,7 +6,10 @@ from orch_core.hookspecs import hookimpl
 
 @hookimpl
 def orch_make_exporter(resource: ProcessResource) -> Exporter | None:
-    """None if the environment switches the SDK off. Raises ConfigurationError for a variable with a wrong value."""
+    """Create the process's OTLP exporter, or return None if the ``OTEL_*`` variables disable all export.
+
+    Raises ConfigurationError if a variable has an invalid value.
+    """
     from orch_telemetry_otlp.settings import forget_empty, read_settings
 
     forget_empty()

@@ -1,19 +1,22 @@
-"""Keeps the SDK's hands off the state of Python's `random` module.
+"""Isolation of the OpenTelemetry SDK from the global state of Python's `random` module.
 
-Training is exact to the bit, and what a script draws from `random` is part of that. The SDK draws from it, too: for
-ids, for the jitter of its retries, for its choice of exemplars; in another thread, and more often if the receiver is
-slow. So in its modules the name is made to mean a generator of their own.
+Training is bit-for-bit reproducible, which includes the script's use of `random`. The SDK also draws from it, for ids,
+retry jitter and exemplar sampling. It does so in another thread, and more often if the receiver is slow. So the SDK's
+modules are patched to use a private generator.
 """
 
 import random
 import sys
 
 ROOT = "opentelemetry"
-_SHARED = random.random.__self__  # type: ignore[attr-defined]  # whose methods the module's functions are
+_SHARED = random.random.__self__  # type: ignore[attr-defined]  # the global generator behind `random`'s functions
 
 
 def detach() -> list[str]:
-    """Every name in a loaded module of OpenTelemetry that led to the shared state; idempotent."""
+    """Patch all loaded OpenTelemetry modules to use a private random generator, and return the patched names.
+
+    Calling it again patches only modules that were loaded since.
+    """
     own, changed = random.Random(), []
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] != ROOT:

@@ -1,4 +1,4 @@
-"""The SDK's OTLP exporters by signal and protocol, and what they say when a receiver takes nothing."""
+"""Creation of the SDK's OTLP exporters for each signal and protocol, and capture of their error messages."""
 
 import logging
 from collections.abc import Mapping
@@ -17,7 +17,7 @@ from orch_telemetry_otlp.encoding import ResourceFor, SpanEncoder
 from orch_telemetry_otlp.settings import Protocol, Settings, Signal, Target
 
 LIBRARY = "opentelemetry.exporter.otlp"
-# OTLP's retryable codes, of gRPC and of HTTP. Whatever else a receiver answers is its last word about these data.
+# OTLP's retryable gRPC and HTTP status codes. Any other code is a permanent rejection of the data.
 PASSING: Final = frozenset(
     {"CANCELLED", "DEADLINE_EXCEEDED", "ABORTED", "OUT_OF_RANGE", "UNAVAILABLE", "DATA_LOSS", 429, 502, 503, 504}
 )
@@ -33,12 +33,12 @@ logger = logging.getLogger(__name__)
 
 
 class LastWords(logging.Handler):
-    """The SDK tells why an export failed in its log only, at each attempt: this keeps the newest line, and no other."""
+    """A log handler that keeps the SDK's latest export error, which the SDK reports only through logging."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
         self.said = ""
-        self.is_refusal = False  # the receiver is there, and will not take the same data later either
+        self.is_refusal = False  # the receiver rejected the data permanently
 
     def emit(self, record: logging.LogRecord) -> None:
         self.said = record.getMessage()
@@ -48,17 +48,17 @@ class LastWords(logging.Handler):
         self.said, self.is_refusal = "", False
 
     def attach(self) -> None:
-        """Takes the place of whatever would have written these lines."""
+        """Make this the only handler of the OTLP exporters' loggers, so that their messages are not printed."""
         logger = logging.getLogger(LIBRARY)
         logger.propagate = False
         logger.handlers = [self]
         for name in list(logging.root.manager.loggerDict):
             if name.startswith(f"{LIBRARY}."):
-                logging.getLogger(name).filters.clear()  # they swallow a line that resembles the one before
+                logging.getLogger(name).filters.clear()  # the SDK's filters drop repeated messages
 
 
 def _is_final(told: object) -> bool:
-    """Is this a status code, and one after which nothing is sent again?"""
+    """Return True if a log argument is a gRPC or HTTP status code that is not retryable."""
     if isinstance(told, Enum):
         return told.name not in PASSING
     return type(told) is int and told not in PASSING
@@ -66,31 +66,34 @@ def _is_final(told: object) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Receivers:
-    """None: that signal is not sent."""
+    """The SDK's exporter for each signal, or None for a signal that is not sent."""
 
     metrics: MetricExporter | None
     traces: SpanExporter | None
     logs: LogRecordExporter | None
 
     def shutdown(self) -> None:
-        """Breaks off what is under way, where the protocol can."""
+        """Shut down all exporters, which aborts exports in progress if the protocol allows it."""
         for exporter in (self.metrics, self.traces, self.logs):
             if exporter is not None:
                 exporter.shutdown()
 
 
 def preload(settings: Settings) -> None:
-    """Import what :func:`connect` will need."""
+    """Import the SDK's exporter modules that :func:`connect` will need."""
     for signal, target in settings.targets.items():
         _module(signal, target.protocol)
 
 
 def connect(settings: Settings, resource_for: ResourceFor) -> Receivers:
-    """Nothing is sent before the first export. Raises whatever the SDK does about what it reads itself."""
+    """Create an SDK exporter for each enabled signal. Nothing is sent before the first export.
+
+    Errors that the SDK raises for environment variables that it reads itself are passed on.
+    """
     made: dict[Signal, Any] = {}
     for signal, target in settings.targets.items():
         module = _module(signal, target.protocol)
-        if signal == "traces":  # the one name in the SDK that is replaced; tests hold it there
+        if signal == "traces":  # the only SDK function that is replaced; tests check that it still exists
             module.encode_spans = SpanEncoder(resource_for, module.encode_spans)
         options = _for_grpc(target) if target.protocol == "grpc" else _for_http(target)
         made[signal] = getattr(module, _NAMES[signal][1])(timeout=target.timeout_s, **options)
@@ -113,7 +116,10 @@ def _for_grpc(target: Target) -> dict[str, Any]:
 
 
 def _content(file: str) -> bytes | None:
-    """None: there is none. A wrong path costs telemetry, as the exports will show, and not the job."""
+    """Read a certificate or key file. Return None if no path is given or the file is unreadable.
+
+    A wrong path is only logged, because it must not fail the job.
+    """
     try:
         return Path(file).read_bytes() if file else None
     except OSError as error:
@@ -122,7 +128,7 @@ def _content(file: str) -> bytes | None:
 
 
 def _for_http(target: Target) -> dict[str, Any]:
-    """A proxy does not lead to this host."""
+    """Return extra options for an HTTP exporter: a session that bypasses proxies if the target is on loopback."""
     if not target.is_local or not getproxies():
         return {}
     import requests

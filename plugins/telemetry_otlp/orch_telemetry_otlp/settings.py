@@ -1,11 +1,11 @@
-"""What the standard ``OTEL_*`` variables say to us. All that is not named here the SDK and its exporters read.
+"""The exporter's settings, parsed from the standard ``OTEL_*`` variables. The SDK reads all other variables itself.
 
-Only two defaults differ from the specification's, because a live page hangs on it: exports are half a second apart, and
-a receiver that does not answer is given up after 2 s. What a process measures of itself is sent less often unless
-something has happened there: training shares the cores with whoever collects it. A variable that is set always wins.
+Two defaults differ from the specification, to keep the dashboard live: exports are half a second apart, and they time
+out after 2 s. A process's own metrics are sent less often unless it has an event to report, because collecting them
+takes CPU time from training. A variable that is set always overrides these defaults.
 
-Read here is also what the SDK for Python reads in another way than the specification: timeouts (it takes them for
-seconds), empty values, ``none`` for compression, and options of gRPC that are given for one signal only.
+This module also parses the variables for which the Python SDK deviates from the specification: timeouts (which it takes
+as seconds), empty values, ``none`` as compression, and per-signal gRPC options.
 """
 
 import ipaddress
@@ -23,7 +23,7 @@ SIGNALS: tuple[Signal, ...] = ("metrics", "traces", "logs")
 PROTOCOLS: tuple[Protocol, ...] = ("grpc", "http/protobuf")
 
 INTERVAL_MS = 500
-CALM_METRICS_MS = 3000  # collecting costs milliseconds of a core that trains; yet a silent process must be noticed
+CALM_METRICS_MS = 3000  # collecting takes milliseconds from training, but a silent process must be noticed
 TIMEOUT_S = 2.0
 ENDLESS_S = (2**31 - 1) / 1000  # what a timeout of 0 means
 SPANS_WAITING, EVENTS_WAITING = 8192, 2048
@@ -38,12 +38,12 @@ _INTERVALS: Mapping[Signal, str] = {
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Where one signal goes, and how."""
+    """The endpoint, protocol and connection options for one signal."""
 
     protocol: Protocol = "grpc"
     endpoint: str = ""  # "": the exporter's default, which is on this host
     timeout_s: float = TIMEOUT_S
-    # Of gRPC only: its exporter for HTTP understands the variables.
+    # For gRPC only. The SDK's HTTP exporter reads these variables correctly itself.
     gzipped: bool = False
     insecure: bool = True  # without TLS
     certificate: str = ""  # a file in PEM format, as the next two
@@ -61,9 +61,9 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    targets: Mapping[Signal, Target]  # only of those that are to be sent
+    targets: Mapping[Signal, Target]  # enabled signals only
     intervals_s: Mapping[Signal, float]
-    calm_metrics_s: float  # between two exports of what a process measures of itself while nothing happens there
+    calm_metrics_s: float  # export interval of a process's own metrics while it has no events
     spans_waiting: int = SPANS_WAITING
     events_waiting: int = EVENTS_WAITING
     span_batch: int = BATCH
@@ -71,13 +71,16 @@ class Settings:
 
 
 def forget_empty(environment: MutableMapping[str, str] = os.environ) -> None:
-    """An empty variable means what an unset one does. The SDK fails at some, and lets others hide a general one."""
+    """Delete empty ``OTEL_*`` variables from the environment, because the specification treats them as unset.
+
+    The SDK fails on some empty variables, and lets others override a more general variable.
+    """
     for name in [name for name, value in environment.items() if name.startswith("OTEL_") and not value.strip()]:
         del environment[name]
 
 
 def read_settings(environment: Mapping[str, str] = os.environ) -> Settings | None:
-    """None: nothing is to be exported. Raises ConfigurationError."""
+    """Parse the ``OTEL_*`` variables. Return None if all export is disabled; raise ConfigurationError if invalid."""
     if environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true":
         return None
     wanted = [signal for signal in SIGNALS if _is_wanted(environment, signal)]
@@ -95,13 +98,13 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> Settings | Non
 
 
 def _is_wanted(environment: Mapping[str, str], signal: Signal) -> bool:
-    """``OTEL_TRACES_EXPORTER=none`` and so on; whatever else it says, this plugin sends OTLP."""
+    """Return False if ``OTEL_<SIGNAL>_EXPORTER`` is "none". Any other value means OTLP."""
     return environment.get(f"OTEL_{signal.upper()}_EXPORTER", "").strip().lower() != "none"
 
 
 def _target(environment: Mapping[str, str], signal: Signal) -> Target:
     def told(option: str) -> tuple[str, str]:
-        """A variable's name and value: that of the signal before that of all."""
+        """Return the name and value of an option's variable, preferring the signal's own over the general one."""
         names = [f"OTEL_EXPORTER_OTLP_{signal.upper()}_{option}", f"OTEL_EXPORTER_OTLP_{option}"]
         name = next((name for name in names if environment.get(name, "").strip()), names[1])
         return name, environment.get(name, "").strip()

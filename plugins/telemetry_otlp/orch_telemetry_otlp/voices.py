@@ -1,4 +1,4 @@
-"""Metrics that an agent sends in the names of its workers: each has the resource that it would have sent itself."""
+"""Metrics that an agent exports on behalf of its workers, each with the worker's own OpenTelemetry resource."""
 
 from collections.abc import Callable
 
@@ -13,12 +13,12 @@ from orch_telemetry_otlp import machine
 
 
 class Voices(telemetry.Speakers):
-    """Used by the exporter's thread only."""
+    """A meter and a metric reader for each of an agent's workers. Only the export thread uses this class."""
 
     def __init__(
         self, resource_for: Callable[[Sender], Resource], make_reader: Callable[[], InMemoryMetricReader] | None
     ) -> None:
-        """`make_reader`: None if no metrics are sent."""
+        """Store the factories for a worker's resource and reader. `make_reader` is None if metrics are disabled."""
         self._resource_for, self._make_reader = resource_for, make_reader
         self._readers: dict[Sender, InMemoryMetricReader] = {}
         self._over: set[Sender] = set()

@@ -1,4 +1,4 @@
-"""What waits to be sent: bounded, the oldest goes first when it is too much, and that is counted."""
+"""A bounded queue of telemetry that waits to be exported."""
 
 import threading
 from collections import deque
@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 class Waiting(Generic[T]):
-    """Any thread may put; one takes."""
+    """A thread-safe FIFO queue that drops its oldest items when it exceeds `limit`, and counts them in `dropped`."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -30,13 +30,13 @@ class Waiting(Generic[T]):
             return [self._items.popleft() for _ in range(min(most, len(self._items)))]
 
     def put_back(self, items: Sequence[T]) -> None:
-        """What was taken and could not be sent stays the oldest."""
+        """Return items whose export failed to the front of the queue."""
         with self._lock:
             self._items.extendleft(reversed(items))
             self._shorten()
 
     def drop(self, count: int) -> None:
-        """Taken, and lost."""
+        """Count items that were taken from the queue but will never be sent."""
         with self._lock:
             self.dropped += count
 

@@ -1,7 +1,7 @@
-"""REST under /api/v1 (described at /api/openapi.json), the WebSocket stream, /metrics and /healthz.
+"""The dashboard's HTTP API: REST under /api/v1, the WebSocket stream, /metrics and /healthz.
 
-`query` and `query_range` answer in Prometheus' form, also to a POST. Whatever is wrong with a request is a 4xx with one
-sentence. Who may do what is the business of :mod:`.guard`.
+/api/openapi.json describes the REST routes. `query` and `query_range` respond in Prometheus' format and also accept
+POST. An invalid request gets a 4xx response with a one-sentence message. Access control is in :mod:`.guard`.
 """
 
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ from orch_dashboard_panel.receiver import routes
 
 
 def create_app(board: Board) -> FastAPI:
-    """The page's application, without its pages."""
+    """Create the FastAPI application with all API routes, but without the HTML page and static files."""
     app = FastAPI(
         title="orch dashboard",
         version="1",

@@ -1,4 +1,4 @@
-"""What changes something. The guard wants the job's token for all of it."""
+"""API routes for actions: drain, scale, silence, acknowledge, dismiss and check rules. All require a token."""
 
 import asyncio
 from typing import Annotated
@@ -18,7 +18,7 @@ from orch_dashboard_panel.rules import SIZE_LIMIT, RuleError, read
 
 
 class Drain(Strict):
-    """`replace`: a new life starts in its place."""
+    """The body of a drain request. With `replace`, a new worker starts in the drained worker's slot."""
 
     replace: bool = False
 

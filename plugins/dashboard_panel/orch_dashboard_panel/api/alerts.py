@@ -1,4 +1,4 @@
-"""Alerts, rules, silences and insights, to read."""
+"""Read-only API routes for alerts, rules, silences and insights."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What all parts of the API share: how times are written, what an answer and a refusal look like."""
+"""Parameter types (times, steps, limits) and response classes that all API routes share."""
 
 import contextlib
 import re
@@ -27,7 +27,7 @@ def _moment(value: Any) -> float:
     if _NUMBER.fullmatch(text) and (at_s := float(text)) <= LATEST_S:
         return at_s
     if _RFC3339.fullmatch(text):
-        text = f"{text[:19]}{text[19:].replace(' ', '+')}"  # a + in an address is a space
+        text = f"{text[:19]}{text[19:].replace(' ', '+')}"  # URL decoding turns + into a space
         with contextlib.suppress(ValueError, OverflowError):
             if (at_s := datetime.fromisoformat(text.upper()).timestamp()) >= 0:
                 return at_s
@@ -68,14 +68,14 @@ PromQL = Annotated[str, Query(min_length=1, max_length=10_000, description="Prom
 
 
 class Json(JSONResponse):
-    """NaN is null, numpy arrays are lists."""
+    """A JSON response that encodes NaN as null and numpy arrays as lists."""
 
     def render(self, content: Any) -> bytes:
         return orjson.dumps(content, option=ENCODING)
 
 
 class Refusal(BaseModel):
-    """What every 4xx says."""
+    """The body of a 4xx response."""
 
     detail: str
 

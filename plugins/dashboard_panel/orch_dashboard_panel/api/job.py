@@ -1,4 +1,4 @@
-"""The job, its workers and its views."""
+"""API routes for the job's status, its workers, its views and their connectivity."""
 
 import re
 from typing import Any, Final
@@ -45,9 +45,9 @@ def router(board: Board) -> APIRouter:
 
 
 def _views(board: Board) -> list[dict[str, Any]]:
-    """From leaders' spans, from events, from the summary of a job that is over, and the present one.
+    """Return all known views, newest first, merged from spans, events, the job's summary and its current status.
 
-    A leader that dies takes the spans of its last half second with it; events come from the agent.
+    Spans are not enough: a leader that dies loses those of its last half second, whereas events come from the agent.
     """
     found: dict[int, dict[str, Any]] = {}
     with board.store.lock:
@@ -56,7 +56,8 @@ def _views(board: Board) -> list[dict[str, Any]]:
     status = board.job.status
     for view in [*((status.get("summary") or {}).get("views") or ()), status.get("view")]:
         if isinstance(view, dict) and isinstance(view.get("number"), int):
-            at_s = board.job.started_s + float(view.get("at_s") or 0.0)  # the job counts from its start
+            # the status has times relative to the job's start
+            at_s = board.job.started_s + float(view.get("at_s") or 0.0)
             told.append({**view, "at_s": at_s})
     for view in told:
         found[view["number"]] = {**found.get(view["number"], {}), **view}
@@ -70,7 +71,7 @@ def _view_of_span(span: Span) -> dict[str, Any]:
 
 
 def _view_of_event(event: Event) -> dict[str, Any] | None:
-    """`view 4: w0.1, w2.1 (w1.1 was killed by signal 9)`."""
+    """Parse a view from an event such as `view 4: w0.1, w2.1 (w1.1 was killed by signal 9)`; None for other events."""
     read = _VIEW_EVENT.fullmatch(event.text) if event.name == "orch.view" else None
     if read is None:
         return None

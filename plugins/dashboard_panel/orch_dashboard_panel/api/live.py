@@ -1,4 +1,4 @@
-"""The WebSocket stream, and what machines ask: /metrics and /healthz."""
+"""API routes for the WebSocket stream, the Prometheus endpoint /metrics and the health check /healthz."""
 
 import asyncio
 import contextlib
@@ -56,7 +56,7 @@ async def _send(socket: WebSocket, viewer: Viewer) -> None:
 
 
 async def _listen(socket: WebSocket, board: Board, viewer: Viewer, topics: Sequence[str]) -> None:
-    """`{"op": "subscribe", "topics": [...]}`, any number of times, until the viewer leaves."""
+    """Subscribe the viewer to `topics`, then handle its subscribe messages until it disconnects."""
     _subscribe(board, viewer, topics)
     with contextlib.suppress(WebSocketDisconnect):
         while True:

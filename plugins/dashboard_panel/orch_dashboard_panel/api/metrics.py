@@ -1,4 +1,4 @@
-"""Metrics: catalogue, queries in Prometheus' form, export."""
+"""API routes for metrics: the catalogue, Prometheus-compatible queries, and export."""
 
 import asyncio
 import math
@@ -28,14 +28,14 @@ from orch_dashboard_panel.promql.evaluate import select
 from orch_dashboard_panel.promql.syntax import Kind, Selector
 from orch_dashboard_panel.store import Series
 
-TIMES_LIMIT = 11_000  # of one range query, as Prometheus has it
+TIMES_LIMIT = 11_000  # points per series in one range query, as in Prometheus
 
 
 class PromRefusal(BaseModel):
     status: Literal["error"]
     errorType: str  # noqa: N815  # Prometheus' name
     error: str
-    detail: str  # the same, where all other answers have it
+    detail: str  # repeats `error` under the key that all other error responses use
 
 
 EXPORTED: Final[dict[int | str, dict[str, Any]]] = {
@@ -103,7 +103,11 @@ def router(board: Board) -> APIRouter:
 
 
 def _selected(board: Board, match: str, *, strict: bool = False) -> list[Series]:
-    """`strict`: finding nothing because of a misspelling is an error."""
+    """Return the series that the selector `match` selects.
+
+    Raises HTTPException (400) for an invalid selector. With `strict`, an empty result is an error too, unless the
+    selector names an orch metric that has not been sent yet.
+    """
     try:
         selector = parse(match)
     except QueryError as error:
@@ -117,13 +121,13 @@ def _selected(board: Board, match: str, *, strict: bool = False) -> list[Series]
 
 
 class BadQuery(Exception):
-    """Becomes Prometheus' form of an error."""
+    """An invalid query, which is reported to the client in Prometheus' error format."""
 
     kind, code = "bad_data", 400
 
 
 class NotExecuted(BadQuery):
-    """A good query that these data do not answer."""
+    """A syntactically valid query whose evaluation failed."""
 
     kind, code = "execution", 422
 

@@ -1,4 +1,4 @@
-"""Queries that come as the body of a POST, as Prometheus takes them: long ones do not fit into an address."""
+"""Middleware that accepts queries as POST forms, as Prometheus does, because long queries do not fit in a URL."""
 
 from typing import Final
 
@@ -13,7 +13,7 @@ BODY_LIMIT = 256 * 1024  # bytes: more than the longest query needs
 
 
 class PostedQueries:
-    """Turns such a request into the GET that asks the same."""
+    """ASGI middleware that rewrites a form-encoded POST to a query route into the equivalent GET."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -22,13 +22,17 @@ class PostedQueries:
         if scope["type"] == "http" and scope["method"] == "POST" and scope["path"] in QUERIES:
             request = Request(scope, receive)
             if kind_of(request.headers) in (FORM, ""):
-                given = b"&".join(filter(None, [scope["query_string"], await _start(request)]))  # the last word wins
+                # the body takes precedence
+                given = b"&".join(filter(None, [scope["query_string"], await _start(request)]))
                 scope, receive = {**scope, "method": "GET", "query_string": given}, _nothing
         await self._app(scope, receive, send)
 
 
 async def _start(request: Request) -> bytes:
-    """What is longer than any query may be is cut, and refused for its length."""
+    """Read at most BODY_LIMIT bytes of the request body.
+
+    A truncated query is still longer than allowed, so validation rejects it.
+    """
     body = b""
     async for part in request.stream():
         body += part

@@ -1,4 +1,4 @@
-"""What the script has logged, step by step, for pandas and spreadsheets."""
+"""The API route that exports the values that the script logged, one row per step, as CSV or JSON Lines."""
 
 import difflib
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,4 +1,4 @@
-"""Phases of steps, spans, incidents, checkpoints and events."""
+"""API routes for step phases, spans, incidents, checkpoints and events."""
 
 import asyncio
 from dataclasses import asdict

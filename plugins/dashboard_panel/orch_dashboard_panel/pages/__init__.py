@@ -1,8 +1,9 @@
-"""What a person sees: one page, drawn once, filled in the browser.
+"""The dashboard's web page, which is rendered once without data and filled in by the browser.
 
-Panel and Bokeh draw the empty page (`shell.py`, `charts.py`) in a child process at the dashboard's start. Every viewer
-gets the same bytes (`site.py`), and the scripts in `static/` fill it from REST and the stream. So there is no session
-per viewer: nothing of Panel runs in the server's loop, and a closed tab leaves nothing behind.
+Panel and Bokeh render the empty page (`shell.py`, `charts.py`) when the wheel is built, or else in a child process when
+the dashboard starts. Every viewer gets the same bytes (`site.py`), and the scripts in `static/` load the data from the
+REST API and the stream. So there is no session per viewer: no Panel code runs in the server's event loop, and a closed
+tab leaves nothing behind.
 """
 
 from orch_dashboard_panel.pages.site import Site

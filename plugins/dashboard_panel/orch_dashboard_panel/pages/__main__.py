@@ -1,6 +1,6 @@
-"""`python -m orch_dashboard_panel.pages`: the empty page on standard output; with --keep, where dashboards look for it.
+"""The command `python -m orch_dashboard_panel.pages`, which renders the empty page to stdout (--keep: to the cache).
 
-Bokeh's models are many small objects that all live to the end: without the garbage collector it takes a quarter less.
+The garbage collector is disabled, which saves a quarter of the time: Bokeh creates many small, long-lived objects.
 """
 
 import gc
@@ -16,4 +16,4 @@ if "--keep" not in sys.argv:
     sys.stdout.write(page)
 elif cache is not None:
     kept.write(kept.path_in(cache), page)
-gc.freeze()  # or all of them are looked at once more at the end
+gc.freeze()  # skips the final collection at exit

@@ -1,8 +1,8 @@
-"""The charts of all pages, without data: Bokeh figures whose sources the scripts in `static/` fill by name.
+"""Definitions of all charts, as empty Bokeh figures whose data sources the scripts in `static/` fill by name.
 
-Two forms are enough: lines over time, and bars from left to right in named rows (timelines, lanes, heat maps). Colours
-of words follow the theme: `dress` in `static/draw.js` sets them. Ranges are set by the scripts, which know the data,
-and not by Bokeh's automatic ones, which markers confuse.
+There are two kinds: lines over time, and horizontal bars in named rows (timelines and heat maps). `dress` in
+`static/draw.js` sets the text colors for the theme. The scripts also set the axis ranges, because markers would distort
+Bokeh's automatic ranges.
 """
 
 from collections.abc import Mapping
@@ -37,7 +37,7 @@ return Number((tick / unit).toPrecision(4)) + sign
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """One figure. `rows`: bars in named rows instead of lines."""
+    """The layout options of one chart. With `rows`, it has horizontal bars in named rows instead of lines."""
 
     height: int = 190
     rows: bool = False
@@ -112,14 +112,14 @@ def _lines(made: figure, name: str, *, is_filled: bool) -> None:
 
 
 def _markers(made: figure, name: str) -> None:
-    """Failures, joins, terms: a dashed line each, and its word at the top; checkpoints: triangles at the bottom."""
+    """Add glyphs for events: labeled dashed lines for failures, joins and Raft terms, and triangles for checkpoints."""
     flags = ColumnDataSource({key: [] for key in ("x", "color", "label", "y", "align", "offset")}, name=f"{name}:flags")
     made.vspan("x", source=flags, line_color="color", line_dash=[3, 3], line_width=1.5, line_alpha=0.8)
     words = made.text(
         "x", "y", "label", source=flags, text_color="color", text_font=value(FONT), text_font_size="10px",
         x_offset="offset", text_align="align", text_baseline="top", text_font_style="bold", name=f"{name}:words",
     )  # fmt: skip
-    words.glyph.update(padding=2, border_radius=3, background_fill_alpha=0.9)  # on other lines
+    words.glyph.update(padding=2, border_radius=3, background_fill_alpha=0.9)  # keeps labels readable on top of lines
     marks = ColumnDataSource({"x": [], "y": [], "label": []}, name=f"{name}:marks")
     triangles = made.scatter("x", "y", source=marks, marker="triangle", size=8, color="#7fb650", line_color=None)
     made.add_tools(HoverTool(renderers=[triangles], tooltips=[("", "@label")]))

@@ -1,7 +1,7 @@
-"""The page as it was drawn before, on disk: it changes only with what draws it.
+"""The on-disk cache of the rendered page, which changes only with its source files and the Bokeh and Panel versions.
 
-Wheels bring it along. Where they do not fit, and in a checkout, the first dashboard draws and keeps it for the user's
-next ones. Whatever is wrong with the folder, the page is drawn again.
+Wheels include a rendered page. If that does not match the installed Bokeh, or in a checkout, the first dashboard
+renders the page and caches it per user. If the cache is unusable, the page is rendered again.
 """
 
 import contextlib
@@ -14,16 +14,16 @@ from typing import Final
 
 DRAWERS: Final = ("bokeh", "panel")
 SOURCES: Final = ("charts.py", "shell.py", "template.html")
-PAGES_KEPT = 4  # of installations that take turns
+PAGES_KEPT = 4  # so that several installations can share the cache
 
 
 def shipped(folder: Path = Path(__file__).parent) -> str | None:
-    """The page that was installed, if the scripts of this Bokeh understand it. hatch_build.py has drawn it."""
+    """Return the page that hatch_build.py put in the wheel, or None if there is none for this Bokeh minor version."""
     return read(folder / f"drawn-{version('bokeh').rpartition('.')[0]}.html")
 
 
 def cache_folder() -> Path | None:
-    """Where a user's programs keep what they can make again. None: this one has no home."""
+    """Return orch's per-user cache folder, or None if the user has no home directory."""
     try:
         return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "orch"
     except RuntimeError:
@@ -31,7 +31,7 @@ def cache_folder() -> Path | None:
 
 
 def path_in(folder: Path) -> Path:
-    """Where this installation's page is, if it has been drawn."""
+    """Return the page's path in the cache `folder`, named by a hash of its sources and the library versions."""
     drawn_by = hashlib.sha256("\n".join(f"{name} {version(name)}" for name in DRAWERS).encode())
     for name in SOURCES:
         drawn_by.update((Path(__file__).parent / name).read_bytes())
@@ -44,12 +44,12 @@ def read(path: Path) -> str | None:
     except (OSError, ValueError):
         return None
     with contextlib.suppress(OSError):
-        os.utime(path)  # the ones that nobody has read for longest are removed
+        os.utime(path)  # the least recently used pages are evicted
     return page
 
 
 def write(path: Path, page: str) -> None:
-    """Whole or not at all."""
+    """Write the page to the cache atomically and evict the least recently used pages. I/O errors are ignored."""
     with contextlib.suppress(OSError):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor, scratch = tempfile.mkstemp(dir=path.parent)

@@ -1,8 +1,8 @@
-"""Draws the empty page once: Panel's template with every chart in its place.
+"""Rendering of the empty dashboard page: the Panel template with all charts.
 
-All addresses that Panel and Bokeh write into it are turned to this server, and are relative: the page must work on a
-host without a way to the internet, and below whatever prefix a proxy gives it. Its models are all of Bokeh's core, so
-it loads one of the six bundles that Panel names: a browser spends a sixth less on the page.
+All URLs that Panel and Bokeh emit are rewritten as relative URLs on this server, so that the page works without
+internet access and under any proxy prefix. The page uses only Bokeh's core models, so it loads one of the six bundles
+that Panel lists, which saves the browser a sixth of its work.
 """
 
 import io
@@ -24,12 +24,15 @@ _OF_PANEL: Final = re.compile(r'<script [^>]*src="/static/extensions/panel/[^"]*
 
 
 def render() -> str:
-    """One HTML document. Raises ValueError if it would load anything from another machine, or lacks a script."""
+    """Render the empty page as one HTML document.
+
+    Raises ValueError if the page would load anything from another host, or uses a model that is not Bokeh's.
+    """
     template = panel.Template(TEMPLATE.read_text())
     for name, chart in all_charts().items():
         template.add_panel(name, panel.pane.Bokeh(chart, sizing_mode="stretch_width"))
     document = Document()
-    with document.models.freeze():  # else each chart that is added has all before it looked through again
+    with document.models.freeze():  # otherwise adding a chart rescans all earlier ones
         template.server_doc(document, title="orch", location=False)
     foreign = {model.__module__ for model in document.models if not model.__module__.startswith("bokeh.")}
     if foreign:

@@ -1,4 +1,4 @@
-"""Serves the page, its scripts, and those of Panel and Bokeh. Nothing comes from another machine."""
+"""Routes that serve the dashboard page and the static files of orch, Panel and Bokeh, all from the local host."""
 
 import asyncio
 import importlib.util
@@ -12,13 +12,13 @@ from starlette.staticfiles import StaticFiles
 
 from orch_dashboard_panel.pages import kept
 
-DRAW_S = 600.0  # two seconds of a core, of which a job leaves a thirtieth while nobody looks
+DRAW_S = 600.0  # rendering takes 2 s of CPU time, but an unwatched dashboard gets 1/30 of a busy core
 OWN: Final = Path(__file__).parent / "static"
 WAITING: Final = Path(__file__).parent / "waiting.html"
 HEADERS: Final = {
     "Cache-Control": "no-cache",
     "Content-Security-Policy": "default-src 'self'; connect-src 'self';"
-    " script-src 'self' blob: 'unsafe-inline' 'unsafe-eval';"  # Bokeh makes functions of its formatters' text
+    " script-src 'self' blob: 'unsafe-inline' 'unsafe-eval';"  # Bokeh evaluates the source of its tick formatters
     " style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; worker-src 'self' blob:; font-src 'self' data:;"
     " frame-ancestors 'none'; base-uri 'self'",
     "X-Content-Type-Options": "nosniff",
@@ -26,7 +26,7 @@ HEADERS: Final = {
 
 
 class Site:
-    """The page and what it loads. `cache`: a folder that keeps the page for the next dashboard."""
+    """The dashboard's HTML page and static files. `cache` is a folder that stores the rendered page for later use."""
 
     def __init__(self, cache: Path | None = None) -> None:
         self._cache = cache
@@ -34,7 +34,8 @@ class Site:
         self._drawing: asyncio.Task[str] | None = None
 
     def start(self) -> None:
-        """Have the page now, so that the first viewer need not wait."""
+        """Start loading or rendering the page in the background, if necessary, so that the first viewer need not wait.
+        """
         if self._shipped is not None:
             return
         if self._drawing is None or (self._drawing.done() and self._failed(self._drawing)):
@@ -55,7 +56,7 @@ class Site:
             return self._answer()
 
     def _answer(self) -> HTMLResponse:
-        """Until the page is there, one that says so and asks again."""
+        """Return the page or, while it is still being rendered, a placeholder that reloads itself."""
         if self._shipped is not None:
             return HTMLResponse(self._shipped, headers=HEADERS)
         if self._drawing is None or not self._drawing.done():
@@ -83,7 +84,7 @@ class Site:
 
 
 async def _draw() -> str:
-    """In a process of its own: Panel takes a second of CPU and 100 MiB that the server has better uses for."""
+    """Render the page in a child process, which keeps Panel's CPU time and 100 MiB of memory out of the server."""
     words = (sys.executable, "-m", "orch_dashboard_panel.pages")
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(*words, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe)
@@ -101,7 +102,7 @@ async def _draw() -> str:
 
 
 def _folder(package: str) -> Path:
-    """Without importing it."""
+    """Return the folder of an installed package without importing the package."""
     found = importlib.util.find_spec(package)
     assert found is not None
     assert found.submodule_search_locations is not None

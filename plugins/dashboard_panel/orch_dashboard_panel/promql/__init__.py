@@ -1,9 +1,10 @@
-"""A subset of PromQL over the store: text in, values on a grid of times out.
+"""A subset of PromQL, evaluated over the dashboard's store on a grid of times.
 
-What there is: selectors with ``= != =~ !~``, ranges and ``offset``; arithmetic, comparisons with ``bool``, ``and or
-unless``, ``on ignoring group_left group_right``; aggregations ``by`` and ``without``; the functions of
-:mod:`.functions`. What there is not (subqueries, ``@``, native histograms) is an error that says so, with its position.
-The semantics are Prometheus', except that a series is silent after three missed exports and not after five minutes.
+Supported: selectors with ``= != =~ !~``, ranges and ``offset``; arithmetic; comparisons with ``bool``; ``and``, ``or``
+and ``unless``; ``on``, ``ignoring``, ``group_left`` and ``group_right``; aggregations with ``by`` and ``without``; and
+the functions in :mod:`.functions`. Unsupported features (subqueries, ``@``, native histograms) raise an error with
+their position. The semantics are those of Prometheus, except that a series becomes stale after three missed exports
+instead of five minutes.
 """
 
 from orch_dashboard_panel.promql.evaluate import Matrix, Row, evaluate

@@ -1,7 +1,7 @@
-"""An expression over the store, for all times of a grid at once.
+"""Evaluation of a PromQL expression over the store, vectorized over all times of a grid.
 
-A vector is a matrix: a row per series, a column per time, and a flag where there is a value at all, because NaN is a
-value (``x != x`` finds a loss that is NaN). An instant query is a grid of one time.
+An instant vector is represented as a matrix with a row per series and a column per time. Separate flags mark where a
+value is present, because NaN is a valid value (``x != x`` finds a NaN loss). An instant query is a grid of one time.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -48,13 +48,13 @@ class Row:
     name: str = ""
 
     def renamed(self, values: Floats) -> "Row":
-        """The same series after a function: it is no longer that metric."""
+        """Return this row with new values and without its metric name, as the result of a function."""
         return Row(self.labels, values, self.present)
 
 
 @dataclass(frozen=True, slots=True)
 class Matrix:
-    """What a query gives. A scalar is one row without labels."""
+    """The result of a query: one row per series and one column per time. A scalar is a single row without labels."""
 
     kind: Kind
     times: Floats
@@ -65,7 +65,12 @@ Result: TypeAlias = Floats | list[Row]  # a scalar's values, or a vector
 
 
 def evaluate(expression: Expression, store: Store, times: Floats) -> Matrix:
-    """Raises QueryError: a range or text alone, too much data, or rows that do not match one to one."""
+    """Evaluate `expression` at each of `times`.
+
+    Raises:
+        QueryError: The result is a range vector or a string, too much data is selected, or vector matching is
+            ambiguous.
+    """
     kind = kind_of(expression)
     if kind not in (Kind.SCALAR, Kind.VECTOR):
         raise QueryError(f"a query gives a scalar or an instant vector, not a {kind}", expression.position)
@@ -123,7 +128,7 @@ class _Evaluation:
         return found
 
     def _instant(self, selector: Selector, *, times_only: bool = False) -> list[Row]:
-        """The newest points; `times_only`: when they were measured, in place of their values."""
+        """Return the latest non-stale value of each selected series at each time; with `times_only`, its timestamp."""
         grid = self._times - selector.offset_s
         rows = []
         for series in self._selected(selector):
@@ -182,13 +187,15 @@ class _Evaluation:
         return self.absent(expression, found)
 
     def timestamp(self, expression: Expression) -> list[Row]:
-        """Of a selector when its points were measured; whatever else is computed is of now."""
+        """Evaluate PromQL's `timestamp()`: the sample times for a selector, and the evaluation times for anything else.
+        """
         if isinstance(expression, Selector):
             return [row.renamed(row.values) for row in self._instant(expression, times_only=True)]
         return [row.renamed(np.where(row.present, self._times, np.nan)) for row in self.vector(expression)]
 
     def to_scalar(self, rows: Sequence[Row]) -> Floats:
-        """The value of the only row, where there is exactly one; else NaN."""
+        """Evaluate PromQL's `scalar()`: at each time, the value of the only present row, or NaN unless exactly one is.
+        """
         if not rows:
             return np.full(len(self._times), np.nan)
         present = np.array([row.present for row in rows])
@@ -262,7 +269,7 @@ _SPECIAL: Final[dict[str, Callable[[_Evaluation, Sequence[Expression]], Result]]
 
 
 def select(store: Store, matchers: Sequence[Matcher]) -> list[Series]:
-    """Series that pass all matchers, by name first."""
+    """Return the series that satisfy all `matchers`, using the name index if a matcher gives the exact metric name."""
     names = [m.value for m in matchers if m.label == "__name__" and m.operator == "="]
     with store.lock:
         candidates = list(store.named(names[0])) if names else list(store.series.values())
@@ -289,7 +296,10 @@ def _test(matcher: Matcher) -> Callable[[str], bool]:
 
 @lru_cache(PATTERNS_REMEMBERED)
 def _matches(pattern: str, value: str) -> bool:
-    """Rules ask the same of the same names, every second."""
+    """Return True if the regular expression matches all of `value`.
+
+    Cached, as rules repeat their tests every second.
+    """
     return Pattern(pattern).matches(value)
 
 
@@ -336,7 +346,10 @@ def _reduced(operator: str, labels: Labels, rows: Sequence[Row], parameter: Floa
 
 
 def _extremes(rows: Sequence[Row], amount: Floats, *, largest: bool) -> list[Row]:
-    """The rows themselves, where they are among the k largest (smallest); NaN comes last."""
+    """Evaluate `topk` or `bottomk`: keep each row at the times when it is among the `amount` largest or smallest.
+
+    NaN ranks last.
+    """
     values, present = np.array([row.values for row in rows]), np.array([row.present for row in rows])
     keys = np.where(np.isnan(values), np.inf, -values if largest else values)
     order = np.lexsort((keys, ~present), axis=0)
@@ -366,7 +379,10 @@ def _compute(operator: str, left: Floats, right: Floats) -> Floats:
 
 
 def _combined(node: Binary, row: Row, left: Floats, right: Floats, kept: Floats) -> Row:
-    """`row`'s labels with the operator's values; a comparison keeps `kept` where it is true."""
+    """Apply a binary operator to `left` and `right`, and return the result with the labels of `row`.
+
+    A comparison without `bool` is a filter: it returns the values `kept` where it is true.
+    """
     result = _compute(node.operator, left, right)
     if node.operator not in COMPARISONS or node.as_bool:
         return Row(row.labels, result, row.present)
@@ -405,7 +421,7 @@ def _presence(rows: Iterable[Row], matching: Matching) -> dict[Labels, Flags]:
 
 
 def _matched(node: Binary, left: list[Row], right: list[Row]) -> list[Row]:
-    """Vector with vector. The side that is "one" is folded by key; the other finds its partner there."""
+    """Apply a binary operator to two vectors, pairing each row with the row of the "one" side that has the same key."""
     swapped = node.matching.many == "right"
     many, one = (right, left) if swapped else (left, right)
     partners = _folded(node, one)
@@ -428,7 +444,10 @@ def _joined(matching: Matching, row: Row, partner: Row) -> Labels:
 
 
 def _folded(node: Binary, rows: Iterable[Row]) -> dict[Labels, Row]:
-    """One row per key: lives of one worker follow each other, and may share a key. Two at one time are an error."""
+    """Merge rows that have the same matching key, such as successive incarnations of a worker.
+
+    Raises QueryError if two such rows have a value at the same time.
+    """
     found: dict[Labels, Row] = {}
     for row in rows:
         key = _key(row.labels, node.matching)

@@ -1,6 +1,6 @@
-"""What PromQL's functions compute, as pure functions of arrays, by the formulas of Prometheus' promql/functions.go.
+"""PromQL's functions, as pure functions on arrays. The formulas are those of Prometheus' promql/functions.go.
 
-A range function gets one series and, for each time of the grid, the window ``begin:end`` of its points.
+A range function receives one series and, for each time of the grid, the window ``begin:end`` of its points.
 """
 
 import math
@@ -15,12 +15,12 @@ from orch_dashboard_panel.rings import LAST, MAXIMUM, MEAN, MINIMUM, Floats
 
 Ints: TypeAlias = NDArray[np.int64]
 Flags: TypeAlias = NDArray[np.bool_]
-EXTRAPOLATED = 1.1  # of the mean distance of points: as far from the edge a series is taken to go on
+EXTRAPOLATED = 1.1  # extrapolate to a window's edge if it is within this many mean sample intervals
 
 
 @dataclass(frozen=True, slots=True)
 class Windows:
-    """One series under a range selector. `begin` and `end` index `times`, one pair per time of the grid."""
+    """The points of one series with a range selector's windows: one `begin:end` index pair per time of the grid."""
 
     times: Floats
     values: Floats
@@ -35,7 +35,7 @@ class Windows:
         return self.end - self.begin
 
     def each(self, compute: Callable[[Floats], float], least: int = 1) -> Floats:
-        """`compute` of each window's values; NaN where there are fewer than `least`."""
+        """Apply `compute` to the values of each window. A window with fewer than `least` points gives NaN."""
         result = np.full(len(self.grid), np.nan)
         for k, (begin, end) in enumerate(zip(self.begin.tolist(), self.end.tolist(), strict=True)):
             if end - begin >= least:
@@ -47,7 +47,7 @@ RangeFunction: TypeAlias = Callable[[Windows, Floats], Floats]  # the second: th
 
 
 def _rate(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
-    """promql/functions.go, extrapolatedRate."""
+    """Compute `rate`, `increase` or `delta` for each window, like extrapolatedRate in Prometheus."""
     values = _without_resets(windows.values) if counter else windows.values
     ok = windows.counts >= 2
     first, last = np.where(ok, windows.begin, 0), np.where(ok, windows.end - 1, 0)
@@ -69,7 +69,7 @@ def _rate(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
 
 
 def _without_resets(values: Floats) -> Floats:
-    """A counter that falls has begun again at zero."""
+    """Return counter values corrected for resets: a decrease means that the counter restarted at zero."""
     if len(values) < 2:
         return values
     fell = np.where(values[1:] < values[:-1], values[:-1], 0.0)
@@ -88,7 +88,7 @@ def _instant(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
 
 
 def _fit(windows: Windows) -> tuple[Floats, Floats]:
-    """Slope, and value at the right edge, of a least-squares line through each window."""
+    """Fit a least-squares line to each window, and return the slopes and the values at the windows' right edges."""
     slopes, values = np.full(len(windows.grid), np.nan), np.full(len(windows.grid), np.nan)
     for k, (begin, end) in enumerate(zip(windows.begin.tolist(), windows.end.tolist(), strict=True)):
         if end - begin >= 2:
@@ -105,7 +105,7 @@ def _changes(values: Floats) -> float:
 
 
 def _predict(windows: Windows, ahead_s: Floats) -> Floats:
-    """Counted from when it is asked, wherever an offset has moved the window."""
+    """Compute `predict_linear`: the fitted value `ahead_s` after the evaluation time, regardless of any `offset`."""
     slopes, values = _fit(windows)
     return values + slopes * (ahead_s + windows.offset_s)
 
@@ -146,7 +146,7 @@ KEEP_NAME: Final = frozenset({"last_over_time", "first_over_time"})
 
 
 def row_for(function: str) -> int:
-    """What of a 10 s or 1 min window the function should see."""
+    """Return which statistic of downsampled data (MINIMUM, MAXIMUM, MEAN or LAST) the PromQL function should read."""
     return WINDOW_ROWS.get(function, LAST)
 
 
@@ -172,7 +172,7 @@ VALUES: Final[Mapping[str, Callable[..., Floats]]] = {
 
 
 def quantile(q: float, values: Floats) -> float:
-    """Linear between ranks; infinities for a `q` outside 0 to 1."""
+    """Return the linearly interpolated `q`-quantile: NaN for no values, and an infinity for `q` outside [0, 1]."""
     if not len(values) or math.isnan(q):
         return math.nan
     if q < 0 or q > 1:
@@ -181,7 +181,10 @@ def quantile(q: float, values: Floats) -> float:
 
 
 def histogram_quantile(q: float, bounds: Floats, counts: Floats) -> float:
-    """Of cumulative counts at rising bounds, the last of which is infinite. Linear inside a bucket."""
+    """Estimate the `q`-quantile from cumulative bucket counts, interpolating linearly within a bucket.
+
+    `bounds` must be increasing and end with infinity.
+    """
     if len(bounds) < 2 or not math.isinf(bounds[-1]) or math.isnan(q):
         return math.nan
     if q < 0 or q > 1:

@@ -1,4 +1,4 @@
-"""Text into tokens."""
+"""The PromQL tokenizer."""
 
 import ast
 import re
@@ -24,12 +24,12 @@ _TOKENS: Final = re.compile(
 @dataclass(frozen=True, slots=True)
 class Token:
     kind: str  # duration, number, name, text, operator, end
-    text: str  # of a text: what it means, without quotes
+    text: str  # for a string literal: its value, without quotes
     position: int
 
 
 def tokens(query: str) -> list[Token]:
-    """Raises QueryError."""
+    """Split a query into tokens, ending with an "end" token. Raises QueryError if it is invalid or too long."""
     if len(query) > LENGTH_LIMIT:
         raise QueryError(f"a query may have at most {LENGTH_LIMIT} characters", LENGTH_LIMIT)
     found, position = [], 0
@@ -46,7 +46,7 @@ def tokens(query: str) -> list[Token]:
 
 
 def seconds(duration: str) -> float:
-    """`1h30m` -> 5400."""
+    """Convert a PromQL duration to seconds: `1h30m` gives 5400."""
     parts = re.findall(r"(\d+)(ms|[smhdwy])", duration)
     return sum(float(amount) * _UNITS_S[unit] for amount, unit in parts)
 

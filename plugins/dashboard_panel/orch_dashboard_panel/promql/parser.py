@@ -1,4 +1,4 @@
-"""Tokens into an expression, with the kinds of everything checked. Recursive descent, one method per level."""
+"""A recursive-descent PromQL parser that also checks the types of operands and arguments."""
 
 import difflib
 
@@ -40,7 +40,7 @@ _RESERVED = SET_OPERATORS | {"by", "without", "on", "ignoring", "group_left", "g
 
 
 def parse(query: str) -> Expression:
-    """Raises QueryError."""
+    """Parse a PromQL query into a type-checked syntax tree. Raises QueryError if it is invalid or unsupported."""
     parser = _Parser(tokens(query))
     expression = parser.expression()
     parser.expect_end()
@@ -328,7 +328,7 @@ def _check_pattern(value: Token) -> None:
 
 
 def _matches_nothing_too(matcher: Matcher) -> bool:
-    """Does a series without the label pass?"""
+    """Return True if the matcher accepts the empty string, and thus a series that lacks the label."""
     match matcher.operator:
         case "=":
             return matcher.value == ""

@@ -1,4 +1,4 @@
-"""The nodes of an expression. Each knows the position in the text at which it begins, for errors."""
+"""The nodes of a PromQL syntax tree. Each has its position in the query, for error messages."""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -6,7 +6,7 @@ from typing import TypeAlias
 
 
 class QueryError(ValueError):
-    """A query that cannot be understood or answered. One sentence, with the position in the text."""
+    """A query cannot be parsed or evaluated. The message includes the position in the query."""
 
     def __init__(self, message: str, position: int) -> None:
         super().__init__(f"at character {position + 1}: {message}")
@@ -14,7 +14,7 @@ class QueryError(ValueError):
 
 
 class Kind(StrEnum):
-    """What an expression gives. Their names are those that Prometheus' errors use."""
+    """The type of a PromQL expression. The values are the names that Prometheus' error messages use."""
 
     SCALAR = "scalar"
     VECTOR = "instant vector"
@@ -61,12 +61,12 @@ class Negation:
 
 @dataclass(frozen=True, slots=True)
 class Matching:
-    """How rows of two vectors find each other."""
+    """The vector matching clause of a binary operator: `on` or `ignoring`, and `group_left` or `group_right`."""
 
     on: bool = False  # by `labels` only; else by all but `labels`
     labels: tuple[str, ...] = ()
     many: str = ""  # "left" (group_left), "right" (group_right) or "": one to one
-    include: tuple[str, ...] = ()  # labels that the many take from the one
+    include: tuple[str, ...] = ()  # labels copied from the "one" side to the result
 
 
 @dataclass(frozen=True, slots=True)
