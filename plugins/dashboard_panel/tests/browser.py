@@ -1,7 +1,7 @@
-"""The page as Debian's Chromium shows it, for tests: a tab that notes what a page should never do.
+"""Test helpers that open the dashboard in Debian's Chromium and record browser errors and unexpected requests.
 
-Playwright drives it and brings no browser of its own. Whatever the page tries, nothing leaves this machine: no proxy is
-asked, and no name is looked up but localhost. A cluster is on this machine, too.
+Playwright drives the system's browser and installs none of its own. No request can leave this machine: no proxy is
+used, and no name is resolved except localhost and the test proxy's, which also points here.
 """
 
 import re
@@ -17,7 +17,7 @@ CHROMIUM: Final = shutil.which("chromium")
 MISSING: Final = "needs Debian's chromium: apt-get install chromium, or `make test` as root"
 NAMES: Final = "MAP cluster.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE localhost"
 FLAGS: Final = ("--disable-gpu", "--no-proxy-server", f"--host-resolver-rules={NAMES}")
-WAIT_MS: Final = 60_000.0  # for anything to appear, on a machine that has much more to do
+WAIT_MS: Final = 60_000.0  # generous, because the machine may be busy
 HEIGHT: Final = 900
 CHARTS: Final = {
     "overview": ("loss", "evaluated", "throughput", "gantt", "heatmap", "lanes", "phase_times"),
@@ -27,8 +27,8 @@ CHARTS: Final = {
     "alerts": (),
     "explore": ("explore",),
 }
-TIMELESS: Final = ("worker_shares",)  # what it shows is not over time
-# Where the newest point of a chart is that is a number, or the end of its newest bar; 0: it has none.
+TIMELESS: Final = ("worker_shares",)  # charts without a time axis
+# JavaScript that returns the x of a chart's newest numeric point, or the end of its newest bar; 0 if none.
 NEWEST_X: Final = """name => {
   const { data } = Bokeh.documents.map(document => document.get_model_by_name(`${name}:data`)).find(Boolean)
   const told = (xs, ys) => Array.from(xs).findLast((_, i) => Number.isFinite(ys[i])) ?? 0
@@ -49,7 +49,7 @@ def chromium(*flags: str) -> Iterator[Browser]:
 
 
 class Tab:
-    """One page of a browser at the dashboard's address, and what it has done that it should not."""
+    """A browser tab on the dashboard, which collects page errors and unexpected requests in `faults`."""
 
     def __init__(self, page: Page, address: str) -> None:
         self.page, self.address = page, address
@@ -61,7 +61,7 @@ class Tab:
         page.on("websocket", lambda socket: self._check(socket.url))
 
     def open(self, theme: str = "dark") -> None:
-        """Load it, until it shows what REST has told."""
+        """Load the page and wait until it shows the initial data from the REST API."""
         self.page.goto(f"{self.address}?theme={theme}")
         self.page.wait_for_selector("html[data-ready=yes]")
 
@@ -70,7 +70,7 @@ class Tab:
         expect(self.page.locator(f"#page-{name}")).to_be_visible()
 
     def is_drawn(self, chart: str) -> None:
-        """With something in it, of a size that can be seen."""
+        """Assert that the chart has data and a visible size."""
         place = self.page.locator(f'[data-chart="{chart}"]')
         expect(place).not_to_have_class(re.compile("empty"))
         self.page.wait_for_function(f"name => ({NEWEST_X})(name) > 0", arg=chart)
@@ -80,18 +80,18 @@ class Tab:
         assert box["width"] > 200, chart
 
     def moves(self, *charts: str) -> None:
-        """Each of them gets a point, or a bar, that is newer than all that it has now."""
+        """Wait until each of the charts gains a point or bar that is newer than its current ones."""
         before = {chart: self.page.evaluate(NEWEST_X, chart) for chart in charts}
         for chart, newest in before.items():
             self.page.wait_for_function(f"([name, before]) => ({NEWEST_X})(name) > before", arg=[chart, newest])
 
     def fits(self, width: int) -> None:
-        """Into a window that is so many pixels wide, without a bar to scroll sideways."""
+        """Resize the window to `width` pixels and wait until the page fits without horizontal scrolling."""
         self.page.set_viewport_size({"width": width, "height": HEIGHT})
         self.page.wait_for_function("width => document.documentElement.scrollWidth <= width", arg=width)
 
     def close(self) -> None:
-        """Raises AssertionError with everything that it should not have done."""
+        """Close the tab and assert that it recorded no faults."""
         self.page.close()
         assert self.faults == []
 

@@ -1,4 +1,4 @@
-"""What several of these tests need."""
+"""Shared fixtures for the dashboard's tests."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 @pytest.fixture
 def run() -> Callable[[Awaitable[T]], T]:
-    """Runs a coroutine in a loop of its own, with asyncio's checks on."""
+    """Return a function that runs a coroutine in a new event loop in asyncio's debug mode."""
 
     def runner(awaitable: Awaitable[Any]) -> Any:
         async def main() -> Any:

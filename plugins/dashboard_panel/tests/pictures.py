@@ -1,7 +1,7 @@
-"""Takes the pictures in docs/dashboard: `python plugins/dashboard_panel/tests/pictures.py docs/dashboard`.
+"""A script that takes the screenshots in docs: `python plugins/dashboard_panel/tests/pictures.py docs/dashboard`.
 
-They show `synthetic.py --accelerators`. `--morning FOLDER` takes one of the morning after instead: of the job that
-`orch demo night` has left there.
+They show `synthetic.py --accelerators`. With `--morning FOLDER`, it instead takes one of the finished job that `orch
+demo night` left in that folder.
 """
 
 import argparse
@@ -20,10 +20,10 @@ from orch_dashboard_panel.process import DashboardProcess
 
 SYNTHETIC = Path(__file__).with_name("synthetic.py")
 WIDTH, HEIGHT = 1600, 900
-MORNING = 580  # as high as what the four questions are about
+MORNING = 580  # height in pixels of the summary of a finished job
 COMES_LATE = {"overview": '[data-chart="gantt"]:not(.empty)', "alerts": "#history tr"}  # on a busy machine
 STOP_THEN = "what => document.querySelector(what) && (document.getElementById('pause').click(), true)"
-SETTLED_MS = 2500  # until charts have been drawn in their new places
+SETTLED_MS = 2500  # time for charts to be redrawn after a layout change
 READY_MS = 180_000.0
 
 
@@ -46,7 +46,7 @@ def ended(folder: Path) -> Iterator[str]:
 
 
 def prepare(page: Page, name: str) -> None:
-    """What a person would click there."""
+    """Navigate to the page `name` and make the clicks that its screenshot needs."""
     page.locator(f'nav a[href="#{name}"]').click()
     if name == "explore":
         page.locator("#query").fill("orch_train_loss_ratio")
@@ -63,7 +63,7 @@ def main() -> None:
     given = parser.parse_args()
     target = given.folder.absolute()
     if given.morning:
-        os.chdir(given.morning)  # where a person is who reads what to type
+        os.chdir(given.morning)  # the page shows commands relative to the working directory
     with ended(Path.cwd()) if given.morning else simulated() as address, chromium() as browser:
         for theme in ("dark", "light"):
             page = browser.new_page(viewport={"width": WIDTH, "height": MORNING if given.morning else HEIGHT})

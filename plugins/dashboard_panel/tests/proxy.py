@@ -1,4 +1,4 @@
-"""A small reverse proxy with TLS, for tests: one site, under a prefix that it strips or keeps, with WebSockets."""
+"""A small TLS reverse proxy for tests, which serves one site under a path prefix and supports WebSockets."""
 
 import asyncio
 import ssl
@@ -16,16 +16,20 @@ START_S = 20.0
 
 
 class Proxy:
-    """`prefix`: below which it shows the site on port `port`, without a slash at its end.
+    """A reverse proxy for the site on local port `port`.
 
-    `strips`: whether it removes that. `host`: what the site is told as its name; "": the one that the browser knows.
+    Args:
+        port: The site's port.
+        prefix: The path prefix of the site, without a trailing slash.
+        strips: Whether to remove the prefix from forwarded requests.
+        host: The Host header to forward; "" keeps the browser's.
     """
 
     def __init__(self, port: int, prefix: str, *, strips: bool, host: str = "") -> None:
         self._port, self._prefix, self._strips, self._host = port, prefix, strips, host
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One request, and its connection for as long as that lasts."""
+        """Forward one request, then relay bytes in both directions until the connection closes."""
         with suppress(OSError, asyncio.IncompleteReadError):
             head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
             site_reader, site_writer = await asyncio.open_connection("127.0.0.1", self._port, limit=LIMIT)
@@ -57,7 +61,7 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 
 def certificate(folder: Path) -> tuple[Path, Path]:
-    """For NAME; the files of it and of its key."""
+    """Write a certificate for NAME and its key to `folder`, and return the two paths."""
     known = identity(TOKEN, NAME)
     paths = folder / "certificate.pem", folder / "key.pem"
     for path, text in zip(paths, (known.certificate, known.key), strict=True):
@@ -67,7 +71,7 @@ def certificate(folder: Path) -> tuple[Path, Path]:
 
 @contextmanager
 def proxied(proxy: Proxy, folder: Path) -> Iterator[int]:
-    """The port at which it listens."""
+    """Run the proxy with TLS in the background, and yield its port."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*certificate(folder))
     ready = threading.Event()

@@ -1,10 +1,10 @@
-"""A job that is not there, behind a page that is: four workers, three coordinators, a slow one, deaths, partitions.
+"""A real dashboard for a simulated job with four workers, three coordinators, a straggler, deaths and partitions.
 
     python plugins/dashboard_panel/tests/synthetic.py [--port 8090] [--workers 64] [--accelerators]
 
-For work on the pages, and for their test, which wants the same story each time: it begins with four minutes of history,
-in which c1 has taken over from c0. Once a minute w3 dies and comes back after 6 s; half a minute later it and w1 cannot
-reach each other for 9 s, and then c2 does not answer for 5 s. Ends with standard input or a signal.
+It is for developing and testing the pages, so the scenario is always the same. It starts with four minutes of history,
+in which c1 took over from c0. Once a minute, w3 dies and returns after 6 s. Half a minute later, w3 and w1 cannot reach
+each other for 9 s, and then c2 does not respond for 5 s. The process exits on a signal or when stdin closes.
 """
 
 import argparse
@@ -28,10 +28,10 @@ from orch_dashboard_panel.store import Event, Logged, Part, Phase, Span, Store, 
 
 HISTORY_S, EXPORT_S, STEP_S = 240.0, 0.5, 0.2
 CYCLE_S, FIRST_S, RECOVERY_S, ELECTED_S = 60.0, HISTORY_S / 2, 0.062, 150.0
-DIES_S, BACK_S, CUT_S, READY_S, HEALED_S, MUTE_S, HEARD_S = 0.0, 6.0, 30.0, 31.5, 39.0, 45.0, 50.0  # of each cycle
-LASTED_S = 100.0  # a job of the past, after its history
+DIES_S, BACK_S, CUT_S, READY_S, HEALED_S, MUTE_S, HEARD_S = 0.0, 6.0, 30.0, 31.5, 39.0, 45.0, 50.0  # within a cycle
+LASTED_S = 100.0  # duration of a finished job
 EVALUATED_S = 30.0
-SAVED_S, COPY_S, WRITE_S, SIZE = 30.0, 0.021, 0.34, 301.2e6  # a checkpoint, every so many seconds
+SAVED_S, COPY_S, WRITE_S, SIZE = 30.0, 0.021, 0.34, 301.2e6  # checkpoint interval, durations and size
 WORKERS, COORDINATORS, SHARDS = 4, ("c0", "c1", "c2"), 12
 PHASES = {"data": 0.009, "forward": 0.035, "backward": 0.055, "sync": 0.03, "optimizer": 0.011}  # seconds
 PARTS = {"detect": 0.1, "agree": 0.25, "reform": 0.2, "redo": 0.45}
@@ -42,14 +42,14 @@ DEVICE, DEVICE_SIZE = "NVIDIA H200", 140.0 * 2**30
 
 @dataclass(slots=True)
 class Story:
-    """What has happened up to a moment, counted from the beginning of the history."""
+    """The state of the simulated job `at_s` seconds after the start of its history."""
 
     at_s: float
     workers: int = WORKERS
 
     @property
     def cycle(self) -> int:
-        """The first is 0; -1: nothing has happened yet."""
+        """The index of the current failure cycle, or -1 before the first."""
         return math.floor((self.at_s - FIRST_S) / CYCLE_S) if self.at_s >= FIRST_S else -1
 
     @property
@@ -70,7 +70,7 @@ class Story:
 
     @property
     def life(self) -> str:
-        """The newest of the place that has no luck: each cycle takes two."""
+        """The id of the latest worker in the failing slot, which loses two incarnations per cycle."""
         return f"{UNLUCKY}.{1 + self.losses}"
 
     @property
@@ -79,13 +79,13 @@ class Story:
 
     @property
     def lives(self) -> tuple[str, ...]:
-        """Members of the present view."""
+        """The members of the current view."""
         everybody = (f"w{i}.1" if f"w{i}" != UNLUCKY else self.life for i in range(self.workers))
         return tuple(life for life in everybody if life != self.life or not (self.is_dead or self.is_cut))
 
     @property
     def speaking(self) -> tuple[str, ...]:
-        """Members, and who waits beside them."""
+        """The workers that send telemetry: the members, and a worker that is waiting to join."""
         return (*self.lives, self.life) if self.is_cut else self.lives
 
     @property
@@ -94,7 +94,7 @@ class Story:
 
     @property
     def cause(self) -> tuple[str, str]:
-        """Of the present view, and in words."""
+        """The cause of the current view, as a keyword and as a sentence."""
         lost = f"{UNLUCKY}.{self.losses}"
         if self.is_dead:
             return "death", f"{lost} was killed by signal 9"
@@ -116,17 +116,17 @@ class Story:
 
     @property
     def saves(self) -> int:
-        """Checkpoints so far."""
+        """The number of checkpoints so far."""
         return int(self.at_s / SAVED_S)
 
     @property
     def entries(self) -> int:
-        """That the leader has committed."""
+        """The number of log entries that the leader has committed."""
         return 40 + 3 * int(self.at_s)
 
 
 class SyntheticJob(Job):
-    """Tells its story to the store where a real one would be asked for its status."""
+    """A fake `Job` that generates its status and writes simulated telemetry to the store."""
 
     store: Store
 
@@ -139,7 +139,7 @@ class SyntheticJob(Job):
         self._totals: dict[tuple[str, str], float] = {}
         self._told: Story | None = None
         at_s = self._began_s
-        while at_s < min(until_s, time.time()):  # which goes on meanwhile
+        while at_s < min(until_s, time.time()):  # the clock advances meanwhile
             self._tell(at_s)
             at_s += EXPORT_S
 
@@ -198,12 +198,12 @@ class SyntheticJob(Job):
         self._steps(story, worker, slow)
 
     def _steps(self, story: Story, worker: str, slow: float, ends_s: float = math.inf) -> None:
-        """Since it was told last, until it ends in the middle of one; a step's number says when it was."""
+        """Add the worker's phases for the steps since the last update. A finite `ends_s` cuts the last step short."""
         phases = []
         for step in range(self._told.step if self._told else 0, story.step + (ends_s < math.inf)):
             begin, end = self._began_s + step * STEP_S, self._began_s + (step + 1) * STEP_S
             dawdles = random.Random(f"{worker}{step}").random() < 0.02
-            together = end - PHASES["sync"] - PHASES["optimizer"]  # everybody is there, and gradients are exchanged
+            together = end - PHASES["sync"] - PHASES["optimizer"]  # when the gradient exchange starts
             for name in ("data", "forward", "backward"):
                 lasted = PHASES[name] * slow * (1.2 if dawdles else 1.0) * (0.97 + 0.06 * self._random.random())
                 phases.append(Phase(begin, min(begin + lasted, together), step, worker, name))
@@ -230,7 +230,7 @@ class SyntheticJob(Job):
                 self._gauge("orch.worker.heartbeat.age", "s", tuple(sorted(of)), at_s, age_s)
 
     def _evaluation(self, at_s: float, into_s: float) -> None:
-        """Twice a minute, and told until there is a newer one."""
+        """Report the latest evaluation result, which changes twice a minute."""
         loss = _loss(into_s - into_s % EVALUATED_S)
         for name, value in (("loss", loss + 0.15), ("accuracy", 1.2 - loss / 4)):
             self._gauge("orch.train.evaluated", "1", _labels("agent", "agent", orch_name=name), at_s, value)
@@ -404,7 +404,7 @@ def _status(story: Story, job: Job) -> dict[str, Any]:
 
 
 def _view_began_s(story: Story) -> float:
-    """Since the beginning of the history."""
+    """Return when the current view began, in seconds since the start of the history."""
     began = [moment for moment in (DIES_S, BACK_S, CUT_S, HEALED_S) if moment <= story.into_s]
     return FIRST_S + CYCLE_S * story.cycle + began[-1] if story.cycle >= 0 else 0.0
 
@@ -434,7 +434,7 @@ def _row(life: str, state: str, pid: int | None, step: int | None, shards: list[
 
 
 def past(root: Path, started_s: float) -> Path:
-    """The folder of such a job that has ended, as its dashboard and its agent have left it."""
+    """Create the folder of a finished simulated job, with its history and summary, and return it."""
     folder = folder_of(root, started_s)
     ended_s = started_s + LASTED_S
     job = SyntheticJob(folder)

@@ -1,4 +1,4 @@
-"""The life of an alert, and who is told of it."""
+"""Tests of alert states, silences, inhibitions and notifications."""
 
 import json
 import sys
@@ -39,7 +39,7 @@ x-orch: {receivers: [{name: ops, command: ["true"], group_wait: 1s, group_interv
 
 
 class Kitchen:
-    """A store, its alerts, and a clock."""
+    """A test rig with a store, its alerts, and a simulated clock."""
 
     def __init__(self, rules: str = RULES) -> None:
         self.store = Store()
@@ -48,7 +48,7 @@ class Kitchen:
         self.now_s = T0
 
     def second(self, **heat: float) -> list[tuple[str, str]]:
-        """One second later, with these heats."""
+        """Advance one second, set each worker's `heat` gauge, and return the alert transitions as (name, state)."""
         self.now_s += 1
         for worker, value in heat.items():
             series = self.store.series_of(Metric("heat", Kind.GAUGE), "", (("worker", worker),))
@@ -81,7 +81,7 @@ def test_a_short_rise_is_pending_only_and_keep_firing_for_bridges_a_dip() -> Non
 
 
 def _restarted(kitchen: Kitchen, away_s: float, rules: str = RULES) -> Kitchen:
-    """Another dashboard, `away_s` later, with what the first one kept."""
+    """Simulate a dashboard restart: return a new rig, `away_s` later, with the saved alerts restored."""
     later = Kitchen(rules)
     later.now_s = kitchen.now_s + away_s
     kept_s = later.alerts.resume([body for _, body in kitchen.alerts.kept(kitchen.now_s)], later.now_s)
@@ -335,7 +335,7 @@ def test_a_command_gets_alertmanagers_json(run: Callable[..., Any], tmp_path: Pa
 def test_a_webhook_is_posted_to_and_its_failure_is_known(
     run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")  # which does not lead to this host
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")  # must be bypassed for a local webhook
     got: list[dict[str, Any]] = []
 
     class Hook(BaseHTTPRequestHandler):

@@ -1,4 +1,4 @@
-"""REST, the stream and the guard, in one process, without sockets."""
+"""In-process tests of the REST API, the WebSocket stream and access control, without sockets."""
 
 import asyncio
 import json
@@ -338,7 +338,7 @@ def test_other_sites_and_other_names_are_refused(ask: Ask) -> None:
 
 
 def test_under_another_name_a_token_is_enough(ask: Ask) -> None:
-    """A proxy may pass on the name under which it was asked, or say it besides."""
+    """A proxy may forward the original host name in Host or in X-Forwarded-Host."""
     passed_on = {"host": "cluster.example", **BEARER}
     assert ask("GET", "/api/v1/job", headers=passed_on).status_code == 200
     body, silences = {"matchers": ["a=b"]}, "/api/v1/silences"

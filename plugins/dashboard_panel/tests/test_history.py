@@ -1,4 +1,4 @@
-"""What is on disk comes back, and stays small."""
+"""Tests that the history database restores its data and respects its size limits."""
 
 from pathlib import Path
 

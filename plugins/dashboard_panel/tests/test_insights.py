@@ -1,4 +1,4 @@
-"""What insights weigh. Which jobs they speak about is in test_judged.py."""
+"""Tests of the calculations in insights. test_judged.py tests which jobs trigger them."""
 
 from collections.abc import Callable
 
@@ -17,7 +17,7 @@ COUNTERS = {"orch.train.samples"}
 
 
 class Feed:
-    """A store with the last ten minutes of what is put in, one point per second."""
+    """A builder of a store with `seconds` of test data, at one point per second."""
 
     def __init__(self, seconds: int = 600) -> None:
         self.store = Store()
@@ -48,7 +48,7 @@ def test_the_gain_of_replacing_a_straggler_is_what_the_deal_would_give() -> None
 
 
 def test_whatever_the_others_are_like_the_gain_is_one() -> None:
-    """One of the others is faster still, and would have been counted as a loss; among a hundred it is not worth it."""
+    """A peer that is faster than the median must not count as a loss. Among 61 workers, the gain is too small."""
     [insight] = Feed().passes(w0=0.05, w1=0.1, w2=0.1, w3=0.2).found(insights.straggler)
     assert insight.figures["gain"] == pytest.approx((10 - 5) / (20 + 10 + 10 + 5))
     many = {f"w{k}": 0.1 for k in range(60)}
@@ -56,7 +56,7 @@ def test_whatever_the_others_are_like_the_gain_is_one() -> None:
 
 
 def test_a_dead_worker_is_not_slow() -> None:
-    """Its last figures look new for some seconds."""
+    """A dead worker's last points still look fresh for some seconds."""
     feed = Feed().passes(w0=0.1, w1=0.1).line("orch.pass.duration", 0.5, orch_worker="w2.1")
     assert len(feed.found(insights.straggler)) == 1
     feed.store.add_event(Event(NOW, "orch.died", "w2.1 was killed by signal 9", attributes={"orch.worker": "w2.1"}))
@@ -84,7 +84,7 @@ def test_who_has_just_joined_or_left_is_not_compared() -> None:
 
 @pytest.mark.parametrize(("recovery_s", "advice"), [(1.0, "orch logs w1"), (90.0, "orch drain w1")])
 def test_a_place_is_drained_only_if_its_deaths_cost_more_than_it_brings(recovery_s: float, advice: str) -> None:
-    """Of four places w1 dies four times, each time with another name. Without it a quarter is left undone."""
+    """Slot w1 loses four incarnations. Draining it would cost a quarter of the throughput of four slots."""
     feed = Feed().line("orch.view.wanted", 4)
     for k in range(4):
         died_s = NOW - 400 + 100 * k

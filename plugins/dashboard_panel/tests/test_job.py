@@ -1,4 +1,4 @@
-"""What the dashboard learns of its job from `orch status`."""
+"""Tests of how the dashboard reads its job's status from `orch status`."""
 
 import asyncio
 import json

@@ -1,6 +1,6 @@
-"""Alerts and insights speak about the jobs that they are meant for, and about no other. `make judge` prints what.
+"""Tests that each recorded or generated job triggers exactly the expected alerts and insights (see `make judge`).
 
-The judgement is model-made, and stands in recordings/judged.py.
+The expectations are model-labelled, and are in recordings/judged.py.
 """
 
 import pytest

@@ -1,5 +1,4 @@
-"""`orch demo night`, and the morning after: what the page says of the night, and what happens if somebody types what it
-names."""
+"""Tests of the dashboard's summary of `orch demo night`, and of the command that the summary suggests."""
 
 import shlex
 import urllib.request
@@ -47,7 +46,7 @@ def test_in_the_morning_the_page_says_what_to_type_and_that_goes_on(
 
 
 def answers(tab: Tab) -> tuple[dict[str, str], str]:
-    """By question, and the command."""
+    """Return the answers on the summary card, keyed by question, and the suggested command."""
     card = tab.page.locator("#ending")
     for misfortune in ("w2.1 has hung", "not been finite", "as by a power cut"):
         expect(card).to_contain_text(misfortune)

@@ -1,4 +1,4 @@
-"""Who may send telemetry from another host: the job's processes, with what their agent puts into their environment."""
+"""Tests that only the job's processes, with the environment from their agent, can send telemetry from other hosts."""
 
 import asyncio
 import json
@@ -20,7 +20,7 @@ from orch_dashboard_panel.store import Store
 
 Run = Callable[..., Any]
 TOKEN = "0123456789abcdef0123456789abcdef"
-HOST = "0.0.0.0"  # leads here, and is not on loopback, so connections are encrypted
+HOST = "0.0.0.0"  # reaches this host but is not loopback, so connections are encrypted
 EXPORT = f"/{SIGNALS[0].service}/Export"
 OF_METRICS = "OTEL_EXPORTER_OTLP_METRICS_"
 ANSWER_S = 20.0

@@ -1,4 +1,4 @@
-"""Every page in Debian's Chromium, against a job that is not there; see synthetic.py."""
+"""Browser tests of every dashboard page in Debian's Chromium, against the simulated job of synthetic.py."""
 
 import json
 import re
@@ -82,7 +82,7 @@ def told(address: str, path: str) -> Any:
 @needs_chromium
 def test_every_chart_of_every_page_is_drawn_and_fits(open_page: Callable[..., Tab]) -> None:
     tab = open_page(width=1920)
-    for width in (1920, 1280):  # a change of width draws everything anew
+    for width in (1920, 1280):  # a change of width redraws everything
         for name, charts in CHARTS.items():
             tab.show(name)
             tab.fits(width)
@@ -164,7 +164,7 @@ def test_a_partition_is_seen_while_it_lasts_and_when_it_is_healed(open_page: Cal
     healed = tab.page.locator("#partitions tr", has_text="w1 and w3").last
     for text in ("healed", "9 s", "cannot reach each other"):
         expect(healed).to_contain_text(text)
-    pinned = f"{{ get: () => ({ONE_WAY}), set: () => {{}} }}"  # whatever the stream tells meanwhile
+    pinned = f"{{ get: () => ({ONE_WAY}), set: () => {{}} }}"  # ignore updates from the stream
     tab.page.evaluate(f"import('/static/orch/feed.js').then(m => Object.defineProperty(m.state, 'reach', {pinned}))")
     cut = tab.page.locator("#reach tr", has=tab.page.locator("th", has_text="w0.1")).locator("td").nth(2)
     expect(cut).to_have_class("cut")
@@ -238,7 +238,7 @@ def test_accelerators_have_cards_when_somebody_has_told_of_one(open_page: Callab
 def test_a_coordinator_that_was_killed_and_started_again_leaves_a_gap_in_its_lane(
     open_page: Callable[..., Tab],
 ) -> None:
-    """Its successor is there within a second, and a living one may say nothing for three."""
+    """The replacement starts within a second, whereas a live coordinator may export nothing for three."""
     away = open_page().page.evaluate("""async () => {
       const { state, now } = await import("/static/orch/feed.js"), { drawLanes } = await import("/static/orch/lanes.js")
       const labels = { instance: "demo/c7", orch_process: "c7" }, times = [9, 6, 4, 1].map(before => now() - before)
@@ -255,7 +255,7 @@ def test_a_coordinator_that_was_killed_and_started_again_leaves_a_gap_in_its_lan
 
 @needs_chromium
 def test_a_member_that_is_busy_is_not_away(open_page: Callable[..., Tab]) -> None:
-    """Views say who was: w7 has told nothing for half a minute, and w8 is not a member any more."""
+    """Views decide who was absent: w7 has only been silent for half a minute, but w8 is no longer a member."""
     away = open_page().page.evaluate("""async () => {
       const { state, now } = await import("/static/orch/feed.js"), { drawLanes } = await import("/static/orch/lanes.js")
       const views = state.series.get("orch.view.number"), times = [60, 59, 31, 30].map(before => now() - before)
@@ -281,7 +281,7 @@ def test_a_job_of_many_workers_shows_the_slowest_and_says_of_how_many(open_page:
     }""")
     rows, lines = told
     assert (len(rows["rows"]), rows["told"]) == (24, "the 24 slowest of 64 workers")
-    assert "w2" in rows["rows"]  # of the workers that have told of steps it is the slowest
+    assert "w2" in rows["rows"]  # the slowest of the workers that reported steps
     assert lines == [["lowest of 64 (w0)", 0], ["median", 32], ["highest (w63)", 63]]
 
 
@@ -306,7 +306,7 @@ def test_acting_without_the_token_is_said(open_page: Callable[..., Tab]) -> None
     tab = open_page()
     tab.page.locator("#page-overview .alert", has_text="Straggler").get_by_text("Silence").click()
     expect(tab.page.locator("#said")).to_contain_text("the job's token")
-    tab.faults[:] = [fault for fault in tab.faults if "401" not in fault]  # the browser's own line about it
+    tab.faults[:] = [fault for fault in tab.faults if "401" not in fault]  # the browser logs the failed request
     tab.page.goto(f"{tab.address}?token=synthetic")
     tab.page.locator("#page-overview .alert", has_text="Straggler").get_by_text("Acknowledge").click()
     expect(tab.page.locator("#page-overview .alert", has_text="acknowledged by the dashboard")).to_have_count(1)
@@ -333,7 +333,7 @@ def test_a_worker_is_removed_and_the_job_scaled_after_a_confirmation(open_page: 
     tab.show("cluster")
     orders = tab.page.locator("#orders")
     orders.locator("select").select_option("w1.1")
-    orders.get_by_role("button", name="Remove").click()  # and changes their mind
+    orders.get_by_role("button", name="Remove").click()  # but does not confirm
     orders.get_by_role("button", name="Remove").click()
     expect(tab.page.locator("#said")).to_have_text("order 1")
     orders.get_by_role("button", name="Replace").click()
@@ -375,7 +375,7 @@ def test_any_query_is_shown_and_exported_and_a_bad_one_is_a_sentence(
     tab.page.locator("#query").fill("sum(")
     tab.page.locator("#query-form button").click()
     expect(tab.page.locator("#query-said.bad")).not_to_be_empty()
-    tab.faults[:] = [fault for fault in tab.faults if "400" not in fault]  # the browser's own line about it
+    tab.faults[:] = [fault for fault in tab.faults if "400" not in fault]  # the browser logs the failed request
 
 
 @needs_chromium
@@ -404,7 +404,7 @@ def test_the_page_names_no_other_server(address: str) -> None:
 
 @needs_chromium
 def test_a_closed_tab_leaves_nothing(browser: Browser, address: str) -> None:
-    """The dashboard counts who listens, every five seconds."""
+    """The dashboard reports its number of viewers as a metric, at intervals."""
     tab = browser.new_page()
     tab.goto(address)
     tab.wait_for_selector("html[data-ready=yes]")

@@ -1,4 +1,4 @@
-"""A job that ended a day ago is shown as it was at its end: "What happened last night?" """
+"""Tests that a job that ended a day ago is shown as it was at its end."""
 
 import json
 import time

@@ -41,7 +41,7 @@ def test_promtool_finds_the_default_rules_right() -> None:
 
 @pytest.fixture
 def dashboard() -> Iterator[str]:
-    """A job that is not there, behind a page that is."""
+    """Run the dashboard of a simulated job and yield its URL."""
     words = [sys.executable, str(Path(__file__).with_name("synthetic.py"))]
     pipe = subprocess.PIPE
     with subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, text=True) as child:
@@ -69,7 +69,7 @@ def prometheus(dashboard: str, tmp_path: Path) -> Iterator[Ask]:
 
 
 def told(address: str) -> Any:
-    """None: nobody answers yet."""
+    """Return the `data` field of the JSON response from `address`, or None if the server is not up yet."""
     try:
         with urllib.request.urlopen(address, timeout=10) as answer:
             return json.loads(answer.read())["data"]
@@ -78,7 +78,7 @@ def told(address: str) -> Any:
 
 
 def when(ask: Callable[[], Any]) -> Any:
-    """What it says as soon as it says something."""
+    """Poll `ask` until it returns a true value, and return that value."""
     deadline = time.monotonic() + WAIT_S
     while not (found := ask()):
         assert time.monotonic() < deadline

@@ -1,4 +1,4 @@
-"""Queries with what Prometheus answers. Series are written as promtool's tests write them: `1+2x3` is 1 3 5 7."""
+"""Tests of PromQL queries against Prometheus' results. Series use promtool's notation: `1+2x3` is 1 3 5 7."""
 
 import re
 from time import monotonic
@@ -199,7 +199,8 @@ def test_a_grid_gives_what_each_of_its_times_gives(store: Store) -> None:
 
 
 def asked_at(series: str, step_s: float, query: str, at_s: float) -> float:
-    """The one value, of points that begin at time 0 or soon after, as in Prometheus' own test data."""
+    """Evaluate `query` at `at_s` over one series that starts at time 0, as in Prometheus' test data; return the value.
+    """
     store, since_s = Store(), 1_000_000.0
     made = store.series_of(Metric("metric", Kind.GAUGE), "", ())
     assert made
@@ -290,7 +291,7 @@ def test_too_much_is_refused(store: Store) -> None:
 
 def test_a_pattern_that_would_take_python_for_ever_takes_no_time() -> None:
     began = monotonic()
-    assert not Pattern("(a*)*(a*)*(a*)*b").matches("a" * 4000)  # backtracking takes 2 to the length of it
+    assert not Pattern("(a*)*(a*)*(a*)*b").matches("a" * 4000)  # backtracking would take exponential time
     assert monotonic() - began < 1
     assert Pattern("first.second").matches("first\nsecond")  # as in Prometheus, a dot is any character
 

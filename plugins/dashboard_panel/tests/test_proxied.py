@@ -1,4 +1,4 @@
-"""The page in a browser that reaches it through a reverse proxy, under another name and a prefix, with TLS."""
+"""Browser tests of the dashboard behind a TLS reverse proxy, under another host name and a path prefix."""
 
 import getpass
 import re
@@ -44,7 +44,7 @@ START_S = 20.0
 
 @contextmanager
 def dashboard(url: str, port: int) -> Iterator[str]:
-    """What it prints as its address."""
+    """Run the dashboard of a simulated job and yield the URL that it prints."""
     words = [sys.executable, str(Path(__file__).with_name("synthetic.py")), "--url", url, "--port", str(port)]
     pipe = subprocess.PIPE
     with subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, text=True) as child:
@@ -57,7 +57,7 @@ def dashboard(url: str, port: int) -> Iterator[str]:
 
 @contextmanager
 def nginx(site: int, folder: Path) -> Iterator[int]:
-    """With the lines that the docs have for it."""
+    """Run nginx with the example configuration from the docs, and yield its port."""
     example = re.search(r"```nginx\n(.*?)```", DOCS.read_text(), re.DOTALL)
     assert example is not None
     location = example[1].replace("127.0.0.1:8080", f"127.0.0.1:{site}")
@@ -92,7 +92,7 @@ def _await(port: int, server: "subprocess.Popen[bytes]") -> None:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    with chromium("--ignore-certificate-errors") as opened:  # a context that ignores them does not for downloads
+    with chromium("--ignore-certificate-errors") as opened:  # the context option does not cover downloads
         yield opened
 
 

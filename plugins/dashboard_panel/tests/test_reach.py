@@ -1,4 +1,4 @@
-"""Who hears whom, from what each of them says."""
+"""Tests of the connectivity matrix and the history of network partitions."""
 
 from dataclasses import replace
 from typing import Any
@@ -29,7 +29,7 @@ def worker(name: str, state: str = "member", **more: Any) -> dict[str, Any]:
 
 
 def told(**metrics: dict[str, float]) -> Store:
-    """The newest value of each worker."""
+    """Return a store with one fresh point per metric and worker."""
     store = Store(clock=lambda: NOW)
     for metric, values in metrics.items():
         for name, value in values.items():
@@ -88,7 +88,7 @@ def test_one_that_keeps_an_old_view_does_not_hear_the_leader() -> None:
     store = told(orch_worker_heartbeat_age={A: 0.1, B: 0.1}, orch_view_number={A: 5, B: 4})
     job = status(worker(A), worker(B))
     assert reach(job, store, NOW).cut == {(B, "c1"): "it still uses the old view 4"}
-    assert reach({**job, "started_at": NOW - 11}, store, NOW).cut == {}  # it may just not have told yet
+    assert reach({**job, "started_at": NOW - 11}, store, NOW).cut == {}  # it may just not have reported yet
 
 
 def test_without_figures_nothing_is_claimed_of_the_leader() -> None:
@@ -114,7 +114,7 @@ def test_partitions_have_a_beginning_an_end_and_a_duration() -> None:
     pair, replica = Cut(("w1", "w3"), events[0].text, 10.0, 19.0, 8.9), Cut(("c2",), events[1].text, 12.0)
     assert partitions(events, None) == (replica, pair)
     assert partitions(events, frozenset({("c2",)})) == (replica, pair)
-    assert partitions(events, frozenset()) == (pair,)  # the event that it is over was lost
+    assert partitions(events, frozenset()) == (pair,)  # the heal event was lost
     assert partitions([events[2]], None) == ()
 
 
@@ -157,7 +157,7 @@ def observed(unreachable: tuple[str, ...] = (), silent: str = "", unheard: str =
 
 
 def as_told(before: Document, seen: Observed) -> list[tuple[str, ...]]:
-    """The ends in the events with which the leader tells of `seen`."""
+    """Return the endpoints in the partition and heal events that the leader emits when it observes `seen`."""
     after = protocol.watch(before, before, seen, 10.0, 10.0)
     return [each.ends for each in after.events if each.kind in ("partition", "healed")]  # the dashboard reads these
 

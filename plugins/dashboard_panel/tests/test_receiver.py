@@ -1,4 +1,4 @@
-"""What stock OpenTelemetry exporters send arrives; what is no OTLP is refused."""
+"""Tests that data from standard OpenTelemetry exporters is stored, and that invalid requests are rejected."""
 
 import asyncio
 import gzip

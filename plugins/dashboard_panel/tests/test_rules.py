@@ -1,4 +1,4 @@
-"""Rule files and messages: what is right is read, what is wrong is one sentence with its place."""
+"""Tests of rule files and message templates, including the location in each error message."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The API against its own description: whatever schemathesis thinks of, every answer is one that is described."""
+"""Schemathesis tests that every API response conforms to the OpenAPI description."""
 
 import json
 from collections.abc import Iterator
@@ -51,7 +51,7 @@ def test_every_answer_is_described(api: Any) -> None:
             case=operation.as_strategy(GenerationMode.POSITIVE) | operation.as_strategy(GenerationMode.NEGATIVE)
         )
         def check(case: schemathesis.Case) -> None:
-            # Not every text is a query, and no schema can say which are: refusing is right.
+            # A schema cannot describe valid PromQL, so the API may reject input that fits the schema.
             case.call_and_validate(
                 headers={"authorization": f"Bearer {TOKEN}"}, excluded_checks=[positive_data_acceptance]
             )

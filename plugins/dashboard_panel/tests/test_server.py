@@ -1,4 +1,4 @@
-"""The dashboard as a process: its ports, its end, its memory."""
+"""Tests of the dashboard as a process: ports, shutdown and persistence."""
 
 import fcntl
 import json
@@ -35,7 +35,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
 
 @contextmanager
 def living(root: Path) -> Iterator[Path]:
-    """The folder of a job whose agent lives: this test holds its lock."""
+    """Yield the folder of a job that appears to be running, because this test holds the agent's lock."""
     path = root / "demo"
     path.mkdir()
     described = {
@@ -75,7 +75,7 @@ def shared_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def running(shared_folder: Path) -> Iterator[DashboardProcess]:
-    """For all tests that leave it as it is: a start takes longer than what they do."""
+    """Yield a dashboard shared by the tests that do not modify it, because starting one takes longer than they do."""
     dashboard = DashboardProcess(JobName("demo"), shared_folder, 0)
     dashboard.start()
     yield dashboard
@@ -93,7 +93,7 @@ def newest(dashboard: DashboardProcess, query: str) -> list[float]:
 
 
 def send(dashboard: DashboardProcess, value: float) -> None:
-    """With the SDK's own exporter over HTTP."""
+    """Send a loss value to the dashboard with the SDK's OTLP/HTTP exporter."""
     from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
     from opentelemetry.sdk.metrics import MeterProvider
     from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
@@ -109,7 +109,7 @@ def send(dashboard: DashboardProcess, value: float) -> None:
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_what_was_sent_survives_a_restart(start: Callable[..., DashboardProcess]) -> None:
     first = start()
-    assert get(first, "api/v1/job")["name"] == "demo"  # somebody looks: on a busy machine, too, it then answers soon
+    assert get(first, "api/v1/job")["name"] == "demo"  # a request raises the dashboard's CPU priority
     send(first, 0.5)
     assert newest(first, "orch_train_loss_ratio") == [0.5]
     first.close()

@@ -1,4 +1,4 @@
-"""How much of a busy core the dashboard asks for."""
+"""Tests of the dashboard's CPU priority with and without viewers."""
 
 import os
 from pathlib import Path

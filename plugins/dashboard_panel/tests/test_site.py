@@ -1,4 +1,4 @@
-"""The page before and after it is drawn, and what is kept of it."""
+"""Tests of serving the page before and after it is rendered, and of the page cache."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -18,7 +18,7 @@ Open = Callable[[Path], TestClient]
 
 @pytest.fixture
 def visitor() -> Iterator[Open]:
-    """Makes a server with a site that keeps its page in a folder, and who looks at it."""
+    """Yield a factory for test clients, each of a new site that caches its page in the given folder."""
     with ExitStack() as opened:
 
         def opener(cache: Path) -> TestClient:

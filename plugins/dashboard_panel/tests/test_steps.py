@@ -1,4 +1,4 @@
-"""What the script has logged, a row per step: from the spans of steps to a file that others read."""
+"""Tests of the per-step export of logged values, from step spans to CSV and JSON Lines."""
 
 import csv
 import io
@@ -84,7 +84,7 @@ def test_the_whole_job_is_there_after_a_restart_and_a_step_that_was_computed_aga
 
 
 def test_runs_that_continue_each_other_are_one_training(tmp_path: Path) -> None:
-    """The first one was killed at step 5, the second one went on from step 3, and the third one from step 4."""
+    """The first run was killed at step 5, the second resumed from step 3, and the third from step 4."""
     runs = [tmp_path / name for name in ("previous-1", "previous", ".")]
     for run, steps, loss in zip(runs, (range(5), range(3, 7), range(4, 6)), (1.0, 2.0, 3.0), strict=True):
         run.mkdir(exist_ok=True)

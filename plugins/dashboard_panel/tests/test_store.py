@@ -1,4 +1,4 @@
-"""Rings, windows, bounds: what the dashboard keeps in memory."""
+"""Tests of the in-memory store: ring buffers, downsampling and limits."""
 
 import numpy as np
 
@@ -89,7 +89,7 @@ def test_a_series_is_stale_after_three_intervals() -> None:
     store = Store()
     series = store.series_of(LOSS, "", ())
     assert series is not None
-    assert series.stale_after_s == 10.0  # a leader that died after its first word is no second leader for minutes
+    assert series.stale_after_s == 10.0  # a leader that died after one export must not look alive for minutes
     for at in range(0, 50, 10):
         store.add(series, float(at), 1.0)
     assert series.stale_after_s == 30.0

@@ -1,4 +1,4 @@
-"""What several tests of this plugin need."""
+"""Shared fixtures for the OTLP plugin's tests."""
 
 import socket
 

@@ -1,4 +1,4 @@
-"""What the core tells afterwards is, on the wire, what the SDK would have made of it."""
+"""Tests that the fast span encoder produces the same protobuf messages as the SDK."""
 
 from opentelemetry.exporter.otlp.proto.common.trace_encoder import encode_spans
 from opentelemetry.proto.trace.v1.trace_pb2 import ResourceSpans

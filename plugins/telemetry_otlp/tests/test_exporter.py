@@ -1,4 +1,4 @@
-"""The exporter in a process of its own: what arrives, what it may cost, and how a process ends with it."""
+"""Tests of the exporter in a subprocess: delivery, overhead and shutdown."""
 
 import json
 import os
@@ -74,7 +74,7 @@ def test_metrics_spans_and_events_arrive_with_who_sent_them(protocol):
 
 
 def test_the_agent_measures_its_host_and_its_workers_and_speaks_for_them():
-    """As long as they live, and once more."""
+    """A worker's metrics are exported while it runs, and once more after it exits."""
     body = """
 import subprocess
 sleeper = subprocess.Popen(["sleep", "60"])
@@ -150,7 +150,7 @@ def test_a_receiver_gets_what_it_takes_whatever_else_it_refuses(protocol, takes)
 
 
 def test_signals_may_have_receivers_of_their_own(free_port):
-    """One that is not there holds up nobody else's."""
+    """An unreachable receiver for one signal does not delay the other signals."""
     with Receiver() as receiver:
         told = receiver.environment("grpc") | {
             "OTEL_EXPORTER_OTLP_METRICS_ENDPOINT": f"http://127.0.0.1:{free_port}",
@@ -165,7 +165,7 @@ def test_signals_may_have_receivers_of_their_own(free_port):
 
 
 def test_empty_variables_and_none_are_understood(protocol):
-    """Also where the SDK's own exporters would fail at them."""
+    """The SDK's exporters would fail on some of these values."""
     names = ["TIMEOUT", "TRACES_TIMEOUT", "TRACES_COMPRESSION", "INSECURE", "METRICS_ENDPOINT", "LOGS_CERTIFICATE"]
     told = {f"OTEL_EXPORTER_OTLP_{name}": "" for name in names} | {"OTEL_EXPORTER_OTLP_COMPRESSION": "none"}
     told |= {"OTEL_TRACES_SAMPLER": "", "OTEL_METRICS_EXEMPLAR_FILTER": "", "OTEL_SPAN_ATTRIBUTE_COUNT_LIMIT": ""}
@@ -227,7 +227,7 @@ def test_a_receiver_that_hangs_does_not_hold_up_the_end(protocol):
         said = run(receiver.environment(protocol), body)
     assert receiver.requests >= 1
     assert said["closing_s"] < 0.7
-    assert said["ending_s"] < 1.5  # the interpreter's own end, too
+    assert said["ending_s"] < 1.5  # includes the interpreter's shutdown
     assert said["untouched"]
 
 
@@ -244,12 +244,12 @@ while exporter._courier.failures < 2:
     assert said["log"].count("event=telemetry-unreachable") == 1
     assert said["log"].count("WARNING") == 1, said["log"]
     assert said["closing_s"] < 0.7
-    assert said["ending_s"] < 1.5  # the interpreter's own end, too
+    assert said["ending_s"] < 1.5  # includes the interpreter's shutdown
     assert said["untouched"]
 
 
 def test_what_waited_for_a_receiver_comes_when_it_is_there(free_port):
-    """Spans and events are kept, as many as fit, while nobody has taken the metrics either."""
+    """Spans and events stay queued, up to the limit, while the receiver is unreachable."""
     body = f"""
 import threading
 deadline = time.monotonic() + 30
@@ -285,7 +285,7 @@ telemetry.lose_steps(50)
 
 
 def test_a_child_that_the_process_forks_sends_nothing():
-    """A data loader's, say: it would write into its parent's connection."""
+    """A forked child, such as a data loader worker, would otherwise write to its parent's connection."""
     body = """
 def threads():
     return [t.name for t in threading.enumerate()]
@@ -308,7 +308,7 @@ def test_a_wrong_variable_is_one_sentence():
 
 
 def test_making_one_starts_no_thread_and_start_is_not_needed_to_close():
-    """The nursery, from which workers are forked, makes one for its imports."""
+    """The fork server creates an exporter only to preload its imports."""
     program = """
 import os
 from orch_core import plugins

@@ -1,4 +1,4 @@
-"""GPUs, as a library that speaks like NVIDIA's tells of them: there is none on the machines that test this."""
+"""Tests of the GPU metrics with a fake NVML library, because the test machines have no GPU."""
 
 import logging
 import sys
@@ -16,7 +16,7 @@ class NVMLError(Exception):
 
 
 class Library:
-    """Two devices; the second one is cut in parts."""
+    """A fake `pynvml` with two devices, the second of which is partitioned (MIG)."""
 
     NVMLError = NVMLError
 
@@ -92,7 +92,7 @@ def test_without_devices_nothing_is_sent(found):
 def test_without_a_driver_nothing_is_imported(monkeypatch, tmp_path):
     monkeypatch.setattr(gpus, "DRIVER", str(tmp_path / "nvidia"))
     monkeypatch.setattr(gpus, "LIBRARY", "libnvidia-ml-of-nobody.so.1")
-    monkeypatch.setitem(sys.modules, "pynvml", None)  # to import it is an error
+    monkeypatch.setitem(sys.modules, "pynvml", None)  # makes the import fail
     assert gpus.find_library() is None
 
 

@@ -1,4 +1,4 @@
-"""What a process says of itself."""
+"""Tests of the process and host resource metrics."""
 
 import os
 
@@ -12,7 +12,8 @@ from orch_telemetry_otlp.machine import Process, Utilization, observe_host
 
 
 def test_the_first_share_of_the_cpus_is_that_of_the_process_so_far() -> None:
-    """CPU time comes in pieces of 10 ms: one of them in the millisecond before the first export was ten CPUs."""
+    """CPU time advances in 10 ms ticks, so one tick in the millisecond before the first export would read as ten CPUs.
+    """
     for _ in range(20):
         [told] = Utilization(Process(os.getpid()))()
         assert 0 < told.value <= 1
@@ -36,4 +37,4 @@ def test_the_host_is_what_a_container_may_use_of_it(monkeypatch):
     points = {m.name: [p.value for p in m.data.data_points] for m in found.scope_metrics[0].metrics}
     assert points["system.memory.usage"] == [250, 750]
     assert points["system.memory.utilization"] == [0.25]
-    assert points["system.cpu.utilization"][0] > 1e4  # a million seconds of half a CPU, since some moments
+    assert points["system.cpu.utilization"][0] > 1e4  # a million CPU seconds on half a CPU, within moments

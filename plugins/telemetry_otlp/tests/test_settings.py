@@ -1,4 +1,4 @@
-"""The standard variables are understood, and a wrong one is refused with a sentence."""
+"""Tests of parsing the standard OTEL_* variables, and of the errors for invalid values."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A bounded queue that counts what it drops."""
+"""Tests of the bounded export queue."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""Prints what alerts and insights say about each judged job, and whether they should: `make judge`."""
+"""`make judge`: prints the alerts and insights of each test job, and how they differ from the expected ones."""
 
 import sys
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from recordings.judged import JOBS, Judged
 
 
 def wrong(job: Judged, said: list[Said]) -> list[str]:
-    """One sentence per mistake."""
+    """Return a message for each unexpected and each missing alert or insight."""
     names = {one.name for one in said}
     heard = names | {f"{one.name} {one.subject}" for one in said}
     expected = {key.partition(" ")[0] for key in (*job.says, *job.may)}
@@ -19,7 +19,7 @@ def wrong(job: Judged, said: list[Said]) -> list[str]:
 
 
 def table(said: list[Said]) -> Iterator[str]:
-    """One line per alert or insight and its subject, with the last words."""
+    """Yield a table with one line per alert or insight and subject, showing its final text."""
     yield f"{'':19} {'of':10} {'times':>5} {'from':>7} {'for':>7}"
     for (name, subject), group in groupby(sorted(said, key=_of), key=_of):
         each = list(group)

@@ -1,7 +1,7 @@
-"""Jobs, and what should be said about each: every alert and every insight that is not named should be silent.
+"""Test jobs with the alerts and insights expected for each. Any that is not listed must not appear.
 
-The judgement is model-made. `says` has what must be said ("Straggler w1.1": about whom), `may` what is right as well,
-each with the reason.
+The expectations are model-labelled. `says` lists those that must appear ("Straggler w1.1" also names the subject), and
+`may` those that are acceptable, each with the reason.
 """
 
 from collections.abc import Callable, Mapping
@@ -33,7 +33,7 @@ class Judged:
 
 
 def recorded(name: str, about: str, says: Why | None = None, may: Why | None = None) -> Judged:
-    """A real job, kept by record.py. All ran on two cores that other programs used, too."""
+    """Describe a real job that record.py recorded. All of them ran on two cores shared with other programs."""
     busy = {"CpuSaturated": "other programs use the host"}
     return Judged(name, about, partial(stored.read, HERE / f"{name}.json.xz"), says or {}, busy | dict(may or {}), 1)
 

@@ -1,8 +1,8 @@
-"""Telemetry of jobs that nobody has run: hours long, or in trouble that is hard to make, in the shape of real ones.
+"""Generated telemetry in the format of real jobs, for cases that would take hours or are hard to provoke.
 
-    Made(minutes=60, workers=8, deaths=[Death(600, "w3")]).store
+    GeneratedJob(minutes=60, workers=8, deaths=[Death(600, "w3")]).store
 
-Values may be functions of the seconds since the job's start, as arrays.
+A value may also be a function that takes an array of seconds since the job's start.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -16,8 +16,8 @@ from orch_dashboard_panel.rings import RAW, Floats
 from orch_dashboard_panel.store import Event, Phase, Span, Store, Value
 
 BEGAN_S = 1_800_000_000.0
-EVERY_S = 1.0  # a process tells its metrics about as often
-PHASES_S = 2.0  # of one step in so many seconds
+EVERY_S = 1.0  # about the export interval of a real process
+PHASES_S = 2.0  # phases are generated for one step per interval of this length
 GIB = 2.0**30
 BOUNDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 50.0, 100.0, np.inf)
 SHARES = {"data": 0.02, "forward": 0.3, "backward": 0.5, "sync": 0.1, "wait": 0.03, "optimizer": 0.05}
@@ -28,12 +28,12 @@ Curve: TypeAlias = float | Callable[[Floats], Floats]
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """`away_s`: until the next life of the place trains."""
+    """The death of the worker in a slot at `at_s`. Its replacement starts training `away_s` seconds later."""
 
     at_s: float
     place: str
     away_s: float = 4.0
-    recovery_s: float = 0.0  # 0: the usual, which is that of the interrupted step
+    recovery_s: float = 0.0  # 0: the default of 1.5 step times
 
 
 @dataclass
@@ -43,12 +43,12 @@ class GlobalStep:
     per_host: int = 8
     step_s: Curve = 0.5
     shares: Mapping[str, float] = field(default_factory=lambda: SHARES)  # of a step
-    slow: Mapping[str, Curve] = field(default_factory=dict)  # place: so many times as long as a pass of the others
-    passes: int = 4  # of a worker, in a step
+    slow: Mapping[str, Curve] = field(default_factory=dict)  # by slot: pass time relative to the other workers
+    passes: int = 4  # per worker and step
     deaths: Sequence[Death] = ()
     elections: Sequence[float] = ()  # when
     coordinators: int = 3
-    behind: Mapping[str, int] = field(default_factory=dict)  # by coordinator: terms
+    behind: Mapping[str, int] = field(default_factory=dict)  # by coordinator: how many terms it lags behind
     commit_s: Curve = 0.0025
     loss: Curve = field(default=lambda t: 1 + 2 * np.exp(-t / 900))
     grad_norm: Curve = 1.0
@@ -61,10 +61,10 @@ class GlobalStep:
     checkpoint_age: Curve = field(default=lambda t: t % 60)
     failures: Mapping[str, Curve] = field(default_factory=dict)  # of checkpoints, by reason
     skew_s: Mapping[str, float] = field(default_factory=dict)  # by host
-    samples: Mapping[str, float] = field(default_factory=dict)  # by place: so many times as many as the others
-    silence_s: Mapping[str, Curve] = field(default_factory=dict)  # by place: since its worker was heard last
-    gone_s: Mapping[str, float] = field(default_factory=dict)  # by coordinator: when it is lost for good
-    rival_s: tuple[float, float] = (np.inf, np.inf)  # from when to when c1 acts as leader, too
+    samples: Mapping[str, float] = field(default_factory=dict)  # by slot: sample count relative to the other workers
+    silence_s: Mapping[str, Curve] = field(default_factory=dict)  # by slot: heartbeat age
+    gone_s: Mapping[str, float] = field(default_factory=dict)  # by coordinator: when it fails permanently
+    rival_s: tuple[float, float] = (np.inf, np.inf)  # period in which c1 also acts as leader
     others: Sequence[tuple[Metric, Mapping[str, str], Curve]] = ()  # series of one host
     store: Store = field(init=False)
 
@@ -101,7 +101,7 @@ class GlobalStep:
         shares = self.shares
         computes = sum(shares.get(name, 0.0) for name in ("forward", "backward"))
         taken = np.floor(self._steps) - np.floor(self._steps[here][0] if here.any() else 0)
-        moved = here & (np.diff(np.floor(self._steps), prepend=-1) > 0)  # only what is new is told
+        moved = here & (np.diff(np.floor(self._steps), prepend=-1) > 0)  # only new values are exported
         self._line("orch.pass.duration", "s", labels, step_s * computes / self.passes * slowness, moved)
         self._line("orch.step.number", "{step}", labels, np.floor(self._steps), moved)
         self._line("orch.train.loss", "1", labels, self._noisy(self.loss), moved)
@@ -203,7 +203,7 @@ class GlobalStep:
                     begin_s = end_s
 
     def _lasted_s(self, death: Death) -> float:
-        """The recovery."""
+        """Return the duration of the recovery from `death`."""
         return death.recovery_s or 1.5 * float(self._of(self.step_s)[int(death.at_s / EVERY_S)])
 
     # ---- series
@@ -213,7 +213,9 @@ class GlobalStep:
         self._line("orch.view.members", "{worker}", labels, self._members, here)
 
     def _spread(self, name: str, labels: Mapping[str, str], taken_s: Floats, count: Floats, here: Floats) -> None:
-        """A histogram: `count` have been measured up to each moment, each of which took `taken_s` then."""
+        """Add a histogram with the cumulative observation count `count`, where each new observation has the value
+        `taken_s`.
+        """
         more = np.diff(count, prepend=0.0)
         self._line(name, "s", labels, count, here, Kind.HISTOGRAM, "count")
         self._line(name, "s", labels, np.cumsum(more * taken_s), here, Kind.HISTOGRAM, "sum")

@@ -1,8 +1,8 @@
-"""Runs jobs with a dashboard, disturbs them, and keeps their telemetry beside this file.
+"""A script that runs real jobs with a dashboard, injects faults, and saves their telemetry next to this file.
 
     PYTHONPATH=plugins/dashboard_panel/tests .venv/bin/python -m recordings.record unlucky partition
 
-Each takes some minutes. What a busy host adds is welcome: rules have to be right there, too.
+Each job takes several minutes. Noise from a busy host is useful, because the rules must be correct there too.
 """
 
 import os
@@ -26,9 +26,10 @@ from recordings import stored
 HERE = Path(__file__).parent
 SCRIPT = HERE / "train.py"
 POLL_S = 0.2
-SEALED_S = 35.0  # points are on the disk after that
+SEALED_S = 35.0  # time until the dashboard has written the points to disk
 
-#: For every process of a job: while the file SLOW_DISK exists, what is written takes so many seconds to reach the disk.
+#: Loaded into every process of a job: while the file SLOW_DISK exists, writes take as many seconds as it specifies to
+#: reach the disk.
 SLOW = """
 import os, time
 def slow(real):
@@ -81,7 +82,7 @@ def bad_place(job: LiveJob) -> None:
 
 
 def storm(job: LiveJob) -> None:
-    """Somebody every three seconds, and each sixth time the leader."""
+    """Kill a process every three seconds: a random worker, or every sixth time the leader."""
     rest(job, 40)
     for count in range(24):
         if count % 6 == 3:
@@ -92,7 +93,7 @@ def storm(job: LiveJob) -> None:
 
 
 def while_file(name: str, text: str, before_s: float, lasts_s: float) -> Callable[[LiveJob], None]:
-    """In the job's folder there is such a file for some time."""
+    """Return a fault injector that creates the file `name` in the job's folder after `before_s`, for `lasts_s`."""
 
     def disturb(job: LiveJob) -> None:
         rest(job, before_s)
@@ -119,7 +120,7 @@ PLAYS = {
 
 
 def play(name: str, folder: Path) -> Path:
-    """The folder of the job that has been recorded."""
+    """Run the scenario `name` and return the folder of its job."""
     it = PLAYS[name]
     (folder / "sitecustomize.py").write_text(SLOW)
     env = {"PYTHONPATH": str(folder), "SLOW_DISK": str(folder / "disk")}
@@ -132,7 +133,7 @@ def play(name: str, folder: Path) -> Path:
 
 
 def partition(folder: Path) -> Path:
-    """One of three hosts, that of the leader, is cut off for half a minute."""
+    """Run a job on three hosts, isolate the leader's host for half a minute, and return the job's folder."""
     site.SCRIPT = SCRIPT
     with Relays(site.HOSTS) as hosts:
         job = site.Site(folder / "site", hosts)

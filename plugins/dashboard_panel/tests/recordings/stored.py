@@ -1,4 +1,4 @@
-"""A job's telemetry as one small file: JSON in xz, with times in 1/64 s and five digits of each value."""
+"""The compact file format of recorded telemetry: xz-compressed JSON, with times in 1/64 s and five-digit values."""
 
 import json
 import lzma
@@ -13,7 +13,7 @@ from orch_dashboard_panel.rings import RAW
 from orch_dashboard_panel.store import Event, Phase, Span, Store
 
 BEGAN_S = 1_800_000_000.0
-PARTS = 64  # of a second
+PARTS = 64  # time units per second
 DIGITS = 5
 
 

@@ -1,7 +1,7 @@
-"""What the recorded jobs train: a small network that sleeps where a large one would compute.
+"""The training script of the recorded jobs: a small network that sleeps where a large one would compute.
 
-It is disturbed through files beside it: as long as `slow` exists, the place that --slow names takes twice as long; as
-long as `stuck` does, nobody's pass ends; and `evaluate` begins an evaluation, once.
+Files next to the script inject faults. While `slow` exists, the slot named by --slow takes twice as long. While `stuck`
+exists, no pass ends. `evaluate` triggers one evaluation.
 """
 
 import argparse
