@@ -30,33 +30,31 @@ FAILED = 1
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    given = _parser().parse_args(argv)
-    settings = Settings(
-        given.job_folder, given.host, given.port, given.rules, given.insecure, given.url, cache_folder()
-    )
-    there = existing(given.job_folder) if given.job_folder.is_dir() else None
-    if there is not None:
-        _say(asdict(there), given.announce_fd)
+    args = _parser().parse_args(argv)
+    settings = Settings(args.job_folder, args.host, args.port, args.rules, args.insecure, args.url, cache_folder())
+    running = existing(args.job_folder) if args.job_folder.is_dir() else None
+    if running is not None:
+        _announce(asdict(running), args.announce_fd)
         return 0
-    _log_to(given.job_folder)
+    _log_to(args.job_folder)
     try:
-        asyncio.run(_serve(settings, given))
+        asyncio.run(_serve(settings, args))
     except (JobError, HistoryError, ServeError, ConfigurationError) as error:
         logging.getLogger(__name__).exception("event=failed")
-        _say({"error": str(error)}, given.announce_fd)
+        _announce({"error": str(error)}, args.announce_fd)
         return FAILED
     return 0
 
 
-async def _serve(settings: Settings, given: argparse.Namespace) -> None:
+async def _serve(settings: Settings, args: argparse.Namespace) -> None:
     ended = asyncio.Event()
-    end_with_signals(ended, with_stdin=given.until_stdin_closes)
-    await serve(settings, lambda addresses: _say(asdict(addresses), given.announce_fd), ended)
+    end_with_signals(ended, with_stdin=args.until_stdin_closes)
+    await serve(settings, lambda addresses: _announce(asdict(addresses), args.announce_fd), ended)
 
 
-def _say(word: dict[str, Any], descriptor: int | None) -> None:
+def _announce(message: dict[str, Any], descriptor: int | None) -> None:
     """Write the dashboard's addresses, or an error, as one line of JSON to `descriptor` (None: to stdout)."""
-    line = json.dumps(word)
+    line = json.dumps(message)
     if descriptor is None:
         print(line, flush=True)
         return

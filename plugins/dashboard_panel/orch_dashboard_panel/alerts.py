@@ -16,8 +16,8 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from orch_dashboard_panel import templates
-from orch_dashboard_panel.names import Labels
+from orch_dashboard_panel import alert_templates
+from orch_dashboard_panel.metric_names import Labels
 from orch_dashboard_panel.promql import Expression, QueryError, Row, evaluate
 from orch_dashboard_panel.rules import (
     AlertRule,
@@ -190,9 +190,9 @@ class Alerts:
                 alert.state, alert.fired_s = State.FIRING, now_s
                 yield Transition(now_s, alert, State.FIRING)
         for key in [key for key in self._active if key[:2] == (group.name, rule.name) and key not in held]:
-            yield from self._let_go(key, rule, now_s)
+            yield from self._resolve(key, rule, now_s)
 
-    def _let_go(self, key: Key, rule: AlertRule, now_s: float) -> Iterable[Transition]:
+    def _resolve(self, key: Key, rule: AlertRule, now_s: float) -> Iterable[Transition]:
         alert = self._active[key]
         if alert.state is State.FIRING and now_s - alert.held_s < rule.keep_firing_for_s:
             return
@@ -308,8 +308,8 @@ def _rendered(pairs: Labels, labels: Mapping[str, str], value: float) -> dict[st
     found = {}
     for key, template in pairs:
         try:
-            found[key] = templates.render(template, labels, value)
-        except templates.TemplateError as error:
+            found[key] = alert_templates.render(template, labels, value)
+        except alert_templates.TemplateError as error:
             found[key] = f"{template} ({error})"
     return found
 

@@ -18,16 +18,16 @@ from pathlib import Path
 from typing import Any
 
 from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, restored
-from orch_dashboard_panel.earlier import Earlier
-from orch_dashboard_panel.figures import Figures
+from orch_dashboard_panel.connectivity import reach
+from orch_dashboard_panel.earlier_runs import EarlierRuns
 from orch_dashboard_panel.history import FILE, History
+from orch_dashboard_panel.insight_queries import Figures
 from orch_dashboard_panel.insights import Insight, compute, keep_clock_offsets
 from orch_dashboard_panel.job import Job
 from orch_dashboard_panel.notify import Grouping, Sender
 from orch_dashboard_panel.otlp import Intake
-from orch_dashboard_panel.reach import reach
-from orch_dashboard_panel.rulebook import FILE as RULES_FILE
-from orch_dashboard_panel.rulebook import RuleBook
+from orch_dashboard_panel.rule_reloader import FILE as RULES_FILE
+from orch_dashboard_panel.rule_reloader import RuleBook
 from orch_dashboard_panel.rules import RuleError
 from orch_dashboard_panel.store import Event, Logged, Phase, Span, Store, Value
 from orch_dashboard_panel.stream import METRIC, Feed
@@ -43,7 +43,7 @@ ALERT_EVENT = "orch.alert."
 HISTORY_EVENTS = frozenset({f"{ALERT_EVENT}{state}" for state in (State.FIRING, State.RESOLVED)})
 DROPS = "orch.dashboard.dropped"
 SILENCES, ALERTS = "silence", "alert"  # kinds of records for `History.keep`
-OTHERWISE_WRITTEN = (RuleError, ValueError, TypeError, KeyError)  # from records of another version, which are skipped
+UNREADABLE_RECORD = (RuleError, ValueError, TypeError, KeyError)  # from records of another version, which are skipped
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class Board:
         self.feed = Feed()
         self.sender = Sender()
         self._grouping = Grouping()
-        self._due_s = {self._explain: 0.0, self._seal: clock() + SEAL_S}
+        self._due_s = {self._update_insights: 0.0, self._seal: clock() + SEAL_S}
         self._sent_s: dict[str, float] = {}
         self._new_phases: deque[Phase] = deque(maxlen=NEW_PHASES_LIMIT)
         self._new_spans: deque[Span] = deque(maxlen=NEW_SPANS_LIMIT)
@@ -87,25 +87,25 @@ class Board:
 
         Fetch the job's status first: it lists those runs and determines `now_s`.
         """
-        Earlier(self.job.continued).load(self.store, self.now_s)
+        EarlierRuns(self.job.continued).load(self.store, self.now_s)
         self.history.load(self.store, self.now_s)
         for body in self.history.kept(SILENCES):
-            with contextlib.suppress(*OTHERWISE_WRITTEN):
+            with contextlib.suppress(*UNREADABLE_RECORD):
                 silence = restored(body)
                 self.alerts.silences[silence.id] = silence
         kept_s = 0.0
         for body in self.history.kept(ALERTS):
-            with contextlib.suppress(*OTHERWISE_WRITTEN):
+            with contextlib.suppress(*UNREADABLE_RECORD):
                 kept_s = max(kept_s, self.alerts.resume([body], self.now_s))
         self._grouping.resume(self.alerts, kept_s)
 
     def logged_names(self) -> list[str]:
         """Return the names of all values that the script has logged, in this run and in the runs that it resumed."""
-        return list(dict.fromkeys([*Earlier(self.job.continued).logged_names(), *self.history.logged_names()]))
+        return list(dict.fromkeys([*EarlierRuns(self.job.continued).logged_names(), *self.history.logged_names()]))
 
     def logged(self, start_s: float, end_s: float) -> Iterator[Logged]:
         """Yield the logged values of each step that ended between `start_s` and `end_s`, including earlier runs."""
-        yield from Earlier(self.job.continued).logged(start_s, end_s, self.history.first_logged())
+        yield from EarlierRuns(self.job.continued).logged(start_s, end_s, self.history.first_logged())
         yield from self.history.logged(start_s, end_s)
 
     @property
@@ -135,7 +135,7 @@ class Board:
         for transition in self.alerts.evaluate(
             self.now_s
         ):  # after the job ends `now_s` is constant, so each group is evaluated only once
-            self._tell(transition)
+            self._record_transition(transition)
         if not self.job.is_over:
             for notification in self._grouping.due(self.alerts, now_s):
                 self.sender.send(notification)
@@ -158,7 +158,7 @@ class Board:
             return
         self.alerts.replace_rules(self.rulebook.rules)
 
-    def _tell(self, transition: Transition) -> None:
+    def _record_transition(self, transition: Transition) -> None:
         """Record an alert's transition as an event, which the page shows, and in the log."""
         alert, is_firing = transition.alert, transition.state is State.FIRING
         severity = {"critical": "error", "warning": "warning"}.get(alert.severity, "info") if is_firing else "info"
@@ -178,7 +178,7 @@ class Board:
             return status
         ended_s = self.now_s
         if newest := status.get("checkpoint"):
-            age_s = max(0.0, float(newest["age_s"]) - (self.job.told_s - ended_s))
+            age_s = max(0.0, float(newest["age_s"]) - (self.job.status_at_s - ended_s))
             status = {**status, "checkpoint": {**newest, "age_s": age_s}}
         return {**status, "ended_s": ended_s}
 
@@ -261,8 +261,8 @@ class Board:
         self._sent_s[topic] = newest_s
         return frames
 
-    async def _explain(self, now_s: float) -> None:
-        self._due_s[self._explain] = now_s + INSIGHTS_S
+    async def _update_insights(self, now_s: float) -> None:
+        self._due_s[self._update_insights] = now_s + INSIGHTS_S
         figures = Figures(self.store, self.now_s)
         self.insights = compute(figures)
         self.dismissed &= {insight.id for insight in self.insights}
@@ -292,9 +292,9 @@ class Board:
         try:
             await asyncio.to_thread(self.history.write_logged, self.store.take_logged)
         except sqlite3.Error as error:
-            self._lose(error)
+            self._report_write_error(error)
 
-    def _lose(self, error: sqlite3.Error) -> None:
+    def _report_write_error(self, error: sqlite3.Error) -> None:
         """Count and log a failed history write. A full disk must not take the page down."""
         self.store.counts["dropped.disk"] += 1
         logger.warning("event=history-failed error=%r", error)
@@ -312,7 +312,7 @@ class Board:
         try:
             await asyncio.to_thread(self.history.write, pieces, phases, spans, events)
         except sqlite3.Error as error:
-            self._lose(error)
+            self._report_write_error(error)
 
 
 def _rules_beside(folder: Path) -> Path:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import orjson
 
-from orch_dashboard_panel.names import Kind
+from orch_dashboard_panel.metric_names import Kind
 from orch_dashboard_panel.store import Logged, Series, Store
 
 FORMULA: Final = ("=", "+", "-", "@", "\t", "\r")  # prefixes that make a spreadsheet evaluate a cell as a formula
@@ -30,12 +30,12 @@ def as_csv(store: Store, chosen: Sequence[Series], start_s: float, end_s: float)
     yield _rows([["time_iso", "time_unix", "metric", *keys, "value"]])
     for series in chosen:
         labels = dict(series.labels)
-        told = [_safe(series.name), *(_safe(labels.get(key, "")) for key in keys)]
+        cells = [_safe(series.name), *(_safe(labels.get(key, "")) for key in keys)]
         times, values = store.points(series, start_s, end_s)
         for begin in range(0, len(times), ROWS_AT_ONCE):
             piece = slice(begin, begin + ROWS_AT_ONCE)
             points = zip(times[piece].tolist(), values[piece].tolist(), strict=True)
-            yield _rows([iso(at), f"{at:.6f}", *told, repr(value)] for at, value in points)
+            yield _rows([iso(at), f"{at:.6f}", *cells, repr(value)] for at, value in points)
 
 
 def as_json(store: Store, chosen: Sequence[Series], start_s: float, end_s: float, *, whole: bool) -> Iterator[bytes]:

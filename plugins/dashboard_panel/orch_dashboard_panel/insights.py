@@ -13,7 +13,7 @@ from typing import Final
 
 import numpy as np
 
-from orch_dashboard_panel.figures import DIED, HOST, WORKER, Figures
+from orch_dashboard_panel.insight_queries import DIED, HOST, WORKER, Figures
 from orch_dashboard_panel.store import Store
 
 WINDOW_S = 600.0
@@ -85,7 +85,7 @@ def straggler(figures: Figures) -> Iterator[Insight]:
             f"{worker} is slower than the others",
             f"its passes take {_time(taken)}, {taken / usual:.2f} times the median of the others ({_time(usual)})",
             f"up to {gain:.0%} more samples/s if a worker as fast as the others replaces it",
-            f"orch drain {_place(worker)} --replace; check first what else runs on its host",
+            f"orch drain {_slot_of(worker)} --replace; check first what else runs on its host",
             {"pass_s": taken, "others_pass_s": usual, "gain": gain},
         )
 
@@ -165,12 +165,12 @@ def view_churn(figures: Figures) -> Iterator[Insight]:
     lost = {str(e.attributes.get("orch.worker", "")) for e in figures.events(WINDOW_S) if e.name == DIED}
     if not lost:
         return
-    deaths = Counter(map(_place, lost))
-    [(place, times)] = deaths.most_common(1)
+    deaths = Counter(map(_slot_of, lost))
+    [(slot, times)] = deaths.most_common(1)
     workers = max(2.0, figures.value("max(orch_view_wanted)") or float(len(deaths)))
     spent_s = sum(span.end_s - span.start_s for span in figures.spans(WINDOW_S, "recovery")) / (workers - 1)
     share = spent_s / WINDOW_S  # of each survivor's time
-    told = {"deaths": len(lost), "of_place": times, "recovery_s": spent_s, "recovery_share": share}
+    numbers = {"deaths": len(lost), "of_place": times, "recovery_s": spent_s, "recovery_share": share}
     if times < DEATHS:
         if len(lost) >= DEATHS and share > LOST_SHARE:
             yield Insight(
@@ -178,26 +178,26 @@ def view_churn(figures: Figures) -> Iterator[Insight]:
                 "job",
                 "warning",
                 "Workers die often",
-                f"{len(lost)} deaths at {len(deaths)} places in ten minutes; recoveries took {share:.0%} of the time",
+                f"{len(lost)} deaths at {len(deaths)} slots in ten minutes; recoveries took {share:.0%} of the time",
                 f"up to {share:.0%} more steps",
-                "orch logs shows what the workers said last, and orch status why they left",
-                told,
+                "orch logs shows the workers' last output, and orch status why they left",
+                numbers,
             )
         return
     caused = share * times / len(lost)
     pays = caused > 2 / workers
     yield Insight(
         "view-churn",
-        place,
+        slot,
         "warning",
-        f"{place} dies again and again",
-        f"{times} of {len(lost)} deaths in ten minutes were those of {place}; recoveries from them took {caused:.1%} of"
+        f"{slot} dies again and again",
+        f"{times} of {len(lost)} deaths in ten minutes were those of {slot}; recoveries from them took {caused:.1%} of"
         " the time",
-        f"{caused:.0%} more steps without {place}, which is {1 / workers:.0%} of the workers"
+        f"{caused:.0%} more steps without {slot}, which is {1 / workers:.0%} of the workers"
         if pays
-        else "the job goes on: more than --max-restarts deaths of one place within ten minutes (default: 3) end it",
-        f"orch drain {place}, until its host is stable again" if pays else f"orch logs {place} shows why it dies",
-        told,
+        else "the job continues: more than --max-restarts deaths in one slot within ten minutes (default: 3) end it",
+        f"orch drain {slot}, until its host is stable again" if pays else f"orch logs {slot} shows why it dies",
+        numbers,
     )
 
 
@@ -306,7 +306,7 @@ def memory_growth(figures: Figures) -> Iterator[Insight]:
             f" {limits[host] / 2**30:.1f} GiB are full in {_time(left_s)}",
             "the worker is not killed for lack of memory",
             "look for tensors that the script keeps (loss instead of loss.item() in a list); until then orch drain"
-            f" {_place(worker)} --replace",
+            f" {_slot_of(worker)} --replace",
             {"bytes_per_s": together, "left_s": left_s, "limit_bytes": limits[host]},
         )
 
@@ -384,9 +384,9 @@ def uneven_shards(figures: Figures) -> Iterator[Insight]:
         return  # a worker was absent for part of the window
     rates = figures.by(WORKER, "sum by (orch_worker) (rate(orch_train_samples_total[1m]))")
     passes = figures.by(WORKER, "orch_pass_duration_seconds")
-    told = figures.by(WORKER, "count_over_time(orch_train_samples_total[1m])")
+    points = figures.by(WORKER, "count_over_time(orch_train_samples_total[1m])")
     rates = {worker: rate for worker, rate in rates.items() if worker in passes}  # the others are gone
-    if rates and min(told[worker] for worker in rates) < WHOLE * max(told[worker] for worker in rates):
+    if rates and min(points[worker] for worker in rates) < WHOLE * max(points[worker] for worker in rates):
         return  # a worker has just joined
     if len(rates) < 2 or (mean := float(np.mean([*rates.values()]))) <= 0:
         return
@@ -567,7 +567,7 @@ def compute(figures: Figures) -> list[Insight]:
     return sorted(found, key=lambda insight: _ORDER[insight.severity])
 
 
-def _place(worker: str) -> str:
+def _slot_of(worker: str) -> str:
     return worker.partition(".")[0]
 
 

@@ -49,7 +49,7 @@ class Job:
         except (OSError, ValueError, LookupError, TypeError, ConfigurationError) as error:
             raise JobError(f"{folder} is no job's folder: {error}") from error
         self.status: dict[str, Any] = {"job": self.name, "status": UNKNOWN}
-        self.told_s = 0.0  # when `status` was received
+        self.status_at_s = 0.0  # when `status` was received
 
     @property
     def is_over(self) -> bool:
@@ -93,14 +93,14 @@ class Job:
         process = await self._start((*words, "--job", self.name))
         try:
             async with asyncio.timeout(ORDER_S):
-                said, complaint = await process.communicate()
+                output, stderr_text = await process.communicate()
         except TimeoutError as error:
             raise JobError(f"orch {words[0]} has not ended within {ORDER_S:.0f} s") from error
         finally:
             await _end(process)
         if process.returncode:
-            raise JobError(complaint.decode(errors="replace").strip().removeprefix("orch: "))
-        return said.decode(errors="replace").strip()
+            raise JobError(stderr_text.decode(errors="replace").strip().removeprefix("orch: "))
+        return output.decode(errors="replace").strip()
 
     async def _read(self, *words: str) -> None:
         """Run an `orch status` command and update `status` from each line of its output.
@@ -110,14 +110,14 @@ class Job:
         try:
             process = await self._start((*words, "--job", self.name))
             assert process.stdout is not None and process.stderr is not None
-            complaint = asyncio.create_task(_last_line(process.stderr))
+            stderr_text = asyncio.create_task(_last_line(process.stderr))
             try:
                 while line := await process.stdout.readline():
-                    self.status, self.told_s = json.loads(line), time.time()
+                    self.status, self.status_at_s = json.loads(line), time.time()
                 if code := await process.wait():
-                    logger.warning("event=no-status job=%s code=%d said=%r", self.name, code, await complaint)
+                    logger.warning("event=no-status job=%s code=%d said=%r", self.name, code, await stderr_text)
             finally:
-                complaint.cancel()
+                stderr_text.cancel()
                 await _end(process)
         except (OSError, ValueError) as error:
             logger.warning("event=no-status job=%s error=%r", self.name, error)
@@ -139,9 +139,9 @@ def _host(described: Mapping[str, Any]) -> str:
     return split(str(described["coordinators"][0]["address"]))[0]
 
 
-async def _last_line(said: asyncio.StreamReader) -> str:
+async def _last_line(output: asyncio.StreamReader) -> str:
     last = b""
-    while line := await said.readline():
+    while line := await output.readline():
         last = line.strip() or last
     return last.decode(errors="replace")
 

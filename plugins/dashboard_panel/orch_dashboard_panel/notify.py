@@ -17,8 +17,8 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote, urlsplit
 
+from orch_dashboard_panel.access_control import is_loopback
 from orch_dashboard_panel.alerts import Alert, Alerts, State
-from orch_dashboard_panel.guard import is_loopback
 from orch_dashboard_panel.rules import Receiver
 
 SEND_S = 10.0
@@ -53,7 +53,7 @@ class Notification:
 
 
 @dataclass(slots=True)
-class _Told:
+class _GroupState:
     """The alerts of one name that were last sent to one receiver, and when."""
 
     firing: dict[int, Alert] = field(default_factory=dict)  # by identity
@@ -65,26 +65,26 @@ class Grouping:
     """A scheduler that groups firing alerts by name into notifications. Call `due` about once per second."""
 
     def __init__(self) -> None:
-        self._told: dict[tuple[Receiver, str], _Told] = {}
+        self._groups: dict[tuple[Receiver, str], _GroupState] = {}
 
     def resume(self, alerts: Alerts, kept_s: float) -> None:
         """Mark restored alerts as already sent, so that a restart of the dashboard does not repeat notifications.
 
         An alert counts as sent if, when saved at `kept_s`, it had fired for at least the group wait and group interval.
         """
-        audible = _audible(alerts, kept_s)
+        audible = _notifiable(alerts, kept_s)
         for receiver in alerts.rules.receivers:
             latest_s = kept_s - max(receiver.group_wait_s, receiver.group_interval_s)
             for name, firing in audible.items():
-                told = {id(a): a for a in _wanted(receiver, firing) if (a.fired_s or a.since_s) <= latest_s}
-                if told:
-                    self._told[receiver, name] = _Told(told, seen_s=kept_s, sent_s=kept_s)
+                sent = {id(a): a for a in _wanted(receiver, firing) if (a.fired_s or a.since_s) <= latest_s}
+                if sent:
+                    self._groups[receiver, name] = _GroupState(sent, seen_s=kept_s, sent_s=kept_s)
 
     def due(self, alerts: Alerts, now_s: float) -> list[Notification]:
-        audible = _audible(alerts, now_s)
+        audible = _notifiable(alerts, now_s)
         found = []
         for receiver in alerts.rules.receivers:
-            names = {*audible, *(name for known, name in self._told if known == receiver)}
+            names = {*audible, *(name for known, name in self._groups if known == receiver)}
             for name in sorted(names):
                 wanted = _wanted(receiver, audible.get(name, ()))
                 notification = self._of_group(receiver, name, wanted, now_s)
@@ -93,26 +93,26 @@ class Grouping:
         return found
 
     def _of_group(self, receiver: Receiver, name: str, firing: list[Alert], now_s: float) -> Notification | None:
-        told = self._told.setdefault((receiver, name), _Told())
+        sent = self._groups.setdefault((receiver, name), _GroupState())
         if firing:
-            told.seen_s = min(told.seen_s, now_s)
+            sent.seen_s = min(sent.seen_s, now_s)
         now_firing = {id(alert): alert for alert in firing}
-        resolved = [a for key, a in told.firing.items() if key not in now_firing and a.state is State.RESOLVED]
-        first = told.sent_s == -math.inf
-        wait_s = told.seen_s + receiver.group_wait_s if first else told.sent_s + receiver.group_interval_s
-        is_news = now_firing.keys() - told.firing.keys() or (resolved and receiver.send_resolved)
-        is_old = firing and now_s >= told.sent_s + receiver.repeat_interval_s
+        resolved = [a for key, a in sent.firing.items() if key not in now_firing and a.state is State.RESOLVED]
+        first = sent.sent_s == -math.inf
+        wait_s = sent.seen_s + receiver.group_wait_s if first else sent.sent_s + receiver.group_interval_s
+        is_news = now_firing.keys() - sent.firing.keys() or (resolved and receiver.send_resolved)
+        is_old = firing and now_s >= sent.sent_s + receiver.repeat_interval_s
         if not (is_news or is_old) or now_s < wait_s:
-            if not firing and not told.firing:
-                del self._told[receiver, name]
+            if not firing and not sent.firing:
+                del self._groups[receiver, name]
             return None
-        told.firing, told.sent_s = now_firing, now_s
+        sent.firing, sent.sent_s = now_firing, now_s
         if not firing:
-            del self._told[receiver, name]
+            del self._groups[receiver, name]
         return Notification(receiver, name, tuple(firing), tuple(resolved) if receiver.send_resolved else ())
 
 
-def _audible(alerts: Alerts, now_s: float) -> dict[str, list[Alert]]:
+def _notifiable(alerts: Alerts, now_s: float) -> dict[str, list[Alert]]:
     """Return the firing alerts that are not acknowledged, silenced or inhibited, grouped by name."""
     found: dict[str, list[Alert]] = {}
     for alert in alerts.active:

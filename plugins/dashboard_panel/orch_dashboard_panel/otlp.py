@@ -19,7 +19,7 @@ from opentelemetry.proto.common.v1.common_pb2 import AnyValue, KeyValue
 from opentelemetry.proto.metrics.v1 import metrics_pb2 as pb
 from opentelemetry.proto.trace.v1 import trace_pb2
 
-from orch_dashboard_panel.names import Kind, Labels, Metric, labels_of, with_label
+from orch_dashboard_panel.metric_names import Kind, Labels, Metric, labels_of, with_label
 from orch_dashboard_panel.store import PHASES, Event, Logged, Phase, Series, Span, Store, Value
 
 Attributes: TypeAlias = dict[str, Value]
@@ -30,7 +30,7 @@ TEXT_LIMIT = 1024  # characters of an attribute
 BODY_LIMIT = 16 * 1024  # characters of a log record
 ATTRIBUTES_LIMIT = 64
 KNOWN_LIMIT = 100_000  # cached resources, and cached series per resource
-TOLD_LIMIT = 10_000  # events and spans remembered to detect duplicates
+RECENT_LIMIT = 10_000  # events and spans remembered to detect duplicates
 SCALE = 2  # an exponential histogram's bounds are powers of 2**(2**-SCALE)
 LOWEST, HIGHEST = -1022 * 2**SCALE, 1023 * 2**SCALE - 1  # bucket indices within the range of a double
 BUCKETS_LIMIT = 640  # of one histogram: 160 octaves
@@ -46,7 +46,7 @@ _NO_VALUE = pb.DATA_POINT_FLAGS_NO_RECORDED_VALUE_MASK
 class _Resource:
     attributes: dict[str, str]
     series: dict[tuple[str, str, bytes], Series | None] = field(default_factory=dict)
-    spreads: dict[tuple[str, bytes], "_Spread"] = field(default_factory=dict)
+    spreads: dict[tuple[str, bytes], "_ExponentialCounts"] = field(default_factory=dict)
 
     @property
     def worker(self) -> str:
@@ -54,7 +54,7 @@ class _Resource:
 
 
 @dataclass(slots=True)
-class _Spread:
+class _ExponentialCounts:
     """The bucket counts of an exponential histogram at its latest data point, converted to SCALE."""
 
     at_s: float  # time of the latest point; initially the histogram's start time
@@ -65,7 +65,7 @@ class _Spread:
 _AnyPoint: TypeAlias = pb.NumberDataPoint | pb.HistogramDataPoint | pb.ExponentialHistogramDataPoint
 
 
-class _Distribution:
+class _HistogramPoint:
     """A histogram data point, with the resource, metric and attributes that identify its series."""
 
     def __init__(
@@ -88,7 +88,7 @@ class Rejected:
     reason: str = ""
 
 
-class _Newest:
+class _RecentKeys:
     """A bounded set of recently seen keys, to drop duplicates when a sender retries after a timeout."""
 
     def __init__(self) -> None:
@@ -98,7 +98,7 @@ class _Newest:
         if key in self._keys:
             return False
         self._keys[key] = None
-        if len(self._keys) > TOLD_LIMIT:
+        if len(self._keys) > RECENT_LIMIT:
             del self._keys[next(iter(self._keys))]
         return True
 
@@ -109,7 +109,7 @@ class Intake:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._resources: dict[bytes, _Resource] = {}
-        self._told = _Newest()  # events, and spans that are no phases
+        self._recent = _RecentKeys()  # events, and spans that are no phases
 
     def metrics(self, request: ExportMetricsServiceRequest) -> Rejected:
         store = self._store
@@ -144,7 +144,7 @@ class Intake:
             for scope in of_resource.scope_logs:
                 for record in scope.log_records:
                     event = _event(resource, record, scope.scope.name, self._store.clock())
-                    if self._told.is_new((event.at_s, event.name, event.text)):
+                    if self._recent.is_new((event.at_s, event.name, event.text)):
                         self._store.add_event(event)
         return Rejected()
 
@@ -162,12 +162,12 @@ class Intake:
             delta = metric.histogram.aggregation_temporality == _DELTA
             for point in metric.histogram.data_points:
                 if self._is_taken(point, latest_s):
-                    self._histogram(_Distribution(resource, metric, point, delta), _bounded(point), delta=delta)
+                    self._histogram(_HistogramPoint(resource, metric, point, delta), _bounded(point), delta=delta)
         elif shape == "exponential_histogram":
             delta = metric.exponential_histogram.aggregation_temporality == _DELTA
             for spread_point in metric.exponential_histogram.data_points:
                 if self._is_taken(spread_point, latest_s):
-                    self._exponential(_Distribution(resource, metric, spread_point, delta), spread_point)
+                    self._exponential(_HistogramPoint(resource, metric, spread_point, delta), spread_point)
         elif shape is not None:
             self._store.counts["dropped.summary"] += len(metric.summary.data_points)
 
@@ -194,7 +194,7 @@ class Intake:
                 series.accumulated = value = series.accumulated + value
             store.add(series, point.time_unix_nano / NS, value)
 
-    def _histogram(self, of: "_Distribution", buckets: Mapping[str, float], *, delta: bool) -> None:
+    def _histogram(self, of: "_HistogramPoint", buckets: Mapping[str, float], *, delta: bool) -> None:
         """Store the count, sum and buckets of a histogram point.
 
         `delta` is True if `buckets` are increments since the previous point. Count and sum use `of.delta` instead.
@@ -205,7 +205,7 @@ class Intake:
         for bound, value in buckets.items():
             self._part(of, "bucket", bound, value, delta)
 
-    def _part(self, of: "_Distribution", part: str, bound: str, value: float, delta: bool) -> None:
+    def _part(self, of: "_HistogramPoint", part: str, bound: str, value: float, delta: bool) -> None:
         key = (of.metric.name, part + bound, of.attributes)
         series = of.resource.series.get(key) or self._series(
             of.resource, of.metric, Kind.HISTOGRAM, key, of.point, part, bound
@@ -215,9 +215,9 @@ class Intake:
                 series.accumulated = value = series.accumulated + value
             self._store.add(series, of.at_s, value)
 
-    def _exponential(self, of: "_Distribution", point: pb.ExponentialHistogramDataPoint) -> None:
+    def _exponential(self, of: "_HistogramPoint", point: pb.ExponentialHistogramDataPoint) -> None:
         spread = of.resource.spreads.setdefault(
-            (of.metric.name, of.attributes), _Spread(point.start_time_unix_nano / NS)
+            (of.metric.name, of.attributes), _ExponentialCounts(point.start_time_unix_nano / NS)
         )
         low, counts = _rescaled(point)
         if of.delta:
@@ -236,7 +236,7 @@ class Intake:
         buckets[INFINITE] = low + counts.total()
         self._histogram(of, buckets, delta=False)
 
-    def _backfill(self, of: "_Distribution", bound: str, spread: _Spread, value: float) -> None:
+    def _backfill(self, of: "_HistogramPoint", bound: str, spread: _ExponentialCounts, value: float) -> None:
         """Add a point with `value` at the histogram's previous timestamp to a new bucket, so that its rate is correct.
 
         A cumulative bucket below all earlier ones held only the non-positive values, and one above them held all
@@ -267,19 +267,19 @@ class Intake:
         if bound:
             labels = with_label(labels, "le", bound)
         about = Metric(metric.name[:TEXT_LIMIT], kind, metric.unit[:TEXT_LIMIT], metric.description[:TEXT_LIMIT])
-        made = self._store.series_of(about, part, labels)
-        if made is None:  # not cached, so that the next point tries again
+        series = self._store.series_of(about, part, labels)
+        if series is None:  # not cached, so that the next point tries again
             return None
         if len(resource.series) >= KNOWN_LIMIT:
             resource.series.clear()
-        resource.series[key] = made
+        resource.series[key] = series
         if (
             zero
             and kind is not Kind.GAUGE
-            and made.ring.newest_s < 0 < point.start_time_unix_nano < point.time_unix_nano
+            and series.ring.newest_s < 0 < point.start_time_unix_nano < point.time_unix_nano
         ):
-            self._store.add(made, point.start_time_unix_nano / NS, 0.0)
-        return made
+            self._store.add(series, point.start_time_unix_nano / NS, 0.0)
+        return series
 
     def _is_taken(self, point: "_AnyPoint", latest_s: float) -> bool:
         if point.flags & _NO_VALUE:
@@ -311,7 +311,7 @@ class Intake:
             phases.append(Phase(start_s, end_s, step, resource.worker, name))
             if name == "step" and not span.parent_span_id and (values := _logged(_attributes(span.attributes))):
                 self._store.add_logged(Logged(step, end_s, values))  # only one worker sends the step's root span
-        elif self._told.is_new(span.span_id):
+        elif self._recent.is_new(span.span_id):
             failed = span.status.code == trace_pb2.Status.STATUS_CODE_ERROR
             self._store.add_span(
                 Span(
@@ -337,9 +337,9 @@ def _step(attributes: Iterable[KeyValue]) -> int | None:
 
 
 def _logged(attributes: Attributes) -> dict[str, float]:
-    told = {"loss" if key == LOSS else key.removeprefix(LOGGED): value for key, value in attributes.items()
+    logged = {"loss" if key == LOSS else key.removeprefix(LOGGED): value for key, value in attributes.items()
             if key == LOSS or key.startswith(LOGGED)}  # fmt: skip
-    return {name: float(value) for name, value in told.items() if isinstance(value, int | float)}
+    return {name: float(value) for name, value in logged.items() if isinstance(value, int | float)}
 
 
 def _refused(store: Store) -> int:

@@ -27,7 +27,7 @@ class DashboardProcess(Dashboard):
         """Prepare a dashboard that will listen on `host` and `port`. `url` is its public URL behind a proxy, if any."""
         self._job = job
         self._folder = folder
-        self._place = ("--port", str(port), "--host", host, "--url", url)
+        self._listen_options = ("--port", str(port), "--host", host, "--url", url)
         self._child: subprocess.Popen[bytes] | None = None
         self.addresses: dict[str, Any] = {}  # server.Addresses
 
@@ -39,7 +39,7 @@ class DashboardProcess(Dashboard):
         read_end, write_end = os.pipe()
         try:
             self._child = subprocess.Popen(
-                self._words(write_end),
+                self._command(write_end),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 pass_fds=(write_end,),
@@ -50,13 +50,15 @@ class DashboardProcess(Dashboard):
         with os.fdopen(read_end, "rb") as announced:
             ready, _, _ = select.select([announced], [], [], START_S)
             line = announced.readline() if ready else b""
-        word = json.loads(line) if line else {"error": f"it does not answer: see {self._folder / 'dashboard.log'}"}
-        if "error" in word:
+        announcement = (
+            json.loads(line) if line else {"error": f"it does not answer: see {self._folder / 'dashboard.log'}"}
+        )
+        if "error" in announcement:
             self.close()
-            raise PluginError(f"the dashboard of job {self._job} has not started: {word['error']}")
-        self.addresses = word
-        self.note = str(word.get("note", ""))
-        return str(word.get("visit") or word["page"])
+            raise PluginError(f"the dashboard of job {self._job} has not started: {announcement['error']}")
+        self.addresses = announcement
+        self.note = str(announcement.get("note", ""))
+        return str(announcement.get("visit") or announcement["page"])
 
     def receiver(self) -> str:
         return str(self.addresses.get("otlp_grpc", ""))
@@ -80,6 +82,6 @@ class DashboardProcess(Dashboard):
             child.kill()
             child.wait()
 
-    def _words(self, announce: int) -> list[str]:
+    def _command(self, announce: int) -> list[str]:
         package = [sys.executable, "-m", "orch_dashboard_panel", "--job-folder", str(self._folder)]
-        return [*package, *self._place, "--announce-fd", str(announce), "--until-stdin-closes"]
+        return [*package, *self._listen_options, "--announce-fd", str(announce), "--until-stdin-closes"]

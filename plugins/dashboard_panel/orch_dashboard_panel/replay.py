@@ -19,8 +19,8 @@ import numpy as np
 
 from orch_dashboard_panel import alerts
 from orch_dashboard_panel.alerts import Alert, Alerts, State
-from orch_dashboard_panel.figures import Figures
 from orch_dashboard_panel.history import FILE, History, HistoryError
+from orch_dashboard_panel.insight_queries import Figures
 from orch_dashboard_panel.insights import Insight, compute, keep_clock_offsets
 from orch_dashboard_panel.promql import Expression, Row, evaluate
 from orch_dashboard_panel.rules import RecordingRule, RuleError, RuleFile, check_file, default_rules
@@ -32,7 +32,7 @@ SUBJECTS: Final = ("orch_worker", "orch_place", "host_name", "instance", "orch_p
 
 
 @dataclass(slots=True)
-class Said:
+class Finding:
     """An alert that fired or an insight that applied during a replay, with its final text.
 
     Times are seconds since the first measurement.
@@ -46,7 +46,7 @@ class Said:
     until_s: float = 0.0
 
 
-def replay(recorded: Store, rules: RuleFile, tick_s: int = 1) -> list[Said]:
+def replay(recorded: Store, rules: RuleFile, tick_s: int = 1) -> list[Finding]:
     """Return all alerts and insights that the recorded job would have triggered, in order of their start.
 
     `tick_s` is the interval between rule evaluations: 1, 2, 5 or 10 seconds.
@@ -54,27 +54,27 @@ def replay(recorded: Store, rules: RuleFile, tick_s: int = 1) -> list[Said]:
     ends = [recorded.points(series, -np.inf, np.inf)[0][[0, -1]] for series in recorded.series.values()]
     began_s, ended_s = float(np.min(ends)), float(np.max(ends))
     has_records = any(isinstance(rule, RecordingRule) for rule in rules.rules)  # other rules read their output at once
-    watch = Alerts(recorded, rules, alerts.ask if has_records else _Answers(began_s, tick_s).ask)
-    said, advice, going_on = list[Said](), dict[str, Said](), dict[str, Said]()
+    watch = Alerts(recorded, rules, alerts.ask if has_records else _BatchedQueries(began_s, tick_s).ask)
+    findings, advice, ongoing = list[Finding](), dict[str, Finding](), dict[str, Finding]()
     for at_s in range(0, int(ended_s - began_s) + 1, INSIGHTS_S):
         keep_clock_offsets(recorded, Figures(recorded, began_s + at_s))
     for at_s in range(0, int(ended_s - began_s) + 1, tick_s):
         watch.evaluate(began_s + at_s)
         if at_s % INSIGHTS_S == 0:
             advice = {one.id: _advised(one) for one in compute(Figures(recorded, began_s + at_s))}
-        heard = {one.id: _fired(one) for one in watch.active if one.state is State.FIRING} | advice
-        for key, one in heard.items():
-            if key in going_on:
-                one.since_s = going_on[key].since_s
-                going_on[key].text, going_on[key].until_s = one.text, at_s + tick_s
+        current = {one.id: _fired(one) for one in watch.active if one.state is State.FIRING} | advice
+        for key, one in current.items():
+            if key in ongoing:
+                one.since_s = ongoing[key].since_s
+                ongoing[key].text, ongoing[key].until_s = one.text, at_s + tick_s
             else:
                 one.since_s, one.until_s = at_s, at_s + tick_s
-                said.append(one)
-        going_on = {key: going_on.get(key, one) for key, one in heard.items()}
-    return said
+                findings.append(one)
+        ongoing = {key: ongoing.get(key, one) for key, one in current.items()}
+    return findings
 
 
-class _Answers:
+class _BatchedQueries:
     """A cache that evaluates each rule for AT_ONCE ticks in one query, and returns the results tick by tick."""
 
     def __init__(self, began_s: float, tick_s: int) -> None:
@@ -91,14 +91,14 @@ class _Answers:
         return [Row(r.labels, r.values[here], r.present[here], r.name) for r in self._found[key] if r.present[tick]]
 
 
-def _fired(alert: Alert) -> Said:
+def _fired(alert: Alert) -> Finding:
     subject = next((alert.labels[name] for name in SUBJECTS if name in alert.labels), "job")
-    return Said(alert.name, subject, alert.severity, alert.summary)
+    return Finding(alert.name, subject, alert.severity, alert.summary)
 
 
-def _advised(insight: Insight) -> Said:
+def _advised(insight: Insight) -> Finding:
     text = f"{insight.title}: {insight.evidence}. Gain: {insight.gain}. Do: {insight.action}"
-    return Said(insight.kind, insight.subject, insight.severity, text)
+    return Finding(insight.kind, insight.subject, insight.severity, text)
 
 
 def load(path: Path) -> Store:
@@ -112,14 +112,14 @@ def load(path: Path) -> Store:
     return store
 
 
-def lines(said: Iterable[Said]) -> Iterator[str]:
-    for one in said:
+def lines(findings: Iterable[Finding]) -> Iterator[str]:
+    for one in findings:
         since = f"{one.since_s // 60:.0f}:{one.since_s % 60:02.0f}"
         yield f"{since:>6} {one.until_s - one.since_s:5.0f} s  {one.severity:8}  {one.name} ({one.subject}): {one.text}"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    about = "Print what alerts and insights would have said about a job that is over, when, and for how long."
+    about = "Print the alerts and insights that a finished job would have triggered, when, and for how long."
     parser = argparse.ArgumentParser("python -m orch_dashboard_panel.replay", description=about)
     parser.add_argument("jobs", metavar="JOB", type=Path, nargs="+", help="a job's folder, such as .orch/NAME")
     parser.add_argument("--rules", type=Path, help="your own alerts.yaml, beside the default rules")

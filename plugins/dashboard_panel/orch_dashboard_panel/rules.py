@@ -13,12 +13,12 @@ from typing import Any, Final, TypeAlias
 
 import yaml
 
-from orch_dashboard_panel import templates
-from orch_dashboard_panel.names import Labels, plain
-from orch_dashboard_panel.patterns import Pattern, PatternError
+from orch_dashboard_panel import alert_templates
+from orch_dashboard_panel.metric_names import Labels, plain
 from orch_dashboard_panel.promql import Expression, QueryError, parse
 from orch_dashboard_panel.promql.lexer import seconds
 from orch_dashboard_panel.promql.syntax import Kind, kind_of
+from orch_dashboard_panel.safe_regex import Pattern, PatternError
 
 SEVERITIES: Final = ("info", "warning", "critical")  # those that the page recognizes; a rule may use others
 DEFAULT_INTERVAL_S = 1.0
@@ -241,8 +241,8 @@ class _Table:
             if not re.fullmatch(r"[a-zA-Z_][a-zA-Z0-9_]*", str(name)):
                 raise table.error(f"{name!r} is no name for a label: letters, digits and underscores")
             try:
-                templates.check(text)
-            except templates.TemplateError as error:
+                alert_templates.check(text)
+            except alert_templates.TemplateError as error:
                 raise table.error(f"{name}: {error}") from error
         return found
 

@@ -22,15 +22,15 @@ import uvicorn
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network import links
+from orch_dashboard_panel.access_control import Guard, is_loopback, page_token
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.board import Board
-from orch_dashboard_panel.guard import Guard, is_loopback, page_token
+from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
 from orch_dashboard_panel.history import FILE as HISTORY
 from orch_dashboard_panel.job import Job
 from orch_dashboard_panel.otlp_ports import OtlpPorts
 from orch_dashboard_panel.pages import Site
-from orch_dashboard_panel.proxied import Proxied
-from orch_dashboard_panel.share import Share, own_session
+from orch_dashboard_panel.reverse_proxy import ReverseProxyMiddleware
 
 PORT = 8080
 PORTS_TRIED = 100
@@ -106,9 +106,9 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
     site = Site(settings.cache)
     app = create_app(board)
     site.add_to(app)
-    share = Share(own_session())
-    guarded = Guard(share.noticing(app), token=board.job.token, host=settings.host, url=settings.url)
-    page = Proxied(guarded, settings.url)
+    priority = CpuPriority(own_session())
+    guarded = Guard(priority.noticing(app), token=board.job.token, host=settings.host, url=settings.url)
+    page = ReverseProxyMiddleware(guarded, settings.url)
     web = _Web(uvicorn.Config(page, log_config=None, access_log=False, lifespan="off", ws_max_size=MESSAGE_LIMIT,
                               timeout_graceful_shutdown=END_S))  # fmt: skip
     tasks = [
@@ -125,9 +125,9 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
         board.sender.page = settings.url or addresses.page
         _write_private(board.job.folder / ADDRESSES, json.dumps(asdict(addresses)))
         announce(addresses)
-        tasks.append(asyncio.create_task(share.run(lambda: _waiting(board)), name="share"))  # training starts now
+        tasks.append(asyncio.create_task(priority.run(lambda: _waiting(board)), name="share"))  # training starts now
         await _first(serving, ended)
-        share.hurry()
+        priority.hurry()
         web.should_exit = True
         await serving
     finally:
@@ -141,8 +141,7 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
 
 
 def _waiting(board: Board) -> int:
-    """Return the number of connected viewers, plus one if the job has ended, because its user then waits for the exit.
-    """
+    """Return the number of connected viewers, plus one if the job has ended, because its user then waits for the exit."""
     return len(board.feed) + board.job.is_over
 
 
@@ -216,14 +215,14 @@ def _listen(host: str, port: int) -> tuple[socket.socket, str]:
     """
     for tried in range(port, min(port + PORTS_TRIED, 65_536)) if port else (0,):
         try:
-            made = links.listen(host, tried)
+            listener = links.listen(host, tried)
         except ConfigurationError as error:
             raise ServeError(str(error)) from error
         except OSError as error:
             if error.errno not in (errno.EADDRINUSE, errno.EACCES):
                 raise ServeError(f"cannot listen on {host}: {error}") from error
             continue
-        return made, f"port {port} is in use, so the page is on port {tried}" if tried != port else ""
+        return listener, f"port {port} is in use, so the page is on port {tried}" if tried != port else ""
     raise ServeError(f"ports {port} to {port + PORTS_TRIED - 1} are all busy: choose another --port")
 
 

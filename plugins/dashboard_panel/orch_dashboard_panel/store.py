@@ -13,8 +13,8 @@ from typing import Final, TypeAlias
 
 import numpy as np
 
-from orch_dashboard_panel.names import Kind, Labels, Metric
-from orch_dashboard_panel.rings import LAST, RAW, TIERS, TIME, WINDOWS, Columns, Floats, Ring, Tier
+from orch_dashboard_panel.metric_names import Kind, Labels, Metric
+from orch_dashboard_panel.series_buffers import LAST, RAW, TIERS, TIME, WINDOWS, Columns, Floats, Ring, Tier
 
 SERIES_LIMIT = 50_000
 PHASES_LIMIT = 300_000  # 40 B each; ten minutes of 8 workers at 10 steps/s

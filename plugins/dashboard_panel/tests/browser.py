@@ -55,7 +55,7 @@ class Tab:
         self.page, self.address = page, address
         self.faults: list[str] = []
         page.set_default_timeout(WAIT_MS)
-        page.on("console", lambda message: self._hear(message.type, message.text))
+        page.on("console", lambda message: self._on_console(message.type, message.text))
         page.on("pageerror", lambda error: self.faults.append(f"error: {error}"))
         page.on("request", self._note)
         page.on("websocket", lambda socket: self._check(socket.url))
@@ -71,10 +71,10 @@ class Tab:
 
     def is_drawn(self, chart: str) -> None:
         """Assert that the chart has data and a visible size."""
-        place = self.page.locator(f'[data-chart="{chart}"]')
-        expect(place).not_to_have_class(re.compile("empty"))
+        element = self.page.locator(f'[data-chart="{chart}"]')
+        expect(element).not_to_have_class(re.compile("empty"))
         self.page.wait_for_function(f"name => ({NEWEST_X})(name) > 0", arg=chart)
-        box = place.bounding_box()
+        box = element.bounding_box()
         assert box is not None, chart
         assert box["height"] > 100, chart
         assert box["width"] > 200, chart
@@ -95,7 +95,7 @@ class Tab:
         self.page.close()
         assert self.faults == []
 
-    def _hear(self, kind: str, text: str) -> None:
+    def _on_console(self, kind: str, text: str) -> None:
         if kind in ("error", "warning"):
             self.faults.append(f"console: {text}")
 

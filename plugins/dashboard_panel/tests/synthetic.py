@@ -21,7 +21,7 @@ from typing import Any
 
 from orch_dashboard_panel.board import Board
 from orch_dashboard_panel.job import Job
-from orch_dashboard_panel.names import Kind, Labels, Metric
+from orch_dashboard_panel.metric_names import Kind, Labels, Metric
 from orch_dashboard_panel.pages.kept import cache_folder
 from orch_dashboard_panel.server import Settings, end_with_signals, serve_board
 from orch_dashboard_panel.store import Event, Logged, Part, Phase, Span, Store, Value
@@ -69,7 +69,7 @@ class Story:
         return MUTE_S <= self.into_s < HEARD_S
 
     @property
-    def life(self) -> str:
+    def incarnation(self) -> str:
         """The id of the latest worker in the failing slot, which loses two incarnations per cycle."""
         return f"{UNLUCKY}.{1 + self.losses}"
 
@@ -78,15 +78,19 @@ class Story:
         return 2 * self.cycle + 1 + (self.into_s >= CUT_S) if self.cycle >= 0 else 0
 
     @property
-    def lives(self) -> tuple[str, ...]:
+    def member_ids(self) -> tuple[str, ...]:
         """The members of the current view."""
-        everybody = (f"w{i}.1" if f"w{i}" != UNLUCKY else self.life for i in range(self.workers))
-        return tuple(life for life in everybody if life != self.life or not (self.is_dead or self.is_cut))
+        everybody = (f"w{i}.1" if f"w{i}" != UNLUCKY else self.incarnation for i in range(self.workers))
+        return tuple(
+            incarnation
+            for incarnation in everybody
+            if incarnation != self.incarnation or not (self.is_dead or self.is_cut)
+        )
 
     @property
     def speaking(self) -> tuple[str, ...]:
         """The workers that send telemetry: the members, and a worker that is waiting to join."""
-        return (*self.lives, self.life) if self.is_cut else self.lives
+        return (*self.member_ids, self.incarnation) if self.is_cut else self.member_ids
 
     @property
     def view(self) -> int:
@@ -100,7 +104,11 @@ class Story:
             return "death", f"{lost} was killed by signal 9"
         if self.is_cut:
             return "unreachable", f"{OUT_OF_REACH}.1 and {lost} cannot reach each other"
-        return ("join", f"{self.life} has joined") if self.losses else ("start", f"{self.workers} workers are ready")
+        return (
+            ("join", f"{self.incarnation} has joined")
+            if self.losses
+            else ("start", f"{self.workers} workers are ready")
+        )
 
     @property
     def leader(self) -> str:
@@ -137,7 +145,7 @@ class SyntheticJob(Job):
         self._began_s = self.started_s - HISTORY_S
         self._random = random.Random(7)
         self._totals: dict[tuple[str, str], float] = {}
-        self._told: Story | None = None
+        self._reported: Story | None = None
         at_s = self._began_s
         while at_s < min(until_s, time.time()):  # the clock advances meanwhile
             self._tell(at_s)
@@ -150,14 +158,14 @@ class SyntheticJob(Job):
 
     def _tell(self, at_s: float) -> None:
         story = Story(at_s - self._began_s, self.workers)
-        self._lasted_s = story.at_s - (self._told.at_s if self._told else 0.0)
+        self._lasted_s = story.at_s - (self._reported.at_s if self._reported else 0.0)
         self._phases: list[Phase] = []
-        for worker in story.lives:
+        for worker in story.member_ids:
             self._worker(story, worker, at_s)
-        for lost in set(self._told.lives if self._told else ()) - set(story.lives):
+        for lost in set(self._reported.member_ids if self._reported else ()) - set(story.member_ids):
             self._steps(story, lost, 1.0, at_s)
         self.store.add_phases(self._phases)
-        for step in range(self._told.step if self._told else 0, story.step):
+        for step in range(self._reported.step if self._reported else 0, story.step):
             values = {"loss": _loss(step * STEP_S), "accuracy": 1 - _loss(step * STEP_S) / 4}
             self.store.add_logged(Logged(step, self._began_s + (step + 1) * STEP_S, values))
         for replica in COORDINATORS:
@@ -165,10 +173,10 @@ class SyntheticJob(Job):
         self._host(at_s)
         self._evaluation(at_s, story.at_s)
         if self._with_devices:
-            for number, worker in enumerate(story.lives):
+            for number, worker in enumerate(story.member_ids):
                 self._device(number, worker, at_s)
-        self._happenings(self._told or story, story, at_s)
-        self._told, self.status = story, _status(story, self)
+        self._happenings(self._reported or story, story, at_s)
+        self._reported, self.status = story, _status(story, self)
 
     def _worker(self, story: Story, worker: str, at_s: float) -> None:
         slow = SLOWNESS if worker.startswith(f"{SLOW}.") and story.at_s > HISTORY_S * 0.6 else 1.0
@@ -177,7 +185,7 @@ class SyntheticJob(Job):
         self._gauge("orch.train.loss", "1", labels, at_s, _loss(story.at_s) + noise(0, 0.03))
         self._gauge("orch.step.number", "{step}", labels, at_s, story.step)
         self._gauge("orch.view.number", "{view}", labels, at_s, story.view)
-        self._gauge("orch.view.members", "{worker}", labels, at_s, len(story.lives))
+        self._gauge("orch.view.members", "{worker}", labels, at_s, len(story.member_ids))
         self._gauge("orch.pass.duration", "s", labels, at_s, 0.042 * slow)
         self._gauge(
             "process.memory.usage",
@@ -192,7 +200,7 @@ class SyntheticJob(Job):
             "{sample}",
             labels,
             at_s,
-            self._lasted_s * 4 * 32 / len(story.lives) / STEP_S * (1 + noise(0, 0.02)),
+            self._lasted_s * 4 * 32 / len(story.member_ids) / STEP_S * (1 + noise(0, 0.02)),
         )
         self._count("orch.sync.bytes", "By", labels, at_s, self._lasted_s / STEP_S * 2.5e6)
         self._steps(story, worker, slow)
@@ -200,7 +208,7 @@ class SyntheticJob(Job):
     def _steps(self, story: Story, worker: str, slow: float, ends_s: float = math.inf) -> None:
         """Add the worker's phases for the steps since the last update. A finite `ends_s` cuts the last step short."""
         phases = []
-        for step in range(self._told.step if self._told else 0, story.step + (ends_s < math.inf)):
+        for step in range(self._reported.step if self._reported else 0, story.step + (ends_s < math.inf)):
             begin, end = self._began_s + step * STEP_S, self._began_s + (step + 1) * STEP_S
             dawdles = random.Random(f"{worker}{step}").random() < 0.02
             together = end - PHASES["sync"] - PHASES["optimizer"]  # when the gradient exchange starts
@@ -283,10 +291,10 @@ class SyntheticJob(Job):
     def _save(self, story: Story, at_s: float) -> None:
         name, trace, failed = _saved_name(story), f"{0xC0FFEE00 + story.saves:032x}", story.saves % 5 == 3
         told: dict[str, Any] = {"orch.step": story.step, "orch.checkpoint": name}
-        for worker in story.lives:
+        for worker in story.member_ids:
             copied_s = at_s + COPY_S * (1 + 0.2 * self._random.random())
             about = {"orch.reason": "late"} if failed else {"orch.bytes": int(SIZE)}
-            became = about if worker == story.lives[0] else {}
+            became = about if worker == story.member_ids[0] else {}
             whole = _span(trace, "checkpoint", at_s, copied_s + WRITE_S, worker, told | became)
             self.store.add_span(whole)
             self.store.add_span(_span(trace, "copy", at_s, copied_s, worker, told, whole.id))
@@ -296,7 +304,7 @@ class SyntheticJob(Job):
             self._event(at_s, "orch.checkpoint-failed", text, "warning")
             return
         self._event(at_s, "orch.checkpoint", f"checkpoint {name} is complete")
-        self._gauge("orch.checkpoint.size", "By", _labels("worker", story.lives[0]), at_s, SIZE)
+        self._gauge("orch.checkpoint.size", "By", _labels("worker", story.member_ids[0]), at_s, SIZE)
 
     def _healed(self, at_s: float, text: str, took_s: float, ends: str) -> None:
         told: dict[str, Value] = {"orch.took_s": took_s, "orch.ends": ends}
@@ -305,8 +313,8 @@ class SyntheticJob(Job):
     def _new_view(self, story: Story, at_s: float) -> None:
         (cause, reason), trace = story.cause, f"{0xABC0000 + story.view:032x}"
         told: dict[str, Any] = {"orch.view": story.view, "orch.step": story.step, "orch.cause": cause}
-        self._event(at_s, "orch.view", f"view {story.view}: {', '.join(story.lives)} ({reason})", attributes=told)
-        about = {**told, "orch.members": len(story.lives), "orch.reason": reason}
+        self._event(at_s, "orch.view", f"view {story.view}: {', '.join(story.member_ids)} ({reason})", attributes=told)
+        about = {**told, "orch.members": len(story.member_ids), "orch.reason": reason}
         self.store.add_span(_span(trace, "view", at_s + 0.004, at_s + 0.02, story.leader, about))
         if cause == "death":
             lost = {"orch.worker": f"{UNLUCKY}.{story.losses}", **told}
@@ -315,7 +323,7 @@ class SyntheticJob(Job):
             self._recovery(story, trace, told, at_s)
 
     def _recovery(self, story: Story, trace: str, told: dict[str, Any], at_s: float) -> None:
-        for worker in story.lives:
+        for worker in story.member_ids:
             lasted = RECOVERY_S * (0.9 + 0.2 * self._random.random())
             self._count_recovery(worker, at_s, lasted)
             whole = _span(trace, "recovery", at_s, at_s + lasted, worker, told)
@@ -386,7 +394,7 @@ def _status(story: Story, job: Job) -> dict[str, Any]:
         if lasts
     ]
     view = {
-        "number": story.view, "members": [{"worker": life, "address": ""} for life in story.lives],
+        "number": story.view, "members": [{"worker": incarnation, "address": ""} for incarnation in story.member_ids],
         "at_step": story.step, "cause": cause, "reason": reason, "at_s": _view_began_s(story) - HISTORY_S,
     }  # fmt: skip
     return {
@@ -410,25 +418,31 @@ def _view_began_s(story: Story) -> float:
 
 
 def _workers(story: Story) -> list[dict[str, Any]]:
-    lives = story.lives
+    member_ids = story.member_ids
     rows = [
-        _row(life, "member", 4100 + i, story.step, [shard for shard in range(SHARDS) if shard % len(lives) == i])
-        for i, life in enumerate(lives)
+        _row(
+            incarnation,
+            "member",
+            4100 + i,
+            story.step,
+            [shard for shard in range(SHARDS) if shard % len(member_ids) == i],
+        )
+        for i, incarnation in enumerate(member_ids)
     ]
     if story.is_dead:
         rows.append(_row(f"{UNLUCKY}.{story.losses}", "gone", None, None, []))
     if story.is_cut and story.into_s < READY_S:
-        rows.append(_row(story.life, "starting", 4200, None, []))
+        rows.append(_row(story.incarnation, "starting", 4200, None, []))
     elif story.is_cut:
-        answered = [life for life in lives if not life.startswith(f"{OUT_OF_REACH}.")]
-        rows.append(_row(story.life, "ready", 4200, story.step, []) | {"reached": answered})
+        answered = [incarnation for incarnation in member_ids if not incarnation.startswith(f"{OUT_OF_REACH}.")]
+        rows.append(_row(story.incarnation, "ready", 4200, story.step, []) | {"reached": answered})
     return rows
 
 
-def _row(life: str, state: str, pid: int | None, step: int | None, shards: list[int]) -> dict[str, Any]:
-    pass_ms = 0.0 if state != "member" else 42.0 * (SLOWNESS if life.startswith(f"{SLOW}.") else 1)
+def _row(incarnation: str, state: str, pid: int | None, step: int | None, shards: list[int]) -> dict[str, Any]:
+    pass_ms = 0.0 if state != "member" else 42.0 * (SLOWNESS if incarnation.startswith(f"{SLOW}.") else 1)
     return {
-        "id": life, "pid": pid, "host": "alpha", "state": state, "shards": shards, "step": step, "doing": "",
+        "id": incarnation, "pid": pid, "host": "alpha", "state": state, "shards": shards, "step": step, "doing": "",
         "pass_ms": pass_ms, "unreachable": [], "reached": [],
     }  # fmt: skip
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from orch_dashboard_panel.alerts import Alerts, State, restored
-from orch_dashboard_panel.names import Kind, Metric
+from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.notify import Grouping, Sender, fingerprint
 from orch_dashboard_panel.rules import RuleError, read
 from orch_dashboard_panel.store import Store
@@ -38,7 +38,7 @@ x-orch: {receivers: [{name: ops, command: ["true"], group_wait: 1s, group_interv
 """
 
 
-class Kitchen:
+class Rig:
     """A test rig with a store, its alerts, and a simulated clock."""
 
     def __init__(self, rules: str = RULES) -> None:
@@ -63,39 +63,39 @@ class Kitchen:
 
 
 def test_pending_firing_resolved() -> None:
-    kitchen = Kitchen()
-    assert [kitchen.second(w0=20) for _ in range(3)] == [[], [], [("Hot", "firing")]]
-    [alert] = kitchen.alerts.active
+    rig = Rig()
+    assert [rig.second(w0=20) for _ in range(3)] == [[], [], [("Hot", "firing")]]
+    [alert] = rig.alerts.active
     assert (alert.state, alert.summary, alert.labels["severity"]) == (State.FIRING, "w0 has 20", "warning")
-    assert [kitchen.second(w0=5) for _ in range(3)] == [[], [], [("Hot", "resolved")]]
-    assert kitchen.alerts.active == []
+    assert [rig.second(w0=5) for _ in range(3)] == [[], [], [("Hot", "resolved")]]
+    assert rig.alerts.active == []
 
 
 def test_a_short_rise_is_pending_only_and_keep_firing_for_bridges_a_dip() -> None:
-    kitchen = Kitchen()
-    assert [kitchen.second(w0=20), kitchen.second(w0=5)] == [[], []]
+    rig = Rig()
+    assert [rig.second(w0=20), rig.second(w0=5)] == [[], []]
     for _ in range(3):
-        kitchen.second(w0=20)
-    assert [kitchen.second(w0=5), kitchen.second(w0=20), kitchen.second(w0=5)] == [[], [], []]
-    assert kitchen.alerts.active[0].state is State.FIRING
+        rig.second(w0=20)
+    assert [rig.second(w0=5), rig.second(w0=20), rig.second(w0=5)] == [[], [], []]
+    assert rig.alerts.active[0].state is State.FIRING
 
 
-def _restarted(kitchen: Kitchen, away_s: float, rules: str = RULES) -> Kitchen:
+def _restarted(rig: Rig, away_s: float, rules: str = RULES) -> Rig:
     """Simulate a dashboard restart: return a new rig, `away_s` later, with the saved alerts restored."""
-    later = Kitchen(rules)
-    later.now_s = kitchen.now_s + away_s
-    kept_s = later.alerts.resume([body for _, body in kitchen.alerts.kept(kitchen.now_s)], later.now_s)
+    later = Rig(rules)
+    later.now_s = rig.now_s + away_s
+    kept_s = later.alerts.resume([body for _, body in rig.alerts.kept(rig.now_s)], later.now_s)
     later.grouping.resume(later.alerts, kept_s)
     return later
 
 
 def test_a_restart_neither_ends_nor_repeats_an_alert() -> None:
-    kitchen = Kitchen()
+    rig = Rig()
     for _ in range(3):
-        kitchen.second(w0=20)
-    [alert] = kitchen.alerts.active
-    assert kitchen.alerts.acknowledge(alert.id, "me")
-    later = _restarted(kitchen, 60)
+        rig.second(w0=20)
+    [alert] = rig.alerts.active
+    assert rig.alerts.acknowledge(alert.id, "me")
+    later = _restarted(rig, 60)
     assert later.second(w0=20) == []
     [again] = later.alerts.active
     assert (again.id, again.fired_s, again.acknowledged_by) == (alert.id, alert.fired_s, "me")
@@ -103,10 +103,10 @@ def test_a_restart_neither_ends_nor_repeats_an_alert() -> None:
 
 
 def test_a_restart_tells_nobody_again_what_was_told_before() -> None:
-    kitchen = Kitchen()
+    rig = Rig()
     for _ in range(10):
-        kitchen.second(w0=20)
-    later = _restarted(kitchen, 10)
+        rig.second(w0=20)
+    later = _restarted(rig, 10)
     told = []
     for _ in range(60):
         later.second(w0=20)
@@ -119,10 +119,10 @@ def test_a_restart_tells_nobody_again_what_was_told_before() -> None:
 
 
 def test_what_has_just_begun_to_fire_before_a_restart_is_told_after_it() -> None:
-    kitchen = Kitchen()
+    rig = Rig()
     for _ in range(3):
-        kitchen.second(w0=20)
-    later = _restarted(kitchen, 5)
+        rig.second(w0=20)
+    later = _restarted(rig, 5)
     later.second(w0=20)
     assert later.told() == []
     later.second(w0=20)
@@ -130,11 +130,11 @@ def test_what_has_just_begun_to_fire_before_a_restart_is_told_after_it() -> None
 
 
 def test_time_that_nobody_watched_does_not_count_for_a_pending_alert() -> None:
-    kitchen = Kitchen()
-    kitchen.second(w0=20)
-    later = _restarted(kitchen, 60)
+    rig = Rig()
+    rig.second(w0=20)
+    later = _restarted(rig, 60)
     assert [later.second(w0=20), later.second(w0=20)] == [[], [("Hot", "firing")]]
-    fresh = Kitchen()
+    fresh = Rig()
     assert [fresh.second(w0=20), fresh.second(w0=20)] == [[], []], "without what was kept it begins anew"
 
 
@@ -144,48 +144,48 @@ def test_time_that_nobody_watched_does_not_count_for_a_pending_alert() -> None:
     ids=["too long", "another rule"],
 )
 def test_what_is_too_old_or_of_another_rule_is_forgotten(away_s: float, rules: str) -> None:
-    kitchen = Kitchen()
-    kitchen.second(w0=20)
-    assert kitchen.alerts.active
-    assert _restarted(kitchen, away_s, rules).alerts.active == []
+    rig = Rig()
+    rig.second(w0=20)
+    assert rig.alerts.active
+    assert _restarted(rig, away_s, rules).alerts.active == []
 
 
 def test_a_rules_state_is_that_of_its_gravest_alert() -> None:
-    kitchen = Kitchen()
+    rig = Rig()
     states = []
     for heats in ({"w0": 5}, {"w0": 20}, {"w0": 20}, {"w0": 20, "w1": 20}, {"w0": 20, "w1": 20}):
-        kitchen.second(**heats)
-        states.append(kitchen.alerts.state_of("g", "Hot").value)
+        rig.second(**heats)
+        states.append(rig.alerts.state_of("g", "Hot").value)
     assert states == ["inactive", "pending", "pending", "firing", "firing"]
-    assert kitchen.alerts.state_of("g", "Burnt") is State.INACTIVE
+    assert rig.alerts.state_of("g", "Burnt") is State.INACTIVE
 
 
 def test_a_recording_rule_is_a_series() -> None:
-    kitchen = Kitchen()
-    kitchen.second(w0=3, w1=8)
-    [series] = kitchen.store.named("heat:max")
+    rig = Rig()
+    rig.second(w0=3, w1=8)
+    [series] = rig.store.named("heat:max")
     assert series.ring.newest == 8
 
 
 def test_the_source_of_an_inhibition_mutes_its_own_worker_only() -> None:
-    kitchen = Kitchen()
+    rig = Rig()
     for _ in range(3):
-        kitchen.second(w0=200, w1=20)
-    muted = {(a.name, a.labels["worker"]): kitchen.alerts.muted_by(a, kitchen.now_s) for a in kitchen.alerts.active}
+        rig.second(w0=200, w1=20)
+    muted = {(a.name, a.labels["worker"]): rig.alerts.muted_by(a, rig.now_s) for a in rig.alerts.active}
     assert muted == {("Burnt", "w0"): "", ("Hot", "w0"): "inhibited by Burnt", ("Hot", "w1"): ""}
 
 
 def test_a_silence_mutes_while_it_lasts_and_survives_as_json() -> None:
-    kitchen = Kitchen()
+    rig = Rig()
     for _ in range(3):
-        kitchen.second(w0=20)
-    [alert] = kitchen.alerts.active
-    made = kitchen.alerts.silence(['alertname="Hot"', "worker=~w.*"], T0, kitchen.now_s + 2, "me", "known")
-    assert kitchen.alerts.muted_by(alert, kitchen.now_s) == f"silence {made.id}"
-    assert kitchen.alerts.muted_by(alert, kitchen.now_s + 2) == ""
+        rig.second(w0=20)
+    [alert] = rig.alerts.active
+    made = rig.alerts.silence(['alertname="Hot"', "worker=~w.*"], T0, rig.now_s + 2, "me", "known")
+    assert rig.alerts.muted_by(alert, rig.now_s) == f"silence {made.id}"
+    assert rig.alerts.muted_by(alert, rig.now_s + 2) == ""
     assert restored(json.dumps(made.to_json())) == made
-    kitchen.alerts.forget_silences(kitchen.now_s + 3)
-    assert not kitchen.alerts.silences
+    rig.alerts.forget_silences(rig.now_s + 3)
+    assert not rig.alerts.silences
 
 
 @pytest.mark.parametrize(
@@ -194,84 +194,84 @@ def test_a_silence_mutes_while_it_lasts_and_survives_as_json() -> None:
 )
 def test_a_silence_that_means_nothing_is_refused(matchers: list[str], ends: int, said: str) -> None:
     with pytest.raises(RuleError, match=said):
-        Kitchen().alerts.silence(matchers, T0, T0 + ends, "", "")
+        Rig().alerts.silence(matchers, T0, T0 + ends, "", "")
 
 
 def test_many_alerts_of_one_name_are_one_notification() -> None:
-    kitchen = Kitchen()
+    rig = Rig()
     heats = {f"w{k}": 20.0 for k in range(50)}
     told = []
     for _ in range(6):
-        kitchen.second(**heats)
-        told += kitchen.told()
+        rig.second(**heats)
+        told += rig.told()
     assert told == [("Hot", 50, 0)]
     for _ in range(60):
-        kitchen.second(**heats)
-        told += kitchen.told()
+        rig.second(**heats)
+        told += rig.told()
     assert told == [("Hot", 50, 0), ("Hot", 50, 0)], "repeated after a minute"
     for _ in range(8):
-        kitchen.second(**dict.fromkeys(heats, 1.0))
-        told += kitchen.told()
+        rig.second(**dict.fromkeys(heats, 1.0))
+        told += rig.told()
     assert told[2:] == [("Hot", 0, 50)]
     for _ in range(80):
-        kitchen.second(**dict.fromkeys(heats, 1.0))
-        assert kitchen.told() == []
+        rig.second(**dict.fromkeys(heats, 1.0))
+        assert rig.told() == []
 
 
 def test_who_comes_later_is_told_after_the_group_interval() -> None:
-    kitchen = Kitchen()
+    rig = Rig()
     told = []
     for second in range(12):
-        kitchen.second(w0=20, **({"w1": 20.0} if second > 3 else {}))
-        told += [(second, *news) for news in kitchen.told()]
+        rig.second(w0=20, **({"w1": 20.0} if second > 3 else {}))
+        told += [(second, *news) for news in rig.told()]
     assert told == [(3, "Hot", 1, 0), (8, "Hot", 2, 0)]
 
 
 def test_what_somebody_has_seen_is_told_to_nobody_else() -> None:
-    kitchen = Kitchen()
+    rig = Rig()
     for _ in range(3):
-        kitchen.second(w0=20)
-    assert kitchen.alerts.acknowledge("0" * 12, "me") is None
-    assert kitchen.alerts.acknowledge(kitchen.alerts.active[0].id, "me") is kitchen.alerts.active[0]
+        rig.second(w0=20)
+    assert rig.alerts.acknowledge("0" * 12, "me") is None
+    assert rig.alerts.acknowledge(rig.alerts.active[0].id, "me") is rig.alerts.active[0]
     for _ in range(5):
-        kitchen.second(w0=20)
-        assert kitchen.told() == []
+        rig.second(w0=20)
+        assert rig.told() == []
 
 
 def test_other_rules_keep_the_alerts_of_those_that_are_the_same() -> None:
-    kitchen = Kitchen()
+    rig = Rig()
     for _ in range(3):
-        kitchen.second(w0=200)
-    kitchen.alerts.replace_rules(read(RULES.replace("heat > 100", "heat > 150"), "f"))
-    assert [(a.name, a.state.value) for a in kitchen.alerts.active] == [("Hot", "firing")]
+        rig.second(w0=200)
+    rig.alerts.replace_rules(read(RULES.replace("heat > 100", "heat > 150"), "f"))
+    assert [(a.name, a.state.value) for a in rig.alerts.active] == [("Hot", "firing")]
 
 
 def test_a_rule_that_fails_says_so_and_resolves_nothing() -> None:
     failing = "groups: [{name: g, rules: [{alert: A, expr: 'heat > 1 and on (x) (heat / on (x) heat)'}]}]"
-    kitchen = Kitchen(failing)
-    kitchen.second(w0=20)
-    assert kitchen.alerts.health["g", "A"].error == ""
-    assert [a.name for a in kitchen.alerts.active] == ["A"]
-    kitchen.second(w0=20, w1=20)
-    assert "several series match" in kitchen.alerts.health["g", "A"].error
-    assert [a.name for a in kitchen.alerts.active] == ["A"]
+    rig = Rig(failing)
+    rig.second(w0=20)
+    assert rig.alerts.health["g", "A"].error == ""
+    assert [a.name for a in rig.alerts.active] == ["A"]
+    rig.second(w0=20, w1=20)
+    assert "several series match" in rig.alerts.health["g", "A"].error
+    assert [a.name for a in rig.alerts.active] == ["A"]
 
 
 def test_a_rule_that_finds_more_than_its_groups_limit_has_no_alerts() -> None:
     """Prometheus, "Limiting alerts and series": "_all_ alerts for the rule ... are cleared"."""
-    kitchen = Kitchen("groups: [{name: g, limit: 2, rules: [{alert: A, expr: heat > 1}, {record: r, expr: heat}]}]")
-    kitchen.second(w0=20, w1=20)
-    assert [a.name for a in kitchen.alerts.active] == ["A", "A"]
-    assert len(kitchen.store.named("r")) == 2
-    assert kitchen.second(w0=20, w1=20, w2=20) == []
-    assert kitchen.alerts.active == []
-    assert len(kitchen.store.named("r")) == 2
-    assert "limit is 2" in kitchen.alerts.health["g", "A"].error
+    rig = Rig("groups: [{name: g, limit: 2, rules: [{alert: A, expr: heat > 1}, {record: r, expr: heat}]}]")
+    rig.second(w0=20, w1=20)
+    assert [a.name for a in rig.alerts.active] == ["A", "A"]
+    assert len(rig.store.named("r")) == 2
+    assert rig.second(w0=20, w1=20, w2=20) == []
+    assert rig.alerts.active == []
+    assert len(rig.store.named("r")) == 2
+    assert "limit is 2" in rig.alerts.health["g", "A"].error
 
 
 def test_a_group_with_an_offset_looks_into_the_past() -> None:
-    kitchen = Kitchen("groups: [{name: g, query_offset: 2s, rules: [{alert: A, expr: heat > 10}]}]")
-    assert [len(kitchen.second(w0=heat)) for heat in (20, 5, 5, 5)] == [0, 0, 1, 1]
+    rig = Rig("groups: [{name: g, query_offset: 2s, rules: [{alert: A, expr: heat > 10}]}]")
+    assert [len(rig.second(w0=heat)) for heat in (20, 5, 5, 5)] == [0, 0, 1, 1]
 
 
 @pytest.mark.parametrize(
@@ -285,9 +285,9 @@ def test_a_fingerprint_is_that_of_prometheus(labels: dict[str, str], expected: i
 
 def test_a_notification_has_all_that_alertmanagers_has() -> None:
     """Alertmanager, "webhook_config": the fields of its JSON."""
-    kitchen = Kitchen(RULES.replace("summary:", "about: heat, summary:"))
-    while not (due := kitchen.grouping.due(kitchen.alerts, kitchen.now_s)):
-        kitchen.second(w0=20, w1=30)
+    rig = Rig(RULES.replace("summary:", "about: heat, summary:"))
+    while not (due := rig.grouping.due(rig.alerts, rig.now_s)):
+        rig.second(w0=20, w1=30)
     told = due[0].to_json("http://localhost:8080/")
     assert told.keys() == {
         *("version", "groupKey", "truncatedAlerts", "status", "receiver", "groupLabels", "commonLabels"),
@@ -304,10 +304,10 @@ def test_a_notification_has_all_that_alertmanagers_has() -> None:
 
 
 def one_notification(rules: str) -> Any:
-    kitchen = Kitchen(rules)
+    rig = Rig(rules)
     for _ in range(4):
-        kitchen.second(w0=20)
-        due = kitchen.grouping.due(kitchen.alerts, kitchen.now_s)
+        rig.second(w0=20)
+        due = rig.grouping.due(rig.alerts, rig.now_s)
         if due:
             return due[0]
     raise AssertionError

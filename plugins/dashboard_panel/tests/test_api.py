@@ -14,13 +14,13 @@ from google.rpc.status_pb2 import Status
 from starlette.testclient import TestClient
 from starlette.websockets import WebSocketDisconnect
 
-from orch_dashboard_panel import spelling
+from orch_dashboard_panel import selector_hints
+from orch_dashboard_panel.access_control import COOKIE, Guard, cookie_value, page_token
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.board import Board
-from orch_dashboard_panel.guard import COOKIE, Guard, cookie_value, page_token
 from orch_dashboard_panel.insights import Insight
 from orch_dashboard_panel.job import Job, JobError
-from orch_dashboard_panel.names import Kind, Metric
+from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.rules import read
 from orch_dashboard_panel.store import Event, Phase, Span
 from orch_dashboard_panel.stream import QUEUE_LIMIT, TOPICS_LIMIT, VIEWERS_LIMIT, Feed, StreamError
@@ -215,7 +215,7 @@ def test_what_has_not_happened_yet_is_an_empty_file(ask: Ask) -> None:
 def test_every_metric_of_orch_is_known_before_it_is_sent() -> None:
     page = (Path(__file__).parents[3] / "docs" / "telemetry.md").read_text()
     told = re.findall(r"^\| `([a-z.]+)` \| \S+ \| (?:gauge|counter|histogram) \|", page, re.MULTILINE)
-    assert set(told) == spelling.SENT
+    assert set(told) == selector_hints.SENT
 
 
 def test_prometheus_can_scrape(ask: Ask) -> None:

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from orch_dashboard_panel import insights
-from orch_dashboard_panel.figures import Figures
+from orch_dashboard_panel.insight_queries import Figures
 from orch_dashboard_panel.insights import Insight, compute
-from orch_dashboard_panel.names import Kind, Metric
+from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.store import Event, Span, Store
 
 NOW = 1_800_000_000.0

@@ -6,9 +6,9 @@ from time import monotonic
 import numpy as np
 import pytest
 
-from orch_dashboard_panel.names import Kind, Metric
-from orch_dashboard_panel.patterns import Pattern, PatternError
+from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.promql import QueryError, evaluate, parse
+from orch_dashboard_panel.safe_regex import Pattern, PatternError
 from orch_dashboard_panel.store import Store
 
 T0 = 1_800_000_000.0
@@ -199,8 +199,7 @@ def test_a_grid_gives_what_each_of_its_times_gives(store: Store) -> None:
 
 
 def asked_at(series: str, step_s: float, query: str, at_s: float) -> float:
-    """Evaluate `query` at `at_s` over one series that starts at time 0, as in Prometheus' test data; return the value.
-    """
+    """Evaluate `query` at `at_s` over one series that starts at time 0, as in Prometheus' test data; return the value."""
     store, since_s = Store(), 1_000_000.0
     made = store.series_of(Metric("metric", Kind.GAUGE), "", ())
     assert made

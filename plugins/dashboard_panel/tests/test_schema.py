@@ -11,11 +11,11 @@ import schemathesis
 from schemathesis import GenerationMode
 from schemathesis.specs.openapi.checks import positive_data_acceptance
 
+from orch_dashboard_panel.access_control import Guard
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.board import Board
-from orch_dashboard_panel.guard import Guard
 from orch_dashboard_panel.job import Job, JobError
-from orch_dashboard_panel.names import Kind, Metric
+from orch_dashboard_panel.metric_names import Kind, Metric
 
 NOW = 1_800_000_000.0
 TOKEN = "0123456789abcdef"

@@ -2,8 +2,19 @@
 
 import numpy as np
 
-from orch_dashboard_panel.names import Kind, Metric, labels_of
-from orch_dashboard_panel.rings import COUNT, LAST, MAXIMUM, MEAN, MINIMUM, RAW, TIME, WINDOWS, Ring, windows_of
+from orch_dashboard_panel.metric_names import Kind, Metric, labels_of
+from orch_dashboard_panel.series_buffers import (
+    COUNT,
+    LAST,
+    MAXIMUM,
+    MEAN,
+    MINIMUM,
+    RAW,
+    TIME,
+    WINDOWS,
+    Ring,
+    windows_of,
+)
 from orch_dashboard_panel.store import PHASES_LIMIT, Event, Phase, Store
 
 LOSS = Metric("orch.train.loss", Kind.GAUGE, "1")

@@ -47,14 +47,14 @@ from orch_core import __version__, telemetry
 from orch_core.contracts.exporter import Exporter, ProcessResource
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation
 from orch_core.telemetry import PastSpan, Sender
-from orch_telemetry_otlp import gpus, machine, randomness, receivers
+from orch_telemetry_otlp import gpu_metrics, random_isolation, sdk_exporters, system_metrics
+from orch_telemetry_otlp.bounded_queue import BoundedQueue
 from orch_telemetry_otlp.encoding import Ended
-from orch_telemetry_otlp.receivers import LastWords, Receivers
+from orch_telemetry_otlp.sdk_exporters import ExportErrorHandler, SdkExporters
 from orch_telemetry_otlp.settings import Settings, Signal
-from orch_telemetry_otlp.voices import Voices
-from orch_telemetry_otlp.waiting import Waiting
+from orch_telemetry_otlp.worker_metrics import WorkerMetrics
 
-PATIENCE_S, LONGEST_PATIENCE_S = 0.5, 5.0  # initial and maximum backoff after a failed export
+FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.5, 5.0  # initial and maximum backoff after a failed export
 BREAK_OFF_S = 0.1  # part of the close timeout that is reserved for aborting an export in progress
 DROPPED = "orch.telemetry.dropped"
 UNREACHABLE = "event=telemetry-unreachable"
@@ -70,69 +70,75 @@ class OtlpExporter(Exporter):
     def __init__(self, process: ProcessResource, settings: Settings) -> None:
         self._process, self._settings = process, settings
         self._ending = threading.Event()
-        self._courier: Courier | None = None
+        self._loop: ExportLoop | None = None
         self._thread: threading.Thread | None = None
-        receivers.preload(settings)
-        randomness.detach()
+        sdk_exporters.preload(settings)
+        random_isolation.detach()
 
     def start(self) -> None:
         settings = self._settings
         resource = resource_of(self._process)
-        words = LastWords()
-        words.attach()
-        connected = receivers.connect(settings, self._resource_for)
+        errors = ExportErrorHandler()
+        errors.attach()
+        connected = sdk_exporters.connect(settings, self._resource_for)
         to = connected.metrics
-        voices = Voices(self._resource_for, None if to is None else lambda: _reader(to))
-        courier = Courier(settings, connected, voices, words, warns=self._process.role == "agent")
-        courier.install(resource, self._process.role)
-        randomness.detach()
-        telemetry.listen(voices)
-        self._courier = courier
-        self._thread = threading.Thread(target=self._run, args=(courier,), name="orch-telemetry", daemon=True)
+        worker_metrics = WorkerMetrics(self._resource_for, None if to is None else lambda: _reader(to))
+        loop = ExportLoop(settings, connected, worker_metrics, errors, warns=self._process.role == "agent")
+        loop.install(resource, self._process.role)
+        random_isolation.detach()
+        telemetry.listen(worker_metrics)
+        self._loop = loop
+        self._thread = threading.Thread(target=self._run, args=(loop,), name="orch-telemetry", daemon=True)
         self._thread.start()
 
     def _resource_for(self, sender: Sender | None) -> Resource:
         return resource_of(self._process, sender)
 
     def close(self, timeout_s: float) -> None:
-        thread, courier = self._thread, self._courier
+        thread, loop = self._thread, self._loop
         self._ending.set()
-        if thread is None or courier is None:
+        if thread is None or loop is None:
             return
         thread.join(timeout_s - BREAK_OFF_S)
         if thread.is_alive():
-            courier.receivers.shutdown()
+            loop.receivers.shutdown()
             thread.join(BREAK_OFF_S)
         self._thread = None
 
-    def _run(self, courier: "Courier") -> None:
-        _be_ordinary()
-        while not self._ending.wait(courier.due_in()):
-            courier.go(time.monotonic())
-        courier.go_last()
+    def _run(self, loop: "ExportLoop") -> None:
+        _use_normal_priority()
+        while not self._ending.wait(loop.due_in()):
+            loop.export_due(time.monotonic())
+        loop.export_remaining()
 
 
-class Courier:
+class ExportLoop:
     """The export loop's state: queues, schedule and backoff for metrics, spans and events.
 
     Only the export thread sends, but any thread may enqueue spans and events.
     """
 
     def __init__(
-        self, settings: Settings, receivers: Receivers, voices: Voices, words: LastWords, *, warns: bool
+        self,
+        settings: Settings,
+        receivers: SdkExporters,
+        worker_metrics: WorkerMetrics,
+        errors: ExportErrorHandler,
+        *,
+        warns: bool,
     ) -> None:
         self._settings = settings
-        self._voices = voices
-        self._words = words
+        self._worker_metrics = worker_metrics
+        self._errors = errors
         self._warns = warns
-        self._spans = Waiting[Ended](settings.spans_waiting)
-        self._events = Waiting[ReadableLogRecord](settings.events_waiting)
+        self._spans = BoundedQueue[Ended](settings.spans_waiting)
+        self._events = BoundedQueue[ReadableLogRecord](settings.events_waiting)
         self._reader: InMemoryMetricReader | None = None
         self._sampler: Sampler | None = None
         self._due: dict[Signal, float] = dict.fromkeys(settings.targets, 0.0)
         self._own_due = 0.0  # when this process's own metrics are due next
-        self._patience_s: dict[Signal, float] = {}  # current backoff of each signal whose last export failed
-        self._told: set[str] = set()
+        self._backoff_s: dict[Signal, float] = {}  # current backoff of each signal whose last export failed
+        self._logged: set[str] = set()
         self._drain_failed = False
         self.rounds = self.failures = 0
         self.receivers = receivers
@@ -161,34 +167,34 @@ class Courier:
         meter = meters.get_meter(telemetry.SCOPE)
         meter.create_observable_counter(DROPPED, [self._dropped], "{item}", "What was lost on its way to a receiver")
         if role != "worker":
-            machine.observe_process(meter)
+            system_metrics.observe_process(meter)
         if role == "agent":
-            machine.observe_host(meter)
-            gpus.observe_gpus(meter)
+            system_metrics.observe_host(meter)
+            gpu_metrics.observe_gpus(meter)
 
     def due_in(self) -> float:
         """Return the seconds until the next export is due."""
         return max(0.0, min(self._due.values()) - time.monotonic())
 
-    def go(self, now: float) -> None:
+    def export_due(self, now: float) -> None:
         """Export each signal that is due at `now`, and back off on those that fail."""
         self._collect()
         failures = self.failures
         for signal in [signal for signal, at in self._due.items() if at <= now]:
             self._due[signal] = now + self._settings.intervals_s[signal]
             if not self._send(signal):
-                patience_s = self._patience_s[signal] = min(
-                    2 * self._patience_s.get(signal, PATIENCE_S / 2), LONGEST_PATIENCE_S
+                backoff_s = self._backoff_s[signal] = min(
+                    2 * self._backoff_s.get(signal, FIRST_BACKOFF_S / 2), MAX_BACKOFF_S
                 )
-                self._due[signal] = max(self._due[signal], time.monotonic() + patience_s)
+                self._due[signal] = max(self._due[signal], time.monotonic() + backoff_s)
                 self.failures = failures + 1
         self.rounds += 1
 
-    def go_last(self) -> None:
+    def export_remaining(self) -> None:
         """Export all remaining data before exit, skipping the signals whose previous export failed."""
         self._collect()
         self._own_due = 0.0
-        for signal in [signal for signal in self._due if signal not in self._patience_s]:
+        for signal in [signal for signal in self._due if signal not in self._backoff_s]:
             self._send(signal)
 
     def _collect(self) -> None:
@@ -213,15 +219,15 @@ class Courier:
             case "logs":
                 sent = self._send_all(signal, self._events, self._settings.event_batch, self._export_events)
         if sent:
-            self._patience_s.pop(signal, None)
+            self._backoff_s.pop(signal, None)
         return sent
 
     def _export_metrics(self) -> bool:
         if self._reader is None or self.receivers.metrics is None:
             return True
         own = self._reader.get_metrics_data() if self._is_own_due() else None
-        told = [*(own.resource_metrics if own is not None else ()), *self._voices.collect()]
-        return not told or self.receivers.metrics.export(MetricsData(told)) is MetricExportResult.SUCCESS
+        collected = [*(own.resource_metrics if own is not None else ()), *self._worker_metrics.collect()]
+        return not collected or self.receivers.metrics.export(MetricsData(collected)) is MetricExportResult.SUCCESS
 
     def _export_spans(self, spans: Sequence[Any]) -> bool:
         return self.receivers.traces is None or self.receivers.traces.export(spans) is SpanExportResult.SUCCESS
@@ -236,14 +242,16 @@ class Courier:
         self._own_due = now + self._settings.calm_metrics_s - self._settings.intervals_s["metrics"] / 2
         return True
 
-    def _send_all(self, signal: Signal, waiting: Waiting[T], most: int, export: Callable[[Sequence[T]], bool]) -> bool:
+    def _send_all(
+        self, signal: Signal, waiting: BoundedQueue[T], most: int, export: Callable[[Sequence[T]], bool]
+    ) -> bool:
         """Export a queue in batches of `most` items, and return False at the first failure.
 
         A batch that the receiver rejects permanently is dropped. After any other failure, it is put back in the queue.
         """
         while items := waiting.take(most):
             if not self._tried(signal, partial(export, items)):
-                if self._words.is_refusal:
+                if self._errors.is_refusal:
                     waiting.drop(len(items))
                 else:
                     waiting.put_back(items)
@@ -251,21 +259,21 @@ class Courier:
         return True
 
     def _tried(self, signal: Signal, export: Callable[[], bool]) -> bool:
-        self._words.forget()
+        self._errors.forget()
         try:
             sent = export()
         except Exception as error:  # noqa: BLE001  # no exception of a network library may end the thread
-            self._words.said, sent = repr(error), False
+            self._errors.message, sent = repr(error), False
         if not sent:
-            self._say(f"event=telemetry-refused signal={signal}" if self._words.is_refusal else UNREACHABLE)
+            self._log_once(f"event=telemetry-refused signal={signal}" if self._errors.is_refusal else UNREACHABLE)
         return sent
 
-    def _say(self, what: str) -> None:
+    def _log_once(self, what: str) -> None:
         """Log an export failure with its reason, only once for each distinct message `what`."""
-        if what not in self._told:
-            self._told.add(what)
+        if what not in self._logged:
+            self._logged.add(what)
             level = logging.WARNING if self._warns else logging.INFO
-            logger.log(level, "%s goes-on=without why=%r", what, self._words.said)
+            logger.log(level, "%s goes-on=without why=%r", what, self._errors.message)
 
     def _dropped(self, _: CallbackOptions) -> Iterable[Observation]:
         lost = telemetry.lost()
@@ -295,7 +303,7 @@ class SecretIds(IdGenerator):
 
 
 class _SpansTo(SpanProcessor):
-    def __init__(self, waiting: Waiting[Ended]) -> None:
+    def __init__(self, waiting: BoundedQueue[Ended]) -> None:
         self._waiting = waiting
 
     def on_end(self, span: ReadableSpan) -> None:
@@ -305,7 +313,7 @@ class _SpansTo(SpanProcessor):
 
 
 class _EventsTo(LogRecordProcessor):
-    def __init__(self, waiting: Waiting[ReadableLogRecord]) -> None:
+    def __init__(self, waiting: BoundedQueue[ReadableLogRecord]) -> None:
         self._waiting = waiting
 
     def on_emit(self, log_record: ReadWriteLogRecord) -> None:
@@ -355,7 +363,7 @@ def _sampled(spans: Sequence[PastSpan], sampler: Sampler) -> list[PastSpan]:
     return [span for span in spans if known[span.trace_id]]
 
 
-def _be_ordinary() -> None:
+def _use_normal_priority() -> None:
     """Give the calling thread normal scheduling, because it inherits real-time priority in a control process."""
     try:
         os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))

@@ -103,48 +103,48 @@ def _is_wanted(environment: Mapping[str, str], signal: Signal) -> bool:
 
 
 def _target(environment: Mapping[str, str], signal: Signal) -> Target:
-    def told(option: str) -> tuple[str, str]:
+    def lookup(option: str) -> tuple[str, str]:
         """Return the name and value of an option's variable, preferring the signal's own over the general one."""
         names = [f"OTEL_EXPORTER_OTLP_{signal.upper()}_{option}", f"OTEL_EXPORTER_OTLP_{option}"]
         name = next((name for name in names if environment.get(name, "").strip()), names[1])
         return name, environment.get(name, "").strip()
 
-    protocol = _protocol(*told("PROTOCOL"))
-    endpoint = told("ENDPOINT")[1]
+    protocol = _protocol(*lookup("PROTOCOL"))
+    endpoint = lookup("ENDPOINT")[1]
     scheme = endpoint.partition("://")[0].lower() if "://" in endpoint else ""
     return Target(
         protocol,
         endpoint,
-        _timeout_s(*told("TIMEOUT")),
-        protocol == "grpc" and _gzipped(*told("COMPRESSION")),
-        scheme == "http" or not endpoint or (scheme != "https" and told("INSECURE")[1].lower() == "true"),
-        told("CERTIFICATE")[1],
-        told("CLIENT_KEY")[1],
-        told("CLIENT_CERTIFICATE")[1],
+        _timeout_s(*lookup("TIMEOUT")),
+        protocol == "grpc" and _gzipped(*lookup("COMPRESSION")),
+        scheme == "http" or not endpoint or (scheme != "https" and lookup("INSECURE")[1].lower() == "true"),
+        lookup("CERTIFICATE")[1],
+        lookup("CLIENT_KEY")[1],
+        lookup("CLIENT_CERTIFICATE")[1],
     )
 
 
-def _protocol(name: str, told: str) -> Protocol:
+def _protocol(name: str, text: str) -> Protocol:
     for known in PROTOCOLS:
-        if told.lower() == known:
+        if text.lower() == known:
             return known
-    if told:
-        raise ConfigurationError(f"{name} is {told!r}: it should be {' or '.join(PROTOCOLS)}")
+    if text:
+        raise ConfigurationError(f"{name} is {text!r}: it should be {' or '.join(PROTOCOLS)}")
     return "grpc"
 
 
-def _gzipped(name: str, told: str) -> bool:
-    if told.lower() not in ("gzip", "none", ""):
-        raise ConfigurationError(f"{name} is {told!r}: it should be gzip or none")
-    return told.lower() == "gzip"
+def _gzipped(name: str, text: str) -> bool:
+    if text.lower() not in ("gzip", "none", ""):
+        raise ConfigurationError(f"{name} is {text!r}: it should be gzip or none")
+    return text.lower() == "gzip"
 
 
-def _timeout_s(name: str, told: str) -> float:
-    if not told:
+def _timeout_s(name: str, text: str) -> float:
+    if not text:
         return TIMEOUT_S
-    if not (told.isascii() and told.isdigit()):
-        raise ConfigurationError(f"{name} is {told!r}: it should be a whole number of milliseconds")
-    return int(told) / 1000 or ENDLESS_S
+    if not (text.isascii() and text.isdigit()):
+        raise ConfigurationError(f"{name} is {text!r}: it should be a whole number of milliseconds")
+    return int(text) / 1000 or ENDLESS_S
 
 
 def _interval_s(environment: Mapping[str, str], signal: Signal, default_ms: int) -> float:
@@ -152,11 +152,11 @@ def _interval_s(environment: Mapping[str, str], signal: Signal, default_ms: int)
 
 
 def _number(environment: Mapping[str, str], name: str, default: int, least: int = 1) -> int:
-    told = environment.get(name, "").strip()
+    text = environment.get(name, "").strip()
     try:
-        value = int(float(told)) if told else default
+        value = int(float(text)) if text else default
     except (ValueError, OverflowError):
         value = least - 1
     if value < least:
-        raise ConfigurationError(f"{name} is {told!r}: it should be a whole number, at least {least}")
+        raise ConfigurationError(f"{name} is {text!r}: it should be a whole number, at least {least}")
     return value

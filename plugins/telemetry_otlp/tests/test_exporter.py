@@ -130,7 +130,7 @@ def test_the_standard_variables_win():
 
 WAIT_FOR_ROUNDS = """
 deadline = time.monotonic() + 20
-while exporter._courier.rounds < 2:
+while exporter._loop.rounds < 2:
     assert time.monotonic() < deadline
     time.sleep(0.01)
 """
@@ -190,7 +190,7 @@ def test_a_proxy_is_not_asked_for_this_host(protocol, free_port):
 def test_a_gauge_that_nobody_measures_any_more_ends():
     body = """
 deadline = time.monotonic() + 20
-while exporter._courier._reader is None or exporter._courier.rounds < 3:
+while exporter._loop._reader is None or exporter._loop.rounds < 3:
     assert time.monotonic() < deadline
     time.sleep(0.01)
 """
@@ -206,8 +206,8 @@ def test_a_process_in_which_nothing_happens_measures_itself_seldom():
     body = """
 deadline = time.monotonic() + 20
 def wait(rounds):
-    rounds += exporter._courier.rounds
-    while exporter._courier.rounds < rounds:
+    rounds += exporter._loop.rounds
+    while exporter._loop.rounds < rounds:
         assert time.monotonic() < deadline
         time.sleep(0.01)
 wait(5)
@@ -222,7 +222,7 @@ wait(2)
 
 
 def test_a_receiver_that_hangs_does_not_hold_up_the_end(protocol):
-    body = "while not exporter._courier._due['metrics']: time.sleep(0.01)"
+    body = "while not exporter._loop._due['metrics']: time.sleep(0.01)"
     with Receiver(answers=False) as receiver:
         said = run(receiver.environment(protocol), body)
     assert receiver.requests >= 1
@@ -235,7 +235,7 @@ def test_a_receiver_that_is_not_there_is_named_once_and_costs_nothing(protocol):
     """Retries have a jitter, so this is where the SDK would have drawn from the script's random numbers."""
     body = """
 deadline = time.monotonic() + 20
-while exporter._courier.failures < 2:
+while exporter._loop.failures < 2:
     assert time.monotonic() < deadline
     time.sleep(0.01)
 """
@@ -253,7 +253,7 @@ def test_what_waited_for_a_receiver_comes_when_it_is_there(free_port):
     body = f"""
 import threading
 deadline = time.monotonic() + 30
-while exporter._courier.failures < 1:
+while exporter._loop.failures < 1:
     assert time.monotonic() < deadline
     time.sleep(0.01)
 from orch_core.testing.otlp import Receiver

@@ -1,7 +1,7 @@
 """The dashboard's HTTP API: REST under /api/v1, the WebSocket stream, /metrics and /healthz.
 
 /api/openapi.json describes the REST routes. `query` and `query_range` respond in Prometheus' format and also accept
-POST. An invalid request gets a 4xx response with a one-sentence message. Access control is in :mod:`.guard`.
+POST. An invalid request gets a 4xx response with a one-sentence message. Access control is in `access_control.py`.
 """
 
 from collections.abc import Mapping
@@ -11,13 +11,13 @@ from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
 from starlette.middleware.gzip import GZipMiddleware
 
+from orch_dashboard_panel.access_control import QUERIES
 from orch_dashboard_panel.api import actions, alerts, job, live, metrics, steps, traces
-from orch_dashboard_panel.api.forms import REFUSED, TOKEN, Json
 from orch_dashboard_panel.api.live import API
 from orch_dashboard_panel.api.metrics import BadQuery
-from orch_dashboard_panel.api.posted import PostedQueries
+from orch_dashboard_panel.api.post_queries import PostedQueries
+from orch_dashboard_panel.api.shared_types import REFUSED, TOKEN, Json
 from orch_dashboard_panel.board import Board
-from orch_dashboard_panel.guard import QUERIES
 from orch_dashboard_panel.receiver import routes
 
 
@@ -41,11 +41,11 @@ def create_app(board: Board) -> FastAPI:
     app.router.routes.extend(routes(board.intake))
     app.add_middleware(PostedQueries)
     app.add_middleware(GZipMiddleware, minimum_size=2048, compresslevel=1)
-    _say_sentences(app)
+    _add_error_handlers(app)
     return app
 
 
-def _say_sentences(app: FastAPI) -> None:
+def _add_error_handlers(app: FastAPI) -> None:
     @app.exception_handler(RequestValidationError)
     async def invalid(request: Request, error: RequestValidationError) -> Json:
         sentence = "; ".join(_problem(problem) for problem in error.errors())
@@ -59,10 +59,10 @@ def _say_sentences(app: FastAPI) -> None:
 
 
 def _as_prometheus(error: BadQuery) -> Json:
-    said = {"status": "error", "errorType": error.kind, "error": str(error), "detail": str(error)}
-    return Json(said, error.code)
+    body = {"status": "error", "errorType": error.kind, "error": str(error), "detail": str(error)}
+    return Json(body, error.code)
 
 
 def _problem(problem: Mapping[str, Any]) -> str:
-    place = ".".join(str(part) for part in problem.get("loc", ())[1:])
-    return f"{place}: {problem.get('msg')}" if place else str(problem.get("msg"))
+    location = ".".join(str(part) for part in problem.get("loc", ())[1:])
+    return f"{location}: {problem.get('msg')}" if location else str(problem.get("msg"))

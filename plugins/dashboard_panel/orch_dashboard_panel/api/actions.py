@@ -6,7 +6,7 @@ from typing import Annotated
 from fastapi import APIRouter, HTTPException, Path
 from pydantic import Field
 
-from orch_dashboard_panel.api.forms import (
+from orch_dashboard_panel.api.shared_types import (
     MISSING,
     Json,
     Refusal,
@@ -43,27 +43,27 @@ class RuleText(Strict):
 
 
 def router(board: Board) -> APIRouter:
-    made = APIRouter()
+    api = APIRouter()
 
-    @made.post("/workers/{worker}/drain", summary="Remove a worker (orch drain)", responses={409: {"model": Refusal}})
+    @api.post("/workers/{worker}/drain", summary="Remove a worker (orch drain)", responses={409: {"model": Refusal}})
     async def drain(worker: Annotated[str, Path(pattern=r"^w\d{1,6}(\.\d{1,9})?$")], how: Drain) -> Json:
-        return await _ordered(board, "drain", worker, *(["--replace"] if how.replace else []))
+        return await _run_command(board, "drain", worker, *(["--replace"] if how.replace else []))
 
-    @made.post("/scale", summary="Change the number of workers (orch scale)", responses={409: {"model": Refusal}})
+    @api.post("/scale", summary="Change the number of workers (orch scale)", responses={409: {"model": Refusal}})
     async def scale(wanted: Scale) -> Json:
-        return await _ordered(board, "scale", str(wanted.workers))
+        return await _run_command(board, "scale", str(wanted.workers))
 
-    @made.post("/silences", status_code=201, summary="Silence the alerts that match")
+    @api.post("/silences", status_code=201, summary="Silence the alerts that match")
     async def silence(new: NewSilence) -> Json:
         now_s = board.clock()
         try:
-            made = board.alerts.silence(new.matchers, now_s, now_s + new.duration_s, new.creator, new.comment)
+            created = board.alerts.silence(new.matchers, now_s, now_s + new.duration_s, new.creator, new.comment)
         except RuleError as error:
             raise HTTPException(400, str(error)) from error
         await asyncio.to_thread(board.keep_silences)
-        return Json(made.to_json(), 201)
+        return Json(created.to_json(), 201)
 
-    @made.delete("/silences/{silence}", summary="End a silence", responses=MISSING)
+    @api.delete("/silences/{silence}", summary="End a silence", responses=MISSING)
     async def end_silence(silence: Annotated[str, Path(pattern="^[0-9a-f]{12}$")]) -> Json:
         ended = board.alerts.silences.pop(silence, None)
         if ended is None:
@@ -71,7 +71,7 @@ def router(board: Board) -> APIRouter:
         await asyncio.to_thread(board.keep_silences)
         return Json({"ended": silence})
 
-    @made.post("/alerts/{alert}/acknowledge", summary="Acknowledge an alert", responses=MISSING)
+    @api.post("/alerts/{alert}/acknowledge", summary="Acknowledge an alert", responses=MISSING)
     async def acknowledge(alert: Annotated[str, Path(pattern="^[0-9a-f]{12}$")], by: Acknowledgement) -> Json:
         found = board.alerts.acknowledge(alert, by.who)
         if found is None:
@@ -79,14 +79,14 @@ def router(board: Board) -> APIRouter:
         board.keep_alerts()
         return Json(board.describe(found))
 
-    @made.post("/insights/{insight}/dismiss", summary="Hide an insight as long as its cause lasts", responses=MISSING)
+    @api.post("/insights/{insight}/dismiss", summary="Hide an insight as long as its cause lasts", responses=MISSING)
     async def dismiss(insight: Annotated[str, Path(max_length=300)]) -> Json:
         if insight not in {known.id for known in board.insights}:
             raise HTTPException(404, "there is no such insight")
         board.dismissed.add(insight)
         return Json({"dismissed": insight})
 
-    @made.post("/alerts/rules/check", summary="Check a rule file")
+    @api.post("/alerts/rules/check", summary="Check a rule file")
     async def check(rules: RuleText) -> Json:
         try:
             found = await asyncio.to_thread(read, rules.text, "the file")
@@ -94,10 +94,10 @@ def router(board: Board) -> APIRouter:
             raise HTTPException(400, str(error)) from error
         return Json({"rules": len(found.rules), "groups": len(found.groups)})
 
-    return made
+    return api
 
 
-async def _ordered(board: Board, *words: str) -> Json:
+async def _run_command(board: Board, *words: str) -> Json:
     try:
         return Json({"said": await board.job.order(*words)})
     except JobError as error:

@@ -6,7 +6,7 @@ from fastapi import APIRouter
 
 from orch_dashboard_panel import export
 from orch_dashboard_panel.alerts import describe_rule
-from orch_dashboard_panel.api.forms import (
+from orch_dashboard_panel.api.shared_types import (
     Json,
     Limit,
 )
@@ -14,19 +14,19 @@ from orch_dashboard_panel.board import Board
 
 
 def router(board: Board) -> APIRouter:
-    made = APIRouter()
+    api = APIRouter()
     alerts = board.alerts
 
-    @made.get("/alerts", summary="Pending and firing alerts, the gravest first")
+    @api.get("/alerts", summary="Pending and firing alerts, the gravest first")
     async def active() -> Json:
         return Json({"alerts": [board.describe(alert) for alert in alerts.active], "rules_error": board.rulebook.error})
 
-    @made.get("/alerts/history", summary="Alerts that fired or were resolved, newest first")
+    @api.get("/alerts/history", summary="Alerts that fired or were resolved, newest first")
     async def history(limit: Limit = 200) -> Json:
         rows = [{"time": export.iso(row["at_s"]), **row} for row in board.alert_history()[:limit]]
         return Json({"history": rows})
 
-    @made.get("/alerts/rules", summary="Rules in force, their newest values and errors")
+    @api.get("/alerts/rules", summary="Rules in force, their newest values and errors")
     async def rules() -> Json:
         groups = [
             {
@@ -41,15 +41,15 @@ def router(board: Board) -> APIRouter:
         book = board.rulebook
         return Json({"groups": groups, "receivers": receivers, "file": str(book.path), "error": book.error})
 
-    @made.get("/silences", summary="Silences, including those that ended within the last day")
+    @api.get("/silences", summary="Silences, including those that ended within the last day")
     async def silences() -> Json:
         return Json({"silences": [silence.to_json() for silence in alerts.silences.values()]})
 
-    @made.get("/insights", summary="Advice, each with evidence, possible gain and the option to change")
+    @api.get("/insights", summary="Advice, each with evidence, possible gain and the option to change")
     async def insights() -> Json:
         return Json({"insights": board.describe_insights()})
 
-    return made
+    return api
 
 
 def _health(board: Board, group: str, rule: str) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from typing import Any, Final
 from fastapi import APIRouter
 
 from orch_dashboard_panel import export
-from orch_dashboard_panel.api.forms import (
+from orch_dashboard_panel.api.shared_types import (
     Json,
 )
 from orch_dashboard_panel.board import Board
@@ -16,32 +16,32 @@ _VIEW_EVENT: Final = re.compile(r"view (?P<number>\d+): (?P<members>[^(]+) \((?P
 
 
 def router(board: Board) -> APIRouter:
-    made = APIRouter()
+    api = APIRouter()
 
-    @made.get("/job", summary="Status, step, spec and when it started")
+    @api.get("/job", summary="Status, step, spec and when it started")
     async def job() -> Json:
         spec = {key: value for key, value in board.job.spec.items() if key != "token"}
         started = export.iso(board.job.started_s)
         return Json({"name": board.job.name, "spec": spec, "started_at": started, "status": board.describe_job()})
 
-    @made.get("/cluster", summary="Leader, term, quorum, coordinators and the present view")
+    @api.get("/cluster", summary="Leader, term, quorum, coordinators and the present view")
     async def cluster() -> Json:
         keys = ("leader", "term", "quorum", "stale", "coordinators", "view", "leader_changes")
         return Json({key: board.job.status.get(key) for key in keys})
 
-    @made.get("/workers", summary="All workers")
+    @api.get("/workers", summary="All workers")
     async def workers() -> Json:
         return Json({"workers": board.job.status.get("workers", [])})
 
-    @made.get("/views", summary="Views with their reasons, newest first")
+    @api.get("/views", summary="Views with their reasons, newest first")
     async def views() -> Json:
         return Json({"views": _views(board)})
 
-    @made.get("/reach", summary="Which workers and the leader can reach each other, and all partitions so far")
+    @api.get("/reach", summary="Which workers and the leader can reach each other, and all partitions so far")
     async def reach() -> Json:
         return Json(board.describe_reach())
 
-    return made
+    return api
 
 
 def _views(board: Board) -> list[dict[str, Any]]:
@@ -51,23 +51,23 @@ def _views(board: Board) -> list[dict[str, Any]]:
     """
     found: dict[int, dict[str, Any]] = {}
     with board.store.lock:
-        told = [_view_of_span(span) for span in board.store.spans if span.name == "view"]
-        told += [view for event in board.store.events if (view := _view_of_event(event)) is not None]
+        reported = [_view_of_span(span) for span in board.store.spans if span.name == "view"]
+        reported += [view for event in board.store.events if (view := _view_of_event(event)) is not None]
     status = board.job.status
     for view in [*((status.get("summary") or {}).get("views") or ()), status.get("view")]:
         if isinstance(view, dict) and isinstance(view.get("number"), int):
             # the status has times relative to the job's start
             at_s = board.job.started_s + float(view.get("at_s") or 0.0)
-            told.append({**view, "at_s": at_s})
-    for view in told:
+            reported.append({**view, "at_s": at_s})
+    for view in reported:
         found[view["number"]] = {**found.get(view["number"], {}), **view}
     return [found[number] for number in sorted(found, reverse=True)]
 
 
 def _view_of_span(span: Span) -> dict[str, Any]:
-    told = {key.removeprefix("orch."): value for key, value in span.attributes.items()}
-    number = int(told.pop("view", 0))
-    return {**told, "number": number, "at_s": span.end_s}
+    reported = {key.removeprefix("orch."): value for key, value in span.attributes.items()}
+    number = int(reported.pop("view", 0))
+    return {**reported, "number": number, "at_s": span.end_s}
 
 
 def _view_of_event(event: Event) -> dict[str, Any] | None:

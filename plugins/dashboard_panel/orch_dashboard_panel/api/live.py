@@ -18,18 +18,18 @@ MESSAGE_LIMIT = 64 * 1024  # characters of a viewer's message
 
 
 def router(board: Board) -> APIRouter:
-    made = APIRouter()
+    api = APIRouter()
 
-    @made.get("/healthz", response_class=PlainTextResponse, summary="Health check")
+    @api.get("/healthz", response_class=PlainTextResponse, summary="Health check")
     async def healthz() -> PlainTextResponse:
         return PlainTextResponse("ok\n")
 
-    @made.get("/metrics", response_class=PlainTextResponse, summary="The newest values, for Prometheus")
+    @api.get("/metrics", response_class=PlainTextResponse, summary="The newest values, for Prometheus")
     async def exposition() -> PlainTextResponse:
         text = export.exposition(board.store, board.clock())
         return PlainTextResponse(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
-    @made.websocket(f"{API}/stream")
+    @api.websocket(f"{API}/stream")
     async def stream(socket: WebSocket, topics: str = "") -> None:
         await socket.accept()
         try:
@@ -47,7 +47,7 @@ def router(board: Board) -> APIRouter:
         finally:
             board.feed.leave(viewer)
 
-    return made
+    return api
 
 
 async def _send(socket: WebSocket, viewer: Viewer) -> None:
@@ -60,10 +60,10 @@ async def _listen(socket: WebSocket, board: Board, viewer: Viewer, topics: Seque
     _subscribe(board, viewer, topics)
     with contextlib.suppress(WebSocketDisconnect):
         while True:
-            _understand(await socket.receive_text(), board, viewer)
+            _handle_message(await socket.receive_text(), board, viewer)
 
 
-def _understand(text: str, board: Board, viewer: Viewer) -> None:
+def _handle_message(text: str, board: Board, viewer: Viewer) -> None:
     try:
         message = orjson.loads(text[:MESSAGE_LIMIT])
     except orjson.JSONDecodeError:

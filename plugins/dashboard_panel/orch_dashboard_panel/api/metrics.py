@@ -10,8 +10,8 @@ from fastapi import APIRouter, HTTPException, Query
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel
 
-from orch_dashboard_panel import export, spelling
-from orch_dashboard_panel.api.forms import (
+from orch_dashboard_panel import export, selector_hints
+from orch_dashboard_panel.api.shared_types import (
     LATEST_S,
     REFUSED,
     Json,
@@ -46,26 +46,26 @@ PROM: Final[dict[int | str, dict[str, Any]]] = {400: {"model": PromRefusal}, 422
 
 
 def router(board: Board) -> APIRouter:
-    made = APIRouter()
+    api = APIRouter()
 
-    @made.get("/metrics", summary="Every metric with kind, unit, names and number of series")
+    @api.get("/metrics", summary="Every metric with kind, unit, names and number of series")
     async def metrics() -> Json:
         known = sorted(board.store.metrics().items(), key=lambda item: item[0].name)
         rows = [{**asdict(metric), "prometheus": metric.prometheus, "series": count} for metric, count in known]
         return Json({"metrics": rows})
 
-    @made.get("/series", summary="Series that a selector finds, with their newest value", responses=REFUSED)
+    @api.get("/series", summary="Series that a selector finds, with their newest value", responses=REFUSED)
     async def series(match: PromQL, limit: Limit = 1000) -> Json:
         found = _selected(board, match)
         rows = [{**export.describe(s), "at_s": s.ring.newest_s, "value": s.ring.newest} for s in found[:limit]]
         return Json({"series": rows, "total": len(found)})
 
-    @made.get("/query", summary="A query at one time, in Prometheus' form", responses=PROM)
+    @api.get("/query", summary="A query at one time, in Prometheus' form", responses=PROM)
     async def query(query: PromQL, time: Moment | None = None) -> Json:
         times = np.array([seconds_or(time, board.now_s)])
         return _prometheus(await _evaluated(board, query, times), instant=True)
 
-    @made.get("/query_range", summary="A query over a period, in Prometheus' form", responses=PROM)
+    @api.get("/query_range", summary="A query over a period, in Prometheus' form", responses=PROM)
     async def query_range(
         query: PromQL,
         start: Moment | None = None,
@@ -81,7 +81,7 @@ def router(board: Board) -> APIRouter:
         times = start_s + step * np.arange(math.floor((end_s - start_s) / step) + 1)
         return _prometheus(await _evaluated(board, query, times), instant=False)
 
-    @made.get("/export", summary="Points of a selector's series, or everything, as CSV or JSON", responses=EXPORTED)
+    @api.get("/export", summary="Points of a selector's series, or everything, as CSV or JSON", responses=EXPORTED)
     async def exported(
         format: Literal["csv", "json"] = "json",
         match: Annotated[str | None, Query(min_length=1, max_length=10_000, description="none: everything")] = None,
@@ -99,7 +99,7 @@ def router(board: Board) -> APIRouter:
         whole = export.as_json(board.store, chosen, start_s, end_s, whole=match is None)
         return StreamingResponse(whole, media_type="application/json", headers={"content-disposition": name})
 
-    return made
+    return api
 
 
 def _selected(board: Board, match: str, *, strict: bool = False) -> list[Series]:
@@ -115,7 +115,7 @@ def _selected(board: Board, match: str, *, strict: bool = False) -> list[Series]
     if not isinstance(selector, Selector) or selector.range_s or selector.offset_s:
         raise HTTPException(400, "match should be a selector and nothing else")
     found = select(board.store, selector.matchers)
-    if strict and not found and (mistake := spelling.mistake(board.store, selector.matchers)):
+    if strict and not found and (mistake := selector_hints.mistake(board.store, selector.matchers)):
         raise HTTPException(400, mistake)
     return found
 

@@ -8,7 +8,7 @@ from fastapi import APIRouter, HTTPException, Query
 from fastapi.responses import StreamingResponse
 
 from orch_dashboard_panel import export
-from orch_dashboard_panel.api.forms import LATEST_S, MISSING, Moment, seconds_or
+from orch_dashboard_panel.api.shared_types import LATEST_S, MISSING, Moment, seconds_or
 from orch_dashboard_panel.board import Board
 
 NAMES_LIMIT = 100
@@ -26,9 +26,9 @@ Mark = Annotated[bool, Query(description="begin a CSV file with a byte order mar
 
 
 def router(board: Board) -> APIRouter:
-    made = APIRouter()
+    api = APIRouter()
 
-    @made.get("/steps", summary="One row per step with all that the script has logged", responses=TABLE)
+    @api.get("/steps", summary="One row per step with all that the script has logged", responses=TABLE)
     async def steps(
         metric: Names = [],  # noqa: B006  # FastAPI copies it
         format: Literal["csv", "jsonl"] = "csv",
@@ -46,7 +46,7 @@ def router(board: Board) -> APIRouter:
         lines = export.steps_as_json(found, names)
         return StreamingResponse(lines, media_type="application/x-ndjson", headers=headers)
 
-    return made
+    return api
 
 
 def marked(pieces: Iterable[str], *, bom: bool) -> Iterator[str]:

@@ -8,7 +8,7 @@ import numpy as np
 from fastapi import APIRouter, HTTPException, Path, Query
 
 from orch_dashboard_panel import export
-from orch_dashboard_panel.api.forms import (
+from orch_dashboard_panel.api.shared_types import (
     LATEST_S,
     MISSING,
     PAGE_LIMIT,
@@ -23,9 +23,9 @@ from orch_dashboard_panel.incidents import incidents
 
 
 def router(board: Board) -> APIRouter:
-    made = APIRouter()
+    api = APIRouter()
 
-    @made.get("/phases", summary="The newest phases of steps that begin in a period (default: the last 10 s)")
+    @api.get("/phases", summary="The newest phases of steps that begin in a period (default: the last 10 s)")
     async def phases(
         start: Moment | None = None,
         end: Moment | None = None,
@@ -41,7 +41,7 @@ def router(board: Board) -> APIRouter:
         chosen = [phase for phase in found if worker in (None, phase.worker)]
         return Json({"phases": chosen[-limit:], "total": len(chosen)})
 
-    @made.get("/traces", summary="Spans, newest first")
+    @api.get("/traces", summary="Spans, newest first")
     async def traces(
         name: Annotated[str | None, Query(max_length=200)] = None,
         start: Moment | None = None,
@@ -53,7 +53,7 @@ def router(board: Board) -> APIRouter:
             spans = [s for s in board.store.spans if name in (None, s.name) and start_s <= s.start_s <= end_s]
         return Json({"spans": spans[::-1][:limit], "total": len(spans)})
 
-    @made.get("/traces/{trace}", summary="One trace", responses=MISSING)
+    @api.get("/traces/{trace}", summary="One trace", responses=MISSING)
     async def trace(trace: Annotated[str, Path(pattern="^[0-9a-f]{32}$")]) -> Json:
         with board.store.lock:
             spans = [span for span in board.store.spans if span.trace == trace]
@@ -61,19 +61,19 @@ def router(board: Board) -> APIRouter:
             raise HTTPException(404, f"there is no trace {trace}")
         return Json({"trace": trace, "spans": sorted(spans, key=lambda span: span.start_s)})
 
-    @made.get("/incidents", summary="Recoveries with the time of each part, newest first")
+    @api.get("/incidents", summary="Recoveries with the time of each part, newest first")
     async def recoveries(limit: Limit = 100) -> Json:
         with board.store.lock:
             found = incidents(board.store.spans)
         return Json({"incidents": found[:limit], "total": len(found)})
 
-    @made.get("/checkpoints", summary="Checkpoints with their duration and result, newest first")
+    @api.get("/checkpoints", summary="Checkpoints with their duration and result, newest first")
     async def saved(limit: Limit = 100) -> Json:
         with board.store.lock:
             found = checkpoints(board.store.spans)
         return Json({"checkpoints": found[:limit], "total": len(found)})
 
-    @made.get("/events", summary="What has happened, newest first")
+    @api.get("/events", summary="What has happened, newest first")
     async def events(
         since: Moment | None = None,
         severity: Literal["debug", "info", "warning", "error"] | None = None,
@@ -87,4 +87,4 @@ def router(board: Board) -> APIRouter:
         rows = [{"time": export.iso(event.at_s), **asdict(event)} for event in found[::-1][:limit]]
         return Json({"events": rows, "total": len(found)})
 
-    return made
+    return api

@@ -9,7 +9,7 @@ import sys
 gc.disable()
 
 from orch_dashboard_panel.pages import kept  # noqa: E402
-from orch_dashboard_panel.pages.shell import render  # noqa: E402
+from orch_dashboard_panel.pages.render import render  # noqa: E402
 
 page, cache = render(), kept.cache_folder()
 if "--keep" not in sys.argv:

@@ -73,7 +73,7 @@ CHARTS: Final[Mapping[str, Chart]] = {
 
 def draw(name: str, chart: Chart) -> figure:
     rows = FactorRange(factors=[], range_padding=0.05, name=f"{name}:rows") if chart.rows else None
-    made = figure(
+    plot = figure(
         name=f"{name}:figure",
         height=chart.height,
         sizing_mode="stretch_width",
@@ -90,62 +90,62 @@ def draw(name: str, chart: Chart) -> figure:
         output_backend="canvas",
     )
     if chart.rows:
-        _bars(made, name)
+        _bars(plot, name)
     else:
-        _lines(made, name, is_filled=chart.is_filled)
-    _style(made, chart)
-    return made
+        _lines(plot, name, is_filled=chart.is_filled)
+    _style(plot, chart)
+    return plot
 
 
-def _lines(made: figure, name: str, *, is_filled: bool) -> None:
+def _lines(plot: figure, name: str, *, is_filled: bool) -> None:
     data = ColumnDataSource(
         {"xs": [], "ys": [], "color": [], "label": [], "width": [], "alpha": []}, name=f"{name}:data"
     )
     if is_filled:
         area = ColumnDataSource({"x": [], "y": []}, name=f"{name}:area")
-        made.varea("x", 0, "y", source=area, color="#2dd4a7", alpha=0.16)
-    lines = made.multi_line("xs", "ys", source=data, line_color="color", line_width="width", line_alpha="alpha")
-    made.add_tools(
+        plot.varea("x", 0, "y", source=area, color="#2dd4a7", alpha=0.16)
+    lines = plot.multi_line("xs", "ys", source=data, line_color="color", line_width="width", line_alpha="alpha")
+    plot.add_tools(
         HoverTool(renderers=[lines], tooltips=[("", "@label"), ("", "$data_y{0,0.[0000]}")], line_policy="nearest")
     )
-    _markers(made, name)
+    _markers(plot, name)
 
 
-def _markers(made: figure, name: str) -> None:
+def _markers(plot: figure, name: str) -> None:
     """Add glyphs for events: labeled dashed lines for failures, joins and Raft terms, and triangles for checkpoints."""
     flags = ColumnDataSource({key: [] for key in ("x", "color", "label", "y", "align", "offset")}, name=f"{name}:flags")
-    made.vspan("x", source=flags, line_color="color", line_dash=[3, 3], line_width=1.5, line_alpha=0.8)
-    words = made.text(
+    plot.vspan("x", source=flags, line_color="color", line_dash=[3, 3], line_width=1.5, line_alpha=0.8)
+    words = plot.text(
         "x", "y", "label", source=flags, text_color="color", text_font=value(FONT), text_font_size="10px",
         x_offset="offset", text_align="align", text_baseline="top", text_font_style="bold", name=f"{name}:words",
     )  # fmt: skip
     words.glyph.update(padding=2, border_radius=3, background_fill_alpha=0.9)  # keeps labels readable on top of lines
     marks = ColumnDataSource({"x": [], "y": [], "label": []}, name=f"{name}:marks")
-    triangles = made.scatter("x", "y", source=marks, marker="triangle", size=8, color="#7fb650", line_color=None)
-    made.add_tools(HoverTool(renderers=[triangles], tooltips=[("", "@label")]))
+    triangles = plot.scatter("x", "y", source=marks, marker="triangle", size=8, color="#7fb650", line_color=None)
+    plot.add_tools(HoverTool(renderers=[triangles], tooltips=[("", "@label")]))
 
 
-def _bars(made: figure, name: str) -> None:
+def _bars(plot: figure, name: str) -> None:
     columns: dict[str, list[Any]] = {key: [] for key in ("row", "left", "right", "color", "label", "word", "tall")}
     data = ColumnDataSource(columns, name=f"{name}:data")
-    bars = made.hbar("row", "tall", "right", "left", source=data, color="color", line_width=0.5)
-    made.add_tools(HoverTool(renderers=[bars], tooltips=[("", "@label")]))
-    made.text("left", "row", "word", source=data, text_color=ON_BARS, text_font=value(FONT), text_font_size="10px",
+    bars = plot.hbar("row", "tall", "right", "left", source=data, color="color", line_width=0.5)
+    plot.add_tools(HoverTool(renderers=[bars], tooltips=[("", "@label")]))
+    plot.text("left", "row", "word", source=data, text_color=ON_BARS, text_font=value(FONT), text_font_size="10px",
               text_font_style="bold", x_offset=4, text_baseline="middle")  # fmt: skip
 
 
-def _style(made: figure, chart: Chart) -> None:
-    for axis in made.axis:
+def _style(plot: figure, chart: Chart) -> None:
+    for axis in plot.axis:
         axis.update(axis_line_color=None, major_tick_line_color=None, minor_tick_line_color=None)
         axis.update(major_label_text_color=TEXT, major_label_text_font=FONT, major_label_text_font_size="11px")
-    made.xgrid.grid_line_color = None
-    made.ygrid.grid_line_color = None if chart.rows else GRID
+    plot.xgrid.grid_line_color = None
+    plot.ygrid.grid_line_color = None if chart.rows else GRID
     if chart.is_time:
-        made.xaxis.formatter = CLOCK.clone()
-    made.xaxis.ticker = (DatetimeTicker if chart.is_time else BasicTicker)(desired_num_ticks=5)
+        plot.xaxis.formatter = CLOCK.clone()
+    plot.xaxis.ticker = (DatetimeTicker if chart.is_time else BasicTicker)(desired_num_ticks=5)
     if not chart.rows:
-        made.yaxis.formatter = CustomJSTickFormatter(code=NUMBERS)
-        made.yaxis.ticker = BasicTicker(desired_num_ticks=5)
+        plot.yaxis.formatter = CustomJSTickFormatter(code=NUMBERS)
+        plot.yaxis.ticker = BasicTicker(desired_num_ticks=5)
 
 
 def all_charts() -> dict[str, Any]:

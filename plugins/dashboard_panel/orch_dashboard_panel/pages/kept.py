@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 DRAWERS: Final = ("bokeh", "panel")
-SOURCES: Final = ("charts.py", "shell.py", "template.html")
+SOURCES: Final = ("charts.py", "render.py", "template.html")
 PAGES_KEPT = 4  # so that several installations can share the cache
 
 

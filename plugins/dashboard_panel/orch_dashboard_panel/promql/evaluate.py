@@ -11,8 +11,7 @@ from typing import Any, Final, TypeAlias, assert_never
 
 import numpy as np
 
-from orch_dashboard_panel.names import Labels, without
-from orch_dashboard_panel.patterns import Pattern
+from orch_dashboard_panel.metric_names import Labels, without
 from orch_dashboard_panel.promql import functions
 from orch_dashboard_panel.promql.functions import Flags, Windows
 from orch_dashboard_panel.promql.syntax import (
@@ -32,7 +31,8 @@ from orch_dashboard_panel.promql.syntax import (
     Text,
     kind_of,
 )
-from orch_dashboard_panel.rings import LAST, Floats
+from orch_dashboard_panel.safe_regex import Pattern
+from orch_dashboard_panel.series_buffers import LAST, Floats
 from orch_dashboard_panel.store import Series, Store
 
 CELLS_LIMIT = 5_000_000  # series x times of one selector
@@ -187,15 +187,13 @@ class _Evaluation:
         return self.absent(expression, found)
 
     def timestamp(self, expression: Expression) -> list[Row]:
-        """Evaluate PromQL's `timestamp()`: the sample times for a selector, and the evaluation times for anything else.
-        """
+        """Evaluate PromQL's `timestamp()`: the sample times for a selector, and the evaluation times for anything else."""
         if isinstance(expression, Selector):
             return [row.renamed(row.values) for row in self._instant(expression, times_only=True)]
         return [row.renamed(np.where(row.present, self._times, np.nan)) for row in self.vector(expression)]
 
     def to_scalar(self, rows: Sequence[Row]) -> Floats:
-        """Evaluate PromQL's `scalar()`: at each time, the value of the only present row, or NaN unless exactly one is.
-        """
+        """Evaluate PromQL's `scalar()`: at each time, the value of the only present row, or NaN unless exactly one is."""
         if not rows:
             return np.full(len(self._times), np.nan)
         present = np.array([row.present for row in rows])

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from orch_dashboard_panel.rings import LAST, MAXIMUM, MEAN, MINIMUM, Floats
+from orch_dashboard_panel.series_buffers import LAST, MAXIMUM, MEAN, MINIMUM, Floats
 
 Ints: TypeAlias = NDArray[np.int64]
 Flags: TypeAlias = NDArray[np.bool_]

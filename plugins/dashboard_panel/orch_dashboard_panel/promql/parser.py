@@ -2,8 +2,7 @@
 
 import difflib
 
-from orch_dashboard_panel.names import plain
-from orch_dashboard_panel.patterns import Pattern, PatternError
+from orch_dashboard_panel.metric_names import plain
 from orch_dashboard_panel.promql.lexer import Token, seconds, tokens
 from orch_dashboard_panel.promql.syntax import (
     AGGREGATIONS,
@@ -26,6 +25,7 @@ from orch_dashboard_panel.promql.syntax import (
     Text,
     kind_of,
 )
+from orch_dashboard_panel.safe_regex import Pattern, PatternError
 
 DEPTH_LIMIT = 60
 _LEVELS: tuple[frozenset[str], ...] = (
@@ -138,7 +138,7 @@ class _Parser:
             self._expect("}")
         if sum(m.label == "__name__" and m.operator == "=" for m in matchers) > 1:
             raise QueryError("the metric is named twice", position)
-        if all(_matches_nothing_too(matcher) for matcher in matchers):
+        if all(_matches_empty(matcher) for matcher in matchers):
             raise QueryError("this would select everything: name a metric or a label", position)
         return Selector(position, tuple(matchers))
 
@@ -327,7 +327,7 @@ def _check_pattern(value: Token) -> None:
         raise QueryError(f"{value.text!r} is not a valid regular expression: {error}", value.position) from error
 
 
-def _matches_nothing_too(matcher: Matcher) -> bool:
+def _matches_empty(matcher: Matcher) -> bool:
     """Return True if the matcher accepts the empty string, and thus a series that lacks the label."""
     match matcher.operator:
         case "=":

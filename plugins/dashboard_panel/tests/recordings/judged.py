@@ -12,11 +12,11 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from orch_dashboard_panel.names import Kind, Metric
-from orch_dashboard_panel.rings import Floats
+from orch_dashboard_panel.metric_names import Kind, Metric
+from orch_dashboard_panel.series_buffers import Floats
 from orch_dashboard_panel.store import Store
 from recordings import stored
-from recordings.made import GIB, SHARES, Death, GlobalStep
+from recordings.generated import GIB, SHARES, Death, GeneratedJob
 
 HERE = Path(__file__).parent
 Why: TypeAlias = Mapping[str, str]
@@ -39,7 +39,7 @@ def recorded(name: str, about: str, says: Why | None = None, may: Why | None = N
 
 
 def made(name: str, about: str, says: Why | None = None, may: Why | None = None, **how: Any) -> Judged:
-    return Judged(name, about, lambda: GlobalStep(**how).store, says or {}, may or {})
+    return Judged(name, about, lambda: GeneratedJob(**how).store, says or {}, may or {})
 
 
 def after(at_s: float, before: float, then: float) -> Callable[[Floats], Floats]:

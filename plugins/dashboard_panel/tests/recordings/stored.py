@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from orch_dashboard_panel.names import Kind, Metric
-from orch_dashboard_panel.rings import RAW
+from orch_dashboard_panel.metric_names import Kind, Metric
+from orch_dashboard_panel.series_buffers import RAW
 from orch_dashboard_panel.store import Event, Phase, Span, Store
 
 BEGAN_S = 1_800_000_000.0

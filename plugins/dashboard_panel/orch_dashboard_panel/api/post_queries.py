@@ -5,7 +5,7 @@ from typing import Final
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from orch_dashboard_panel.guard import QUERIES
+from orch_dashboard_panel.access_control import QUERIES
 from orch_dashboard_panel.receiver import kind_of
 
 FORM: Final = "application/x-www-form-urlencoded"
@@ -23,12 +23,12 @@ class PostedQueries:
             request = Request(scope, receive)
             if kind_of(request.headers) in (FORM, ""):
                 # the body takes precedence
-                given = b"&".join(filter(None, [scope["query_string"], await _start(request)]))
-                scope, receive = {**scope, "method": "GET", "query_string": given}, _nothing
+                given = b"&".join(filter(None, [scope["query_string"], await _read_body(request)]))
+                scope, receive = {**scope, "method": "GET", "query_string": given}, _empty_body
         await self._app(scope, receive, send)
 
 
-async def _start(request: Request) -> bytes:
+async def _read_body(request: Request) -> bytes:
     """Read at most BODY_LIMIT bytes of the request body.
 
     A truncated query is still longer than allowed, so validation rejects it.
@@ -41,5 +41,5 @@ async def _start(request: Request) -> bytes:
     return body[:BODY_LIMIT]
 
 
-async def _nothing() -> Message:
+async def _empty_body() -> Message:
     return {"type": "http.request", "body": b"", "more_body": False}

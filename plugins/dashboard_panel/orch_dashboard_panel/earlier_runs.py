@@ -11,7 +11,7 @@ from orch_dashboard_panel.store import Logged, Store
 logger = logging.getLogger(__name__)
 
 
-class Earlier:
+class EarlierRuns:
     """The dashboard histories of earlier runs, given their folders (newest first). Unreadable files are skipped."""
 
     def __init__(self, runs: Sequence[Path]) -> None:

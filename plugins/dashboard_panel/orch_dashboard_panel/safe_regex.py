@@ -20,8 +20,8 @@ class Pattern:
         try:
             self._compiled = re2.compile(text, _OPTIONS)
         except re2.error as error:
-            said = error.args[0].decode(errors="replace") if error.args else "not RE2 syntax"
-            raise PatternError(said if len(said) <= _SHOWN else f"{said[:_SHOWN]}...") from error
+            message = error.args[0].decode(errors="replace") if error.args else "not RE2 syntax"
+            raise PatternError(message if len(message) <= _SHOWN else f"{message[:_SHOWN]}...") from error
 
     def matches(self, text: str) -> bool:
         return self._compiled.fullmatch(text) is not None

@@ -18,13 +18,13 @@ from orch_dashboard_panel.store import Event, Store
 SILENT_S = 2.0  # the leader's threshold for a silent worker
 FRESH_S = 5.0  # older metric points are ignored
 ADOPTED_S = 3.0  # time for a new view to appear in the metrics of every worker that received it
-CUTS_LIMIT = 50
+PARTITIONS_LIMIT = 50
 
 Link: TypeAlias = tuple[str, str]  # (receiver, sender)
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class NetworkPartition:
     """A network partition: a slot or coordinator cut off from all others, or two slots cut off from each other."""
 
     ends: tuple[str, ...]
@@ -35,14 +35,14 @@ class Cut:
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class Connectivity:
     """A connectivity matrix: every directed link between `nodes` works unless it is in `cut` or `unknown`."""
 
     leader: str
     nodes: tuple[str, ...]  # the leader first, then workers
     cut: Mapping[Link, str]  # broken links, each with a human-readable reason
     unknown: tuple[Link, ...]
-    cuts: tuple[Cut, ...]  # newest first
+    cuts: tuple[NetworkPartition, ...]  # newest first
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -54,7 +54,7 @@ class Reach:
         }
 
 
-def reach(status: Mapping[str, Any], store: Store, now_s: float) -> Reach:
+def reach(status: Mapping[str, Any], store: Store, now_s: float) -> Connectivity:
     """Compute the connectivity between the leader and the workers from the job's current status and its telemetry."""
     with store.lock:
         events = [event for event in store.events if event.name in ("orch.partition", "orch.healed")]
@@ -68,26 +68,26 @@ def reach(status: Mapping[str, Any], store: Store, now_s: float) -> Reach:
         views = _newest(store, "orch.view.number", now_s) if _is_settled(status, now_s) else {}
         links.look_at_leader(_newest(store, "orch.worker.heartbeat.age", now_s), views)
     nodes = ((leader,) if leader else ()) + tuple(links.workers)
-    return Reach(leader, nodes, links.cut, tuple(sorted(links.unknown - links.cut.keys())), cuts)
+    return Connectivity(leader, nodes, links.cut, tuple(sorted(links.unknown - links.cut.keys())), cuts)
 
 
-def partitions(events: Iterable[Event], present: frozenset[tuple[str, ...]] | None) -> tuple[Cut, ...]:
+def partitions(events: Iterable[Event], present: frozenset[tuple[str, ...]] | None) -> tuple[NetworkPartition, ...]:
     """Build the list of network partitions from partition and heal events, newest first.
 
     `present` holds the endpoints of the partitions that the leader currently reports. Unhealed partitions that are not
     in it are omitted. If it is None, only the events count.
     """
-    found: list[Cut] = []
+    found: list[NetworkPartition] = []
     for event in events:
         ends = _ends(event)
         at = next((i for i, cut in enumerate(found) if cut.ends == ends and cut.healed_s is None), None)
         if event.name == "orch.partition" and at is None:
-            found.append(Cut(ends, event.text, event.at_s))
+            found.append(NetworkPartition(ends, event.text, event.at_s))
         elif event.name == "orch.healed" and at is not None:
             took_s = float(event.attributes.get("orch.took_s", event.at_s - found[at].since_s))
             found[at] = replace(found[at], healed_s=event.at_s, took_s=took_s)
     shown = [cut for cut in found if cut.healed_s is not None or present is None or cut.ends in present]
-    return tuple(sorted(shown, key=lambda cut: -cut.since_s)[:CUTS_LIMIT])
+    return tuple(sorted(shown, key=lambda cut: -cut.since_s)[:PARTITIONS_LIMIT])
 
 
 def lasting(status: Mapping[str, Any]) -> frozenset[tuple[str, ...]] | None:
@@ -104,7 +104,7 @@ class _Links:
         self, leader: str, workers: Mapping[str, Any], view: Mapping[str, Any], ends: set[tuple[str, ...]]
     ) -> None:
         self.leader, self.workers, self.view, self._ends = leader, workers, view, ends
-        self._members = {_life(member) for member in view.get("members") or ()} & workers.keys()
+        self._members = {_worker_id(member) for member in view.get("members") or ()} & workers.keys()
         self.cut: dict[Link, str] = {}
         self.unknown: set[Link] = set()
 
@@ -121,7 +121,7 @@ class _Links:
     def look_at_leader(self, ages: Mapping[str, float], views: Mapping[str, float]) -> None:
         for worker in self.workers:
             down, up = (worker, self.leader), (self.leader, worker)
-            if (place(worker),) in self._ends or ages.get(worker, 0.0) > SILENT_S:
+            if (slot_of(worker),) in self._ends or ages.get(worker, 0.0) > SILENT_S:
                 self.cut[up] = "the leader has received nothing for more than two seconds"
             elif worker not in ages:
                 self.unknown.add(up)
@@ -149,28 +149,27 @@ class _Links:
                 self.cut[worker, other] = "it waits to join, and has received no answer"
 
     def _pairs(self) -> Iterator[Link]:
-        lives = {place(worker): worker for worker in self.workers}
+        by_slot = {slot_of(worker): worker for worker in self.workers}
         for ends in self._ends:
-            if len(ends) == 2 and all(end in lives for end in ends):
-                yield lives[ends[0]], lives[ends[1]]
+            if len(ends) == 2 and all(end in by_slot for end in ends):
+                yield by_slot[ends[0]], by_slot[ends[1]]
 
 
-def place(worker: str) -> str:
+def slot_of(worker: str) -> str:
     return worker.partition(".")[0]
 
 
-def _life(member: Mapping[str, Any] | str) -> str:
+def _worker_id(member: Mapping[str, Any] | str) -> str:
     """Return the worker id of an entry in a view's member list. For a finished job, the entries are plain ids."""
     return member if isinstance(member, str) else str(member["worker"])
 
 
 def _is_shown(row: Mapping[str, Any], ends: set[tuple[str, ...]]) -> bool:
-    return row.get("state") != "gone" or any(place(row["id"]) in pair for pair in ends)
+    return row.get("state") != "gone" or any(slot_of(row["id"]) in pair for pair in ends)
 
 
 def _is_settled(status: Mapping[str, Any], now_s: float) -> bool:
-    """Return True if the current view is old enough that every worker that received it has reported it in its metrics.
-    """
+    """Return True if the current view is old enough that every worker that received it has reported it in its metrics."""
     view = status.get("view") or {}
     return now_s - float(status.get("started_at") or 0.0) - float(view.get("at_s") or 0.0) > ADOPTED_S
 
@@ -180,8 +179,8 @@ def _ends(event: Event) -> tuple[str, ...]:
 
     An event without endpoints comes from an agent that has lost contact with the leader, so the agent is returned.
     """
-    if told := event.attributes.get("orch.ends"):
-        return tuple(str(told).split(","))
+    if listed := event.attributes.get("orch.ends"):
+        return tuple(str(listed).split(","))
     return (f"agent on {event.resource.get('host.name', 'a host')}",)
 
 

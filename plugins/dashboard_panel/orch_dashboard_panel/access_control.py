@@ -73,7 +73,7 @@ class Guard:
             await receive()
             await send({"type": "websocket.close", "code": POLICY_VIOLATION})  # before accept: HTTP 403
         else:
-            await _as_sent(scope, answer)(scope, receive, send)
+            await _as_otlp_error(scope, answer)(scope, receive, send)
 
     def _refusal(self, scope: Scope) -> Response | None:
         headers = Headers(scope=scope)
@@ -88,7 +88,7 @@ class Guard:
             return given
         if scope["path"] in OPEN_PATHS or self._may(scope, headers, is_write=is_write, is_here=is_here):
             return None
-        if _is_person(scope, headers):
+        if _is_browser_navigation(scope, headers):
             return HTMLResponse(ASKING.read_text(), 401)
         if self._is_open and not is_here:
             return _refused(421, f"this server is not {host!r}: use http://localhost:PORT, or show the job's token")
@@ -156,7 +156,7 @@ def _refused(code: int, sentence: str) -> Response:
     return JSONResponse({"detail": sentence}, code, headers)
 
 
-def _as_sent(scope: Scope, answer: Response) -> Response:
+def _as_otlp_error(scope: Scope, answer: Response) -> Response:
     """Convert an error response on an OTLP path to the format that OTLP clients expect; leave others unchanged."""
     if not scope["path"].startswith(OTLP_PREFIX) or answer.status_code < 400:
         return answer
@@ -178,7 +178,7 @@ def _same_origin(origin: str | None, hosts: Collection[str]) -> bool:
     }
 
 
-def _is_person(scope: Scope, headers: Headers) -> bool:
+def _is_browser_navigation(scope: Scope, headers: Headers) -> bool:
     """Return True if the request is a browser navigation: a GET that accepts HTML."""
     return scope["type"] == "http" and scope["method"] == "GET" and "text/html" in headers.get("accept", "")
 

@@ -10,8 +10,8 @@ from orch_core.contracts.job import JobName, JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.protocol.leader import partitions as protocol
 from orch_core.protocol.leader.failure_detector import Heard, Observed
-from orch_dashboard_panel.names import Kind, Metric
-from orch_dashboard_panel.reach import Cut, lasting, partitions, reach
+from orch_dashboard_panel.connectivity import NetworkPartition, lasting, partitions, reach
+from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.store import Event, Store
 
 NOW = 1_800_000_000.0
@@ -111,7 +111,10 @@ def test_partitions_have_a_beginning_an_end_and_a_duration() -> None:
         event(12.0, "orch.partition", "c2"),
         event(19.0, "orch.healed", "w1,w3", took_s=8.9),
     ]
-    pair, replica = Cut(("w1", "w3"), events[0].text, 10.0, 19.0, 8.9), Cut(("c2",), events[1].text, 12.0)
+    pair, replica = (
+        NetworkPartition(("w1", "w3"), events[0].text, 10.0, 19.0, 8.9),
+        NetworkPartition(("c2",), events[1].text, 12.0),
+    )
     assert partitions(events, None) == (replica, pair)
     assert partitions(events, frozenset({("c2",)})) == (replica, pair)
     assert partitions(events, frozenset()) == (pair,)  # the heal event was lost
@@ -124,7 +127,7 @@ def test_an_agent_that_hears_no_leader_is_a_partition_of_its_own() -> None:
         Event(1.0, "orch.partition", "no leading coordinator can be reached", resource=far),
         Event(4.0, "orch.healed", "a leader answers again after 3.0 s", resource=far),
     ]
-    assert partitions(events, frozenset()) == (Cut(("agent on far",), events[0].text, 1.0, 4.0, 3.0),)
+    assert partitions(events, frozenset()) == (NetworkPartition(("agent on far",), events[0].text, 1.0, 4.0, 3.0),)
 
 
 def test_an_old_status_does_not_know_what_lasts() -> None:

@@ -8,7 +8,7 @@ import pytest
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 
-from orch_telemetry_otlp import gpus
+from orch_telemetry_otlp import gpu_metrics
 
 
 class NVMLError(Exception):
@@ -50,7 +50,7 @@ class Library:
 def collected(find):
     reader = InMemoryMetricReader()
     meters = MeterProvider([reader], shutdown_on_exit=False)
-    gpus.observe_gpus(meters.get_meter("orch"), find)
+    gpu_metrics.observe_gpus(meters.get_meter("orch"), find)
     return lambda: {
         (metric.name, point.attributes["hw.id"], point.attributes["hw.name"]): point.value
         for of_resource in getattr(reader.get_metrics_data(), "resource_metrics", ())
@@ -90,17 +90,17 @@ def test_without_devices_nothing_is_sent(found):
 
 
 def test_without_a_driver_nothing_is_imported(monkeypatch, tmp_path):
-    monkeypatch.setattr(gpus, "DRIVER", str(tmp_path / "nvidia"))
-    monkeypatch.setattr(gpus, "LIBRARY", "libnvidia-ml-of-nobody.so.1")
+    monkeypatch.setattr(gpu_metrics, "DRIVER", str(tmp_path / "nvidia"))
+    monkeypatch.setattr(gpu_metrics, "LIBRARY", "libnvidia-ml-of-nobody.so.1")
     monkeypatch.setitem(sys.modules, "pynvml", None)  # makes the import fail
-    assert gpus.find_library() is None
+    assert gpu_metrics.find_library() is None
 
 
 def test_who_has_a_driver_and_not_the_package_is_told_its_name(monkeypatch, tmp_path, caplog):
-    monkeypatch.setattr(gpus, "DRIVER", str(tmp_path))
+    monkeypatch.setattr(gpu_metrics, "DRIVER", str(tmp_path))
     monkeypatch.setitem(sys.modules, "pynvml", None)
     with caplog.at_level(logging.INFO):
-        assert gpus.find_library() is None
+        assert gpu_metrics.find_library() is None
     assert "pip install nvidia-ml-py" in caplog.text
 
 
@@ -108,8 +108,8 @@ def test_a_library_that_cannot_begin_is_left_alone(monkeypatch, tmp_path, caplog
     def refuse():
         raise NVMLError("driver/library version mismatch")
 
-    monkeypatch.setattr(gpus, "DRIVER", str(tmp_path))
+    monkeypatch.setattr(gpu_metrics, "DRIVER", str(tmp_path))
     monkeypatch.setitem(sys.modules, "pynvml", SimpleNamespace(nvmlInit=refuse, NVMLError=NVMLError))
     with caplog.at_level(logging.INFO):
-        assert gpus.find_library() is None
+        assert gpu_metrics.find_library() is None
     assert "version mismatch" in caplog.text

@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class Waiting(Generic[T]):
+class BoundedQueue(Generic[T]):
     """A thread-safe FIFO queue that drops its oldest items when it exceeds `limit`, and counts them in `dropped`."""
 
     def __init__(self, limit: int) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 import numpy as np
 
 from orch_dashboard_panel.promql import Expression, evaluate, parse
-from orch_dashboard_panel.rings import Floats
+from orch_dashboard_panel.series_buffers import Floats
 from orch_dashboard_panel.store import Event, Phase, Span, Store
 
 WORKER = "orch_worker"

@@ -11,8 +11,8 @@ from typing import TypeAlias
 
 import numpy as np
 
-from orch_dashboard_panel.names import Kind, Metric
-from orch_dashboard_panel.rings import RAW, Floats
+from orch_dashboard_panel.metric_names import Kind, Metric
+from orch_dashboard_panel.series_buffers import RAW, Floats
 from orch_dashboard_panel.store import Event, Phase, Span, Store, Value
 
 BEGAN_S = 1_800_000_000.0
@@ -37,7 +37,7 @@ class Death:
 
 
 @dataclass
-class GlobalStep:
+class GeneratedJob:
     minutes: float = 30
     workers: int = 3
     per_host: int = 8

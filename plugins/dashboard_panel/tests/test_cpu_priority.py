@@ -7,12 +7,12 @@ import pytest
 from starlette.responses import Response
 from starlette.testclient import TestClient
 
-from orch_dashboard_panel.share import PATIENCE_S, UNWATCHED, WATCHED, Share, own_session
+from orch_dashboard_panel.cpu_priority import PATIENCE_S, UNWATCHED, WATCHED, CpuPriority, own_session
 
 
 def test_who_looks_gets_a_larger_share(tmp_path: Path) -> None:
     now_s, file = [100.0], tmp_path / "autogroup"
-    share = Share(file, lambda: now_s[0])
+    share = CpuPriority(file, lambda: now_s[0])
 
     def told(viewers: int = 0) -> int:
         share.settle(viewers)
@@ -38,8 +38,8 @@ def test_the_session_of_a_shell_is_left_alone(monkeypatch: pytest.MonkeyPatch) -
     assert own_session() == Path("/proc/self/autogroup")
     monkeypatch.setattr(os, "getsid", lambda _: os.getppid())
     assert own_session() is None
-    Share(None).hurry()
+    CpuPriority(None).hurry()
 
 
 def test_a_kernel_without_such_shares_is_left_alone(tmp_path: Path) -> None:
-    Share(tmp_path / "nowhere" / "autogroup").settle(0)
+    CpuPriority(tmp_path / "nowhere" / "autogroup").settle(0)

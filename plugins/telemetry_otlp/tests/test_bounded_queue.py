@@ -3,11 +3,11 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_telemetry_otlp.waiting import Waiting
+from orch_telemetry_otlp.bounded_queue import BoundedQueue
 
 
 def test_the_oldest_is_dropped_and_counted():
-    waiting = Waiting(3)
+    waiting = BoundedQueue(3)
     waiting.put([1, 2])
     waiting.put([3, 4, 5])
     assert waiting.take(10) == [3, 4, 5]
@@ -15,7 +15,7 @@ def test_the_oldest_is_dropped_and_counted():
 
 
 def test_what_is_put_back_is_the_oldest():
-    waiting = Waiting(4)
+    waiting = BoundedQueue(4)
     waiting.put([1, 2, 3])
     taken = waiting.take(2)
     waiting.put([4, 5])
@@ -26,7 +26,7 @@ def test_what_is_put_back_is_the_oldest():
 
 @given(st.lists(st.tuples(st.sampled_from(["put", "take", "back", "drop"]), st.integers(0, 7)), max_size=40))
 def test_nothing_is_lost_without_being_counted(acts):
-    waiting, number, out, hand = Waiting(5), 0, 0, []
+    waiting, number, out, hand = BoundedQueue(5), 0, 0, []
     for act, count in acts:
         if act == "put":
             waiting.put(range(number, number + count))

@@ -13,7 +13,7 @@ from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 
-class Proxied:
+class ReverseProxyMiddleware:
     """ASGI middleware that strips a proxy's path prefix from requests and makes redirects relative."""
 
     def __init__(self, app: ASGIApp, url: str = "") -> None:

@@ -18,7 +18,7 @@ from orch_telemetry_otlp.settings import Protocol, Settings, Signal, Target
 
 LIBRARY = "opentelemetry.exporter.otlp"
 # OTLP's retryable gRPC and HTTP status codes. Any other code is a permanent rejection of the data.
-PASSING: Final = frozenset(
+RETRYABLE: Final = frozenset(
     {"CANCELLED", "DEADLINE_EXCEEDED", "ABORTED", "OUT_OF_RANGE", "UNAVAILABLE", "DATA_LOSS", 429, 502, 503, 504}
 )
 
@@ -32,20 +32,20 @@ _NAMES: Mapping[Signal, tuple[str, str]] = {  # module and class
 logger = logging.getLogger(__name__)
 
 
-class LastWords(logging.Handler):
+class ExportErrorHandler(logging.Handler):
     """A log handler that keeps the SDK's latest export error, which the SDK reports only through logging."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
-        self.said = ""
+        self.message = ""
         self.is_refusal = False  # the receiver rejected the data permanently
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.said = record.getMessage()
+        self.message = record.getMessage()
         self.is_refusal = any(map(_is_final, record.args or ()))
 
     def forget(self) -> None:
-        self.said, self.is_refusal = "", False
+        self.message, self.is_refusal = "", False
 
     def attach(self) -> None:
         """Make this the only handler of the OTLP exporters' loggers, so that their messages are not printed."""
@@ -57,15 +57,15 @@ class LastWords(logging.Handler):
                 logging.getLogger(name).filters.clear()  # the SDK's filters drop repeated messages
 
 
-def _is_final(told: object) -> bool:
+def _is_final(argument: object) -> bool:
     """Return True if a log argument is a gRPC or HTTP status code that is not retryable."""
-    if isinstance(told, Enum):
-        return told.name not in PASSING
-    return type(told) is int and told not in PASSING
+    if isinstance(argument, Enum):
+        return argument.name not in RETRYABLE
+    return type(argument) is int and argument not in RETRYABLE
 
 
 @dataclass(frozen=True, slots=True)
-class Receivers:
+class SdkExporters:
     """The SDK's exporter for each signal, or None for a signal that is not sent."""
 
     metrics: MetricExporter | None
@@ -85,19 +85,19 @@ def preload(settings: Settings) -> None:
         _module(signal, target.protocol)
 
 
-def connect(settings: Settings, resource_for: ResourceFor) -> Receivers:
+def connect(settings: Settings, resource_for: ResourceFor) -> SdkExporters:
     """Create an SDK exporter for each enabled signal. Nothing is sent before the first export.
 
     Errors that the SDK raises for environment variables that it reads itself are passed on.
     """
-    made: dict[Signal, Any] = {}
+    exporters: dict[Signal, Any] = {}
     for signal, target in settings.targets.items():
         module = _module(signal, target.protocol)
         if signal == "traces":  # the only SDK function that is replaced; tests check that it still exists
             module.encode_spans = SpanEncoder(resource_for, module.encode_spans)
         options = _for_grpc(target) if target.protocol == "grpc" else _for_http(target)
-        made[signal] = getattr(module, _NAMES[signal][1])(timeout=target.timeout_s, **options)
-    return Receivers(made.get("metrics"), made.get("traces"), made.get("logs"))
+        exporters[signal] = getattr(module, _NAMES[signal][1])(timeout=target.timeout_s, **options)
+    return SdkExporters(exporters.get("metrics"), exporters.get("traces"), exporters.get("logs"))
 
 
 def _for_grpc(target: Target) -> dict[str, Any]:

@@ -16,8 +16,8 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from browser import CHROMIUM, MISSING, Tab, chromium
-from orch_dashboard_panel.guard import page_token
-from orch_dashboard_panel.proxied import relative
+from orch_dashboard_panel.access_control import page_token
+from orch_dashboard_panel.reverse_proxy import relative
 from proxy import NAME, Proxy, certificate, proxied
 
 DOCS = Path(__file__).parents[3] / "docs" / "dashboard" / "README.md"

@@ -7,7 +7,7 @@ import difflib
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from orch_dashboard_panel.names import plain
+from orch_dashboard_panel.metric_names import plain
 from orch_dashboard_panel.promql.syntax import Matcher
 from orch_dashboard_panel.store import Store
 

@@ -18,7 +18,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 UNWATCHED, WATCHED = 15, 5  # nice values: a thirtieth of a core that a worker keeps busy, and a quarter
 PATIENCE_S = 10.0  # how long the higher priority lasts after a user's request
 LOOK_S = 1.0
-OF_PROGRAMS: Final = ("/v1/", "/healthz", "/metrics")  # paths that programs request, not users
+PROGRAM_PATHS: Final = ("/v1/", "/healthz", "/metrics")  # paths that programs request, not users
 
 
 def own_session() -> Path | None:
@@ -29,7 +29,7 @@ def own_session() -> Path | None:
     return Path("/proc/self/autogroup") if os.getsid(0) == os.getpid() else None
 
 
-class Share:
+class CpuPriority:
     """A controller of the session's nice value, which it sets by whether anyone is viewing the dashboard.
 
     The session keeps its normal priority until the first call of `settle`.
@@ -38,7 +38,7 @@ class Share:
     def __init__(self, autogroup: Path | None, clock: Callable[[], float] = time.monotonic) -> None:
         """Control the nice value in the file `autogroup`, or do nothing if that is None."""
         self._autogroup, self._clock = autogroup, clock
-        self._looked_at = -math.inf
+        self._requested_at = -math.inf
         self._niceness = 0
 
     async def run(self, viewers: Callable[[], int]) -> None:
@@ -48,7 +48,7 @@ class Share:
             await asyncio.sleep(LOOK_S)
 
     def settle(self, viewers: int) -> None:
-        is_watched = viewers > 0 or self._clock() - self._looked_at < PATIENCE_S
+        is_watched = viewers > 0 or self._clock() - self._requested_at < PATIENCE_S
         niceness = WATCHED if is_watched else UNWATCHED
         if niceness == self._niceness or self._autogroup is None:
             return
@@ -62,14 +62,14 @@ class Share:
         """Raise the priority for PATIENCE_S seconds, because a user is waiting for a response or for this process to
         exit.
         """
-        self._looked_at = self._clock()
+        self._requested_at = self._clock()
         self.settle(0)
 
     def noticing(self, app: ASGIApp) -> ASGIApp:
         """Wrap `app` so that requests raise the CPU priority, except OTLP exports, health checks and metric scrapes."""
 
         async def noticed(scope: Scope, receive: Receive, send: Send) -> None:
-            if not scope.get("path", "").startswith(OF_PROGRAMS):
+            if not scope.get("path", "").startswith(PROGRAM_PATHS):
                 self.hurry()
             await app(scope, receive, send)
 

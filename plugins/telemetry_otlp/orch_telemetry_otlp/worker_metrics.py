@@ -9,10 +9,10 @@ from opentelemetry.sdk.resources import Resource
 
 from orch_core import telemetry
 from orch_core.telemetry import Sender
-from orch_telemetry_otlp import machine
+from orch_telemetry_otlp import system_metrics
 
 
-class Voices(telemetry.Speakers):
+class WorkerMetrics(telemetry.Speakers):
     """A meter and a metric reader for each of an agent's workers. Only the export thread uses this class."""
 
     def __init__(
@@ -29,15 +29,15 @@ class Voices(telemetry.Speakers):
         reader = self._readers[sender] = self._make_reader()
         meters = MeterProvider([reader], self._resource_for(sender), shutdown_on_exit=False)
         meter = meters.get_meter(telemetry.SCOPE)
-        machine.observe_process(meter, sender.pid)
+        system_metrics.observe_process(meter, sender.pid)
         return meter
 
     def forget(self, sender: Sender) -> None:
         self._over.add(sender)
 
     def collect(self) -> list[ResourceMetrics]:
-        told = [reader.get_metrics_data() for reader in self._readers.values()]
+        collected = [reader.get_metrics_data() for reader in self._readers.values()]
         for sender in self._over:
             self._readers.pop(sender, None)
         self._over.clear()
-        return [of_one for data in told if data is not None for of_one in data.resource_metrics]
+        return [of_one for data in collected if data is not None for of_one in data.resource_metrics]
