@@ -2,9 +2,9 @@
 # The rules for Alertmanager are in default_inhibitions.yaml.
 # A group with the same name in your own alerts.yaml replaces the one here.
 #
-# A rule speaks when somebody should do something. So it counts by place and not by worker, whose name is new after each
-# death; compares with what is usual in this job; and waits until orch has had the time to help itself. `make judge`
-# shows what each rule says about recorded jobs.
+# A rule fires only when the user should act. So it counts by slot (the label orch_place), because a worker's id
+# changes after each death; compares with what is usual in this job; and waits until orch has had time to recover by
+# itself. `make judge` shows what each rule reports for the recorded jobs.
 groups:
   - name: workers
     interval: 5s
@@ -35,7 +35,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.orch_worker }} needs {{ $value | humanizeDuration }} for a pass, more than 1.5 times as long as the others'
-      - alert: ViewChurn # by default, the fourth death of one place in ten minutes ends the job
+      - alert: ViewChurn # by default, the fourth death in one slot within ten minutes ends the job
         expr: >-
           count by (orch_place) (count by (orch_place, orch_worker)
           (count_over_time(process_uptime_seconds{orch_role="worker"}[10m]))) > 3
@@ -43,7 +43,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.orch_place }} has had {{ $value }} workers in ten minutes: they die again and again'
-      - alert: RecoverySlow # the typical one of at least three, without the time of two steps
+      - alert: RecoverySlow # the median of at least three recoveries, not counting the time of two steps
         expr: >-
           histogram_quantile(0.5, sum by (le) (increase(orch_recovery_duration_seconds_bucket[10m])))
           > 1 + 2 * sum(increase(orch_step_duration_seconds_sum[10m])) / sum(increase(orch_step_duration_seconds_count[10m]))
@@ -54,7 +54,7 @@ groups:
 
   - name: coordinators
     rules:
-      - alert: NoLeader # a coordinator has a quorum if it leads or hears a leader that has one
+      - alert: NoLeader # a coordinator has a quorum if it leads with one or follows a leader that has one
         expr: >-
           max(max_over_time(orch_raft_quorum_ratio[10s])) == 0
           or absent_over_time(orch_raft_quorum_ratio[1m]) and on () max(orch_view_members) > 0
@@ -106,7 +106,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A new leader was elected {{ $value }} times in five minutes'
-      - alert: CommitSlow # one of ten, of at least twenty
+      - alert: CommitSlow # the 90th percentile of more than twenty commits
         expr: >-
           histogram_quantile(0.9, sum by (le) (increase(orch_raft_commit_duration_seconds_bucket[5m]))) > 0.25
           and sum(increase(orch_raft_commit_duration_seconds_count[5m])) > 20
@@ -135,7 +135,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'The loss is {{ $value }}'
-      - alert: LossSpike # all values of a minute are above all of half an hour
+      - alert: LossSpike # the last minute's minimum is over twice an earlier half hour's maximum
         expr: min(min_over_time(orch_train_loss_ratio[1m])) > 2 * max(max_over_time(orch_train_loss_ratio[30m] offset 3m)) > 0
         keep_firing_for: 1m
         labels: {severity: warning}
@@ -149,7 +149,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'For a minute the gradient norm has been at least {{ $value | printf "%.4g" }}, twice as much as ever in half an hour'
-      - alert: StepsSlower # the median of all that ended in two minutes, ten or more; every worker measures the same steps
+      - alert: StepsSlower # median of over ten steps in two minutes; one slot suffices, as all measure the same steps
         expr: >-
           histogram_quantile(0.5, sum by (le) (increase(orch_step_duration_seconds_bucket{orch_place="w0"}[2m])))
           > 2 * histogram_quantile(0.5, sum by (le)
@@ -195,7 +195,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | humanizePercentage }} of the memory of {{ $labels.host_name }} is in use'
-      - alert: MemoryRunsOut # it has grown in the last five minutes as in the five before: one more buffer is no trend
+      - alert: MemoryRunsOut # it grew in both of the last two five-minute windows, so one allocation is no trend
         expr: >-
           predict_linear(system_memory_usage_bytes{system_memory_state="used"}[5m], 1800)
           > on (host_name) group_left () sum by (host_name) (system_memory_usage_bytes)
@@ -206,7 +206,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.host_name }} will need {{ $value | humanize1024 }}B of memory in half an hour, more than it has'
-      - alert: CpuSaturated # a job that computes on CPUs uses all of them, as it should
+      - alert: CpuSaturated # ignores hosts where the job itself uses most of the CPU time
         expr: >-
           avg_over_time(system_cpu_utilization_ratio[2m]) > 0.97
           unless on (host_name) sum by (host_name) (avg_over_time(process_cpu_utilization_ratio[2m])) > 0.5
@@ -229,12 +229,12 @@ groups:
   - name: telemetry
     interval: 5s
     rules:
-      - alert: TelemetryDropped # a few of thousands do not matter
+      - alert: TelemetryDropped # a few among thousands do not matter
         expr: sum by (instance) (increase(orch_telemetry_dropped_total[5m])) > 100
         labels: {severity: info}
         annotations:
           summary: '{{ $labels.instance }} has dropped {{ $value | printf "%.0f" }} spans, steps or events in five minutes'
-      - alert: DashboardOverloaded # one point of a hundred
+      - alert: DashboardOverloaded # more than 1% of the points are dropped
         expr: sum(delta(orch_dashboard_dropped[5m])) > 0.01 * sum(delta(orch_dashboard_points[5m]))
         labels: {severity: warning}
         annotations:

@@ -1,4 +1,4 @@
-// Rules with their state, the history of alerts, and silences.
+// The Alerts page: rules and their states, the alert history, and silences.
 import { absent, asking } from "./asking.js"
 import { clock, esc, fill, lasted, none, short, table, tag } from "./text.js"
 import { SEVERITY } from "./colors.js"
@@ -21,7 +21,7 @@ function drawRules() {
 const STATES = { firing: "var(--bad)", pending: "var(--warn)", inactive: "var(--dim)" }
 const stateOf = rule => { const word = rule.error ? "error" : rule.state; return `<span class="state" style="--hue:${STATES[word] ?? "var(--bad)"}">${esc(word)}</span>` }
 const VALUES_LIMIT = 3
-function valuesOf({ values }) { // of every set of labels for which the rule holds now
+function valuesOf({ values }) { // one value per label set for which the rule currently holds
   if (!values.length) return "–"
   return esc(values.slice(0, VALUES_LIMIT).map(({ value }) => short(Number(value))).join(", ")) + (values.length > VALUES_LIMIT ? ` and ${values.length - VALUES_LIMIT} more` : "")
 }

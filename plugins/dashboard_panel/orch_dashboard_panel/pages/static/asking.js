@@ -1,8 +1,8 @@
-// REST answers that a page shows: asked again while somebody looks at it, never twice at once.
+// Polling of REST resources: refetched only while a page draws them, with at most one request in flight for each.
 import { ask } from "./feed.js"
 import { none } from "./text.js"
 
-export const absent = (value, sentence) => none(value ? sentence : "The dashboard has not answered yet.") // nothing is known before
+export const absent = (value, sentence) => none(value ? sentence : "The dashboard has not answered yet.") // no response yet
 export function asking(path, every_ms = 3000) {
   const kept = { value: null, error: "" }
   let due_ms = -Infinity, isAsking = false

@@ -1,4 +1,4 @@
-// Who is in the job, who leads it, who carries what, and who hears whom.
+// The Cluster page: workers, coordinators, shard assignment, views and connectivity.
 import { finished, isFresh, isOver, latest, lines, now, orderedSteps, place, process, state } from "./feed.js"
 import { drawBars, drawLines, legend, note } from "./draw.js"
 import { absent, asking } from "./asking.js"
@@ -48,7 +48,8 @@ function drawCoordinators() {
   const heads = ["coordinator", "role", "term", "behind", "majority", "answers", "address", "pid"]
   put("coordinators", rows.length ? table(heads, rows) : none("The job has not reported any coordinators yet."))
 }
-// How many entries less than the leader it had when it last told of them; they speak at different times.
+// Return how many log entries the replica lagged behind the leader at its latest report. They report at different
+// times.
 function lag(leader, replica) {
   const newest = replica.reduce((found, { times, values }) => times.at(-1) > found[0] ? [times.at(-1), values.at(-1)] : found, [-Infinity, NaN])
   const before = leader.flatMap(({ times, values }) => values.filter((_, i) => times[i] <= newest[0]))
@@ -105,7 +106,7 @@ export function drawProcesses(name, metric, labelOf, start_s, end_s, absent) {
   legend(name, shown.map((line, i) => [line.label, line.color ?? LINES[i % LINES.length]]))
   return shown.length > 0
 }
-// Series of one label, such as the lives of a place or what two leaders have told, are one line.
+// Merge series with the same label, such as a slot's incarnations or the reports of successive leaders, into one line.
 function joined(found, labelOf) {
   const kept = new Map()
   for (const { labels, times, values } of [...found].sort((a, b) => (a.times[0] ?? 0) - (b.times[0] ?? 0))) {

@@ -1,11 +1,12 @@
-// With many workers a chart shows those that matter, and says of how many: rows of the slowest, lines of the extremes.
+// Reduction of charts for large jobs: rows only for the slowest workers, and lines only for the extremes and the
+// median.
 import { orderedSteps, place, state } from "./feed.js"
 
 export const ROWS_LIMIT = 24, LINES_LIMIT = 12
 const STEPS = 40, AGAIN_MS = 5000, BUCKETS = 240
 export const natural = (a, b) => String(a).localeCompare(String(b), "en", { numeric: true })
 
-// How long each place's own part of the newest steps takes, in seconds. Looked at now and then, so that rows stay.
+// Each slot's mean time per recent step, without sync and waiting. Refreshed rarely, so that the rows stay stable.
 let late = new Map(), looked_ms = -Infinity
 function lateness() {
   if (performance.now() - looked_ms < AGAIN_MS) return late
@@ -24,14 +25,15 @@ export function slowest(given, limit = ROWS_LIMIT) {
   return { rows: worst.slice(0, limit).sort(natural), told: `the ${limit} slowest of ${rows.length} workers` }
 }
 
-// lines: [{ label, times, values }]; more than LINES_LIMIT become three: the lowest, the median, the highest of each moment.
+// lines: [{ label, times, values }]. More than LINES_LIMIT are reduced to three: the minimum, median and maximum over
+// time.
 export function extremes(lines) {
   if (lines.length <= LINES_LIMIT) return lines
   const apart_s = Math.max(1, state.window_s / BUCKETS), moments = new Map()
   for (const { label, times, values } of lines) for (let i = 0; i < times.length; i++) {
     if (!Number.isFinite(values[i])) continue
     const at = Math.floor(times[i] / apart_s), told = moments.get(at) ?? moments.set(at, []).get(at)
-    if (told.at(-1)?.[1] !== label) told.push([values[i], label]) // one word of each
+    if (told.at(-1)?.[1] !== label) told.push([values[i], label]) // one value per line and time bucket
   }
   const times = [...moments.keys()].sort((a, b) => a - b), sorted = times.map(at => moments.get(at).sort((a, b) => a[0] - b[0]))
   const line = (word, pick, color) => ({ label: word, color, times: times.map(at => (at + 0.5) * apart_s), values: sorted.map(told => pick(told)[0]) })

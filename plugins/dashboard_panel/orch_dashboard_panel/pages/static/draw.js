@@ -1,4 +1,4 @@
-// Puts data into the charts that Bokeh has drawn. The names of sources and ranges are those of charts.py.
+// Fills the Bokeh charts with data. Sources and ranges have the names that charts.py gives them.
 import { esc } from "./text.js"
 import { LINES, hue } from "./colors.js"
 
@@ -15,7 +15,7 @@ function model(name) {
   for (const document of models) { const found = document.get_model_by_name(name); if (found) return found }
   throw new Error(`there is no ${name}`)
 }
-export function dress() { // words in the colours of the theme, on whose background they must be read
+export function dress() { // apply the theme's colors to axis and marker labels
   const dim = hue("--dim"), card = hue("--card")
   for (const place of document.querySelectorAll("[data-chart]")) {
     const name = place.dataset.chart, drawn = model(`${name}:figure`)
@@ -39,7 +39,7 @@ export function drawLines(name, given, { start_s, end_s, floor = null, flags = [
   if (!shown.length) return
   if (!fixed) span(name, start_s * 1000, end_s * 1000)
   const near = flags.filter(flag => flag.at_s >= start_s && flag.at_s <= end_s)
-  const [low, high] = bounds(shown, floor, near.length ? 0.48 : 0.12) // words of markers stand above the lines
+  const [low, high] = bounds(shown, floor, near.length ? 0.48 : 0.12) // leave room above the lines for marker labels
   model(`${name}:y`).setv({ start: low, end: high })
   model(`${name}:data`).data = {
     xs: shown.map(line => line.times.map(at => at * 1000)), ys: shown.map(line => line.values),
@@ -53,12 +53,12 @@ export function drawLines(name, given, { start_s, end_s, floor = null, flags = [
   }
 }
 const ROWS = 4, ROW_PART = 0.085, APART = 4, pen = document.createElement("canvas").getContext("2d"), widths = new Map()
-function wide(label) { // pixels, as charts.py writes it
+function wide(label) { // label width in pixels, in the font of charts.py
   if (!widths.has(label)) { if (widths.size > 500) widths.clear(); pen.font = "bold 10px Inter, Roboto, sans-serif"; widths.set(label, pen.measureText(label).width + 8) }
   return widths.get(label)
 }
-// What is graver gets its word first: in the highest row that is free beside its line, to the right of it or, where that
-// is cut off, to the left. Without room there is only the line.
+// Lay out marker labels, the most severe first. Each takes the highest free row, to the right of its line if it fits
+// and else to the left. A marker whose label does not fit shows only its line.
 export function placed(flags, start_s, end_s, width) {
   const perPixel_s = (end_s - start_s) / width, taken = [], found = new Map()
   for (const flag of [...flags].sort((a, b) => a.rank - b.rank || b.at_s - a.at_s)) {
@@ -84,7 +84,7 @@ function drawFlags(name, flags, { start_s, end_s, low, high }) {
 export function drawArea(name, line, start_s, end_s) {
   const { times, values } = inside(line, start_s, end_s)
   const x = [], y = []
-  times.forEach((at, i) => Number.isFinite(values[i]) // a gap falls to nothing on both of its sides
+  times.forEach((at, i) => Number.isFinite(values[i]) // the area drops to zero on both sides of a gap
     ? (x.push(at * 1000), y.push(values[i])) : (x.push(times[i - 1] * 1000, times[i + 1] * 1000), y.push(0, 0)))
   model(`${name}:area`).data = { x, y }
 }
@@ -118,10 +118,10 @@ function inside({ times, values, ...rest }, start_s, end_s) {
   let from = times.findIndex(at => at >= start_s)
   if (from < 0) return { times: [], values: [], ...rest }
   const kept = { times: [], values: [], ...rest }
-  const apart_s = times.slice(1).map((at, i) => at - times[i]).sort((a, b) => a - b) // slow steps are far apart, and no gaps
+  const apart_s = times.slice(1).map((at, i) => at - times[i]).sort((a, b) => a - b) // points of slow steps are far apart without being gaps
   const gap_s = Math.max(3, (end_s - start_s) / 60, 3 * (apart_s[apart_s.length >> 1] ?? 0))
   for (let i = from; i < times.length && times[i] <= end_s + 1; i++) {
-    if (kept.times.length && times[i] - kept.times.at(-1) > gap_s) { kept.times.push(times[i]); kept.values.push(NaN) } // never drawn on
+    if (kept.times.length && times[i] - kept.times.at(-1) > gap_s) { kept.times.push(times[i]); kept.values.push(NaN) } // NaN breaks the line
     kept.times.push(times[i]); kept.values.push(values[i])
   }
   return kept

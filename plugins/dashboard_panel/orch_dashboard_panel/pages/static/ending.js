@@ -1,8 +1,8 @@
-// What people want to know in the morning: what happened, how far the job came, what is saved, and what to type.
+// The summary card of a finished job: what happened, how far it got, what is saved, and the command that resumes it.
 import { isOver, state } from "./feed.js"
 import { count, esc, fill, lasted, moment, percent, table } from "./text.js"
 
-const MANY = 12 // of what has happened: the oldest are hidden first
+const MANY = 12 // history entries shown; the oldest are hidden first
 
 export function drawEnding() {
   const { end, story = [] } = state.job, card = document.getElementById("ending")
@@ -10,10 +10,10 @@ export function drawEnding() {
   if (card.hidden) return
   card.classList.toggle("beside", Boolean(isOver() && end))
   fill(card, (isOver() && end ? answers(end) : "") + happened(story))
-  const ago = document.getElementById("ended-ago") // changes by itself, and a reader may have selected the command
+  const ago = document.getElementById("ended-ago") // updated separately, to keep a text selection in the card
   if (ago) ago.textContent = `${lasted(Math.max(0, Date.now() / 1000 - end.at))} ago`
 }
-export const how = () => state.job.end?.how ?? state.job.status // "killed" is more than "failed"
+export const how = () => state.job.end?.how ?? state.job.status // "killed" is more specific than "failed"
 
 function answers({ how, why, step, at, checkpoint, command }) {
   const part = checkpoint?.planned ? ` of ${count(checkpoint.planned)} (${percent(step / checkpoint.planned)} %)` : ""

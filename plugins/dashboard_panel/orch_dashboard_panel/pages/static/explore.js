@@ -1,4 +1,4 @@
-// Any metric or query as a chart, and as JSON or CSV.
+// The Explore page: charts any metric or query, and exports it as JSON or CSV.
 import { range, now, state } from "./feed.js"
 import { absent, asking } from "./asking.js"
 import { drawLines, legend, missing } from "./draw.js"
@@ -21,7 +21,7 @@ export function open(given) {
 function choose(text) {
   query = text; found = []; asked_ms = -Infinity
   byId("query").value = text
-  // a selector is exported as it is; of a query the metric that it begins with
+  // export takes only a selector, so use the first one in the query
   for (const format of ["json", "csv"]) byId(`as-${format}`).href = `api/v1/export?format=${format}&bom=${format === "csv"}&match=${encodeURIComponent(selector(text))}`
 }
 const selector = text => /[a-zA-Z_:][\w:]*\s*(\{[^}]*\})?(?=\s*(\[|$|\)))/.exec(text)?.[0] ?? text
@@ -40,14 +40,14 @@ async function look() {
   isAsking = true
   try {
     const { data } = await range(asked)
-    if (asked !== query) return // another has been chosen since
+    if (asked !== query) return // the query has changed meanwhile
     found = named(data.result.slice(0, LINES_LIMIT).map(line))
     tell(data.result.length > LINES_LIMIT ? `${data.result.length} series; the first ${LINES_LIMIT} are shown` : `${data.result.length} series`)
   } catch (error) { if (asked === query) { found = []; tell(error.message, true) } }
   finally { isAsking = false; asked_ms = asked === query ? performance.now() : -Infinity }
 }
 const line = ({ metric, values }) => ({ labels: metric, times: values.map(([at]) => at), values: values.map(([, text]) => Number(text.replace("Inf", "Infinity"))) })
-function named(found) { // by what tells the lines apart, the shortest first
+function named(found) { // label each line by the shortest label name that tells all lines apart, else by all that differ
   const keys = [...new Set(found.flatMap(({ labels }) => Object.keys(labels)))].filter(key => new Set(found.map(({ labels }) => labels[key])).size > 1)
   const word = key => key.replace("orch_", "")
   const telling = keys.sort((a, b) => word(a).length - word(b).length).find(key => new Set(found.map(({ labels }) => labels[key])).size === found.length)

@@ -1,4 +1,4 @@
-// What is known in this tab: filled once from REST, then by the stream. Everything has a bound.
+// The tab's copy of the job's data: loaded from the REST API, then updated by the stream. All buffers are bounded.
 const TOPICS = ["job", "events", "alerts", "insights", "reach", "phases", "spans"]
 export const METRICS = [
   "orch.train.loss", "orch.train.evaluated", "orch.train.samples", "orch.step.number", "orch.view.number", "orch.raft.term", "orch.raft.quorum", "orch.raft.commit.index", "orch.worker.heartbeat.age",
@@ -10,7 +10,7 @@ const POINTS_LIMIT = 2400, PHASES_LIMIT = 20000, STEPS_LIMIT = 300, EVENTS_LIMIT
 
 export const state = {
   job: { status: "unknown" }, events: [], alerts: [], insights: [],
-  reach: { leader: "", nodes: [], cut: [], unknown: [], partitions: [] }, // who hears whom
+  reach: { leader: "", nodes: [], cut: [], unknown: [], partitions: [] }, // connectivity
   recoveries: new Map(), // span -> { start_s, end_s, worker, trace, view }
   series: new Map(), // metric -> Map(key -> { labels, times, values })
   phases: [], // { start_s, end_s, step, worker, name }
@@ -21,7 +21,7 @@ let newest_s = 0, arrived_ms = 0, socket = null, wait_ms = 500
 const OVER = new Set(["finished", "stopped", "failed", "interrupted"])
 export const isOver = () => OVER.has(state.job.status)
 
-// The job's present: its newest point, and on from there while it runs, by this machine's steady clock; then its end.
+// Return the job's current time: its newest point plus the time since that arrived, or its end if it is over.
 export function now() {
   if (isOver() && state.job.ended_s) return state.job.ended_s
   return newest_s ? newest_s + (performance.now() - arrived_ms) / 1000 : Date.now() / 1000
@@ -41,7 +41,7 @@ export const range = (query, window_s = state.window_s) =>
   ask(`query_range?query=${encodeURIComponent(query)}&start=${now() - window_s}&step=${Math.max(0.5, window_s / 400)}`)
 
 export const start = () => connect()
-export async function load() { // also after a gap, and when another span of time is chosen
+export async function load() { // also called after a gap frame, and when the time range changes
   const job = await ask("job").catch(() => null)
   if (job) { state.job = job.status; state.hasAnswered = true }
   const events = await ask(`events?limit=${EVENTS_LIMIT}`).catch(() => ({ events: [] }))
@@ -54,11 +54,11 @@ export async function load() { // also after a gap, and when another span of tim
   const phases = await ask(`phases?start=${now() - 30}&limit=5000`).catch(() => ({ phases: [] }))
   state.phases = []; state.steps.clear(); loaded.clear()
   takePhases(phases.phases)
-  if (state.steps.size) state.steps.delete(Math.min(...state.steps.keys())) // has begun before what was asked for
+  if (state.steps.size) state.steps.delete(Math.min(...state.steps.keys())) // the first step may be incomplete
   for (const { worker, start_s } of phases.phases) loaded.set(worker, Math.max(start_s, loaded.get(worker) ?? 0))
   await Promise.all(METRICS.map(loadMetric))
 }
-// Points as they were measured: of counters, whose rates a grid would distort, and of what tells who was there.
+// Metrics loaded as raw points: counters, whose rates a query grid would distort, and those that show who was present.
 const RAW = new Set(["orch.train.samples", "orch.view.number", "orch.raft.term", "orch.worker.heartbeat.age", "system.network.io", "system.disk.io"])
 const RAW_S = 900
 async function loadMetric(name) {
@@ -79,10 +79,10 @@ async function loadPoints(name, end_s) {
   state.series.set(name, new Map())
   for (const { labels, points } of answer?.series ?? []) takePoints(name, { labels, times: points.map(([at]) => Date.parse(at) / 1000), values: points.map(([, value]) => value) })
 }
-const loaded = new Map() // worker -> the newest phase that REST has told: the stream may tell it again
+const loaded = new Map() // worker -> start of its newest phase from REST, to skip duplicates in the stream
 const keyOf = labels => JSON.stringify(Object.entries(labels).sort())
 
-// Listens first and loads then, so that nothing falls between the two; what comes meanwhile waits.
+// Subscribe first and load afterwards, so that no update is missed. Frames that arrive meanwhile are queued.
 function connect() {
   let waiting = []
   socket = new WebSocket(new URL("api/v1/stream", location.href).href.replace(/^http/, "ws"))
@@ -159,16 +159,16 @@ function takePhases(fresh) {
 // ---- questions
 export const lines = name => [...(state.series.get(name)?.values() ?? [])]
 export const orderedSteps = () => [...state.steps.entries()].sort((a, b) => a[0] - b[0])
-export const isFresh = at_s => now() - at_s < 5 // older figures tell nothing of the present
-// All leave a step together: who was out of it long before the others has not come to its end.
+export const isFresh = at_s => now() - at_s < 5 // older points are stale
+// All workers finish a step together, so one whose phases end much earlier than the others' did not finish it.
 const EARLY_PART = 0.2
 export function finished(workers) {
   const told = [...workers.values()], end_s = Math.max(...told.map(one => one.end_s)), whole_s = end_s - Math.min(...told.map(one => one.start_s))
   return [...workers].filter(([, one]) => end_s - one.end_s < EARLY_PART * whole_s)
 }
-export const place = worker => String(worker ?? "").split(".")[0] // w2.3 lives in w2
+export const place = worker => String(worker ?? "").split(".")[0] // the slot of w2.3 is w2
 export const process = labels => place(labels.orch_process || labels.orch_worker || labels.instance || "job")
-// Views as events have told them, the oldest first: "view 4: w0.1, w1.1, w2.2 (why)".
+// Return the views, oldest first, parsed from events such as "view 4: w0.1, w1.1, w2.2 (reason)".
 export function installed() {
   return state.events.filter(({ name }) => name === "orch.view").reverse().flatMap(({ at_s, text }) => {
     const told = /^view \d+: ([^(]+)/.exec(text ?? "")
@@ -178,7 +178,8 @@ export function installed() {
 export function latest(name) {
   return lines(name).map(({ labels, times, values, newest = [times.at(-1) ?? 0, values.at(-1)] }) => ({ labels, at_s: newest[0], value: newest[1] }))
 }
-// Means over equal spans of time of what the lines tell, or of its rates. A span in which nobody told anything is left out.
+// Average a metric, or its rate, over equal time buckets, then average or sum over its series. Empty buckets are
+// omitted.
 export function bucketed(name, { sum = false, rate = false, apart_s = Math.max(2, state.window_s / 240) } = {}) {
   const end = Math.floor(now() / apart_s), begin = end - Math.floor(state.window_s / apart_s), size = end - begin
   const [totals, counts, moments, heard] = Array.from({ length: 4 }, () => new Float64Array(size))

@@ -1,4 +1,4 @@
-// The line above all pages: the state of the job in a word, and its leader.
+// The header of all pages: the job's health, leader, term and view.
 import { state, now, isOver } from "./feed.js"
 import { how } from "./ending.js"
 import { clock, moment } from "./text.js"
@@ -26,7 +26,7 @@ export function drawHeader() {
   const firing = state.alerts.filter(alert => alert.state === "firing")
   put("alert-count", String(firing.length))
   document.getElementById("alert-count").style.color = firing.length ? (firing.some(a => a.severity === "critical") ? "var(--bad)" : "var(--warn)") : ""
-  put("clock", isOver() ? moment(now()) : clock(now())) // of last night's job the date, too
+  put("clock", isOver() ? moment(now()) : clock(now())) // a finished job also shows the date
   put("connection", state.isLive ? "" : "not connected: trying again")
   document.title = `${word} · ${job.job ?? "orch"}`
 }

@@ -1,4 +1,4 @@
-// One card per recovery: how long each part took; and its replay on the step timeline.
+// The Incidents page: a card per recovery with the duration of each part, its replay on the timeline, and checkpoints.
 import { ask } from "./feed.js"
 import { absent, asking } from "./asking.js"
 import { missing } from "./draw.js"

@@ -1,20 +1,20 @@
-// Who was there, who led and who was cut off, over time, a lane per place and per coordinator: from whose figures have
-// come, and from views, because a place is empty for a shorter time than it takes to call anybody silent.
+// The membership timeline: a row per slot and coordinator that shows presence, leadership and network partitions. It
+// uses views as well as metrics, because a slot is often empty for too short a time to show as a gap in metrics.
 import { installed, isOver, lines, place, state, now } from "./feed.js"
 import { drawBars, legend, note } from "./draw.js"
 import { STATES } from "./colors.js"
 import { esc, lasted } from "./text.js"
 import { natural } from "./crowd.js"
 
-const MEMBERSHIP = "orch.view.number" // a member tells it with every export, however long its steps take
-const GAP_S = 2.5 // of silence: five exports
-const CALM_GAP_S = 4.5 // of a coordinator, which has something to say every three seconds at least
-const LOST_S = 15 // a busy host's figures come late: so long may one that lives be silent
-const LANES_LIMIT = 16 // of workers: with more, those that were away or cut off come first
+const MEMBERSHIP = "orch.view.number" // a member sends it with every export, however long its steps take
+const GAP_S = 2.5 // a silence of five exports counts as a gap
+const CALM_GAP_S = 4.5 // for coordinators, which export at least every three seconds
+const LOST_S = 15 // a live process on a busy host may be silent this long
+const LANES_LIMIT = 16 // worker rows; those that were absent or cut off take priority
 
-// [[start, end], ...] of times that follow each other closely, of all series of one name together. Silence is weak evidence:
-// who is busy says nothing, and who is started again is back soon. Where `births` has the spans of time in which another
-// process has taken over, only they count.
+// Return, per name, the periods [[start, end], ...] in which its series have closely spaced points. Silence is weak
+// evidence: a busy process exports nothing, and a restarted one is back quickly. So if `births` has a name's restart
+// intervals, only those split its periods.
 function presence(metric, nameOf, from_s, silence_s = GAP_S, births = new Map()) {
   const found = new Map(), gap_s = Math.max(silence_s, state.window_s / 150)
   const isOne = (name, from, to) => births.has(name) ? !births.get(name).some(([before, after]) => from < after && to > before) : to - from <= gap_s
@@ -39,7 +39,7 @@ function united(runs, isOne) {
   }
   return found
 }
-function starts(nameOf) { // name -> [[before, after], ...]: the last word of one process, and the first of the next
+function starts(nameOf) { // name -> [[before, after], ...]: one process's last point and its successor's first
   const found = new Map()
   for (const { labels, times, values } of lines("process.uptime")) {
     const falls = times.flatMap((at, i) => i && values[i] < values[i - 1] ? [[times[i - 1], at]] : [])
@@ -56,7 +56,7 @@ export function drawLanes(name) {
   const { workers, told } = chosen(places, cuts, end_s), coordinators = [...replicas.keys()].sort(natural), rows = [...workers, ...coordinators]
   const members = installed().at(-1)?.members.map(place)
   for (const worker of workers) {
-    const runs = places.get(worker) // views say who was away; a member may be busy, and silent
+    const runs = places.get(worker) // views decide who was absent, because a busy member may be silent
     lane(bars, worker, members ? [[runs[0][0], members.includes(worker) ? end_s : runs.at(-1)[1]]] : runs, end_s, STATES.member, "member")
   }
   for (const [row, from, to] of absences(end_s)) if (workers.includes(row) && to > start_s) bars.push(
@@ -94,7 +94,7 @@ function lane(bars, row, present, end_s, color, word, silence_s = GAP_S) {
     if (upto < end_s) bars.push({ row, start: upto * 1000, end: (next ?? end_s) * 1000, color: STATES.gone, label: `${row}: away` })
   })
 }
-function absences(end_s) { // [place, from, to] between a view without a place and the next one with it
+function absences(end_s) { // [slot, from, to] for each period in which a slot was missing from the view
   const found = [], since = new Map()
   let before = []
   for (const { at_s, members } of installed()) {

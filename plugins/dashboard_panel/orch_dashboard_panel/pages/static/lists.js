@@ -1,4 +1,4 @@
-// Lists that more than one page shows: active alerts, insights, events; and what can be done about them.
+// Lists that several pages show (active alerts, insights and events), and the handlers of their buttons.
 import { state, ask, isOver, now, post } from "./feed.js"
 import { ORDERS } from "./orders.js"
 import { clock, esc, fill, lasted, none, table, tag } from "./text.js"
@@ -35,11 +35,11 @@ export function drawEvents() {
   all(".events", rows.length ? table(["at", "event", "what"], rows) : none("There are no events yet. They need --telemetry otlp."))
 }
 const MEMBERS_LIMIT = 12
-function brief(text) { // of a large view the number of members
+function brief(text) { // shorten a large view's member list to a count
   const [, view, members, why] = /^(view \d+): ([^(]+)(.*)$/s.exec(text ?? "") ?? [], many = members?.split(",").length ?? 0
   return many > MEMBERS_LIMIT ? `<span title="${esc(text)}">${esc(`${view}: ${many} members ${why}`)}</span>` : esc(text)
 }
-// The trace of the recovery that an event belongs to: by the view, or of what has led to it by the time.
+// Find the recovery trace of an event: by view number for a view, and by time for a failure that causes a recovery.
 const LEADS_TO_ONE = new Set(["orch.died", "orch.lost", "orch.partition"]), SOON_S = 6
 function recoveries() {
   const told = [...state.recoveries.values()], byView = new Map(told.map(({ view, trace }) => [view, trace]))

@@ -1,4 +1,4 @@
-// Which page is shown, and when it is drawn anew: up to twice a second, if somebody looks.
+// Page navigation and the redraw loop, which runs up to twice a second while the tab is visible.
 import { load, start, state } from "./feed.js"
 import { dress, ready } from "./draw.js"
 import { drawHeader } from "./header.js"
@@ -11,7 +11,7 @@ import * as alerts from "./alerts.js"
 import * as explore from "./explore.js"
 
 const PAGES = { overview, cluster, incidents, resources, alerts, explore }
-const DRAW_MS = 500, SHARE = 0.2 // of a core: where drawing takes long, charts move less often
+const DRAW_MS = 500, SHARE = 0.2 // fraction of a core; slow drawing lowers the redraw rate
 const FONTS = ["400 13px Inter", "600 13px Inter", "500 13px 'JetBrains Mono'"]
 let shown = "overview", isPaused = false, isReady = false, failed = ""
 
@@ -29,7 +29,7 @@ function show() {
 }
 function draw() {
   try { drawHeader(); PAGES[shown].draw() }
-  catch (error) { if (failed !== error.message) { failed = error.message; console.error(error) } } // the next one comes
+  catch (error) { if (failed !== error.message) { failed = error.message; console.error(error) } } // drawing continues with the next frame
 }
 async function goOn() {
   const began_ms = performance.now()

@@ -1,7 +1,7 @@
-// What is marked on charts over time: deaths, joins, leaders, partitions; and checkpoints, which are many, as triangles.
+// Event markers on time charts: lines for deaths, joins, elections and partitions, and triangles for checkpoints.
 import { installed, state } from "./feed.js"
 
-const KINDS = { // the gravest first: their words are placed first
+const KINDS = { // most severe first, which is the order in which labels are placed
   "orch.lost": ["--bad", () => "steps lost"],
   "orch.leader": ["--leader", event => word(event.text, /term \d+/) ?? "new leader"],
   "orch.died": ["--bad", event => `${event.attributes?.["orch.worker"] ?? "a worker"} died`],
@@ -18,7 +18,7 @@ export function flags() {
     const [hue, labelOf] = KINDS[event.name]
     return { at_s: event.at_s, hue, label: labelOf(event), rank: RANKS.indexOf(event.name) }
   })
-  installed().forEach(({ at_s, members }, i, views) => { // who was not in the one before has joined
+  installed().forEach(({ at_s, members }, i, views) => { // members that were not in the previous view have joined
     const fresh = i ? members.filter(name => !views[i - 1].members.includes(name)) : []
     if (fresh.length) found.push({ at_s, hue: "--ok", rank: RANKS.length, label: fresh.length > 2 ? `${fresh.length} joined` : `${fresh.join(", ")} joined` })
   })

@@ -1,4 +1,4 @@
-// Orders to the job, the same as `orch drain` and `orch scale`: each is confirmed first, and needs the job's token.
+// Buttons for `orch drain` and `orch scale`. Each asks for confirmation and needs a token.
 import { ask, isOver, post, state } from "./feed.js"
 import { esc, fill } from "./text.js"
 import { natural } from "./crowd.js"
@@ -6,7 +6,7 @@ import { natural } from "./crowd.js"
 const byId = id => document.getElementById(id)
 const drain = (worker, replace, question) => confirm(question) && ask(`workers/${worker}/drain`, post({ replace }))
 
-// Each gives the answer, or false if the person has changed their mind.
+// Each returns the server's response, or false if the user cancels.
 export const ORDERS = {
   drain: () => { const worker = byId("drained").value; return drain(worker, false, `Remove ${worker} from the job? The job then has one worker less; the others continue.`) },
   replace: () => { const worker = byId("drained").value; return drain(worker, true, `Replace ${worker} by a new worker? The others continue.`) },
@@ -16,7 +16,7 @@ export const ORDERS = {
     return confirm(`Change the number of workers to ${workers}? Training continues meanwhile.`) && ask("scale", post({ workers }))
   },
 }
-// Beside the table of workers and not in it: that is drawn anew with every step, and a button would vanish under the mouse.
+// The controls are outside the worker table, which is redrawn at every step and would replace a button under the mouse.
 export function drawOrders() {
   const { job } = state, members = (job.workers ?? []).filter(worker => worker.state === "member").map(({ id }) => id).sort(natural)
   byId("orders").hidden = isOver() || !members.length

@@ -1,4 +1,4 @@
-// The page that stays open: is it healthy, how fast is it, what holds it up.
+// The Overview page: the job's health, throughput and bottlenecks.
 import { bucketed, finished, isOver, latest, lines, now, orderedSteps, place, state } from "./feed.js"
 import { drawArea, drawBars, drawLines, legend, note } from "./draw.js"
 import { bytes, count, duration, esc, fill, lasted, none, percent, short } from "./text.js"
@@ -11,7 +11,7 @@ import { checkpoints, flags } from "./markers.js"
 import { slowest } from "./crowd.js"
 
 const GANTT_S = [5, 10, 20, 30, 60, 120, 300], GANTT_STEPS = 4, LATE_S = 2, EMA = 0.2, EMA_FEW = 10
-const HEAT_STEPS = 160, APART_STEPS = 4 // of fast steps a worker tells every second or fourth only
+const HEAT_STEPS = 160, APART_STEPS = 4 // with fast steps, a worker reports only every second or fourth
 
 export function draw() {
   const end_s = now(), start_s = Math.max(end_s - state.window_s, first())
@@ -39,13 +39,13 @@ export function draw() {
   drawPhaseTimes(start_s, end_s)
   drawLanes("lanes"); drawAlerts(); drawInsights(); drawEvents()
 }
-// Where phases end that have come: a step's come when it is over, and are on their way for up to a second. Later, when
-// nothing comes any more.
+// Return the timeline's right edge: the end of the newest phase received, because phases arrive up to a second after
+// their step ends. If phases have stopped arriving, return `end_s`.
 function toldUntil(end_s, step_s) {
   const newest_s = Math.max(...state.phases.slice(-200).map(phase => phase.end_s))
   return end_s - newest_s < LATE_S + 2 * step_s ? newest_s : end_s
 }
-// What was evaluated is told again and again until there is something newer: a point each time that it changes.
+// An evaluation result is exported repeatedly until there is a newer one, so keep a point only where it changes.
 const EVALUATED = ["#f5a524", "#2dd4a7", "#a974f5", "#f4516c", "#7fb650", "#5aa9ff"]
 const isLoss = name => /loss/i.test(name)
 function evaluated() {
@@ -64,7 +64,7 @@ function drawEvaluation(found, span) {
   legend("evaluated", found.map(({ label, values, color }) => [`${label} ${short(values.at(-1), 4)}`, color]))
   drawLines("evaluated", found, { ...span, absent: "Nothing has been evaluated: see run.evaluate." })
 }
-function lastRecovery() { // every survivor tells its own: the longest counts
+function lastRecovery() { // every survivor reports its own recovery; use the longest
   const told = [...state.recoveries.values()], newest = told.reduce((found, one) => !found || one.start_s > found.start_s ? one : found, null)
   return told.filter(({ trace }) => trace === newest?.trace).reduce((found, one) => !found || one.end_s - one.start_s > found.end_s - found.start_s ? one : found, null)
 }
@@ -73,7 +73,7 @@ function first() {
   for (const name of ["orch.train.loss", "orch.step.number"]) for (const { times } of lines(name)) if (times.length) found = Math.min(found, times[0])
   return Number.isFinite(found) ? found : 0
 }
-function ema(values) { // of few values hardly: a job begins fast
+function ema(values) { // smooth less while there are few values, because the loss changes quickly at first
   const share = Math.max(EMA, Math.min(1, EMA_FEW / values.length))
   let kept = NaN
   return values.map(value => {
@@ -86,7 +86,7 @@ const last = values => values.findLast(Number.isFinite)
 function drawFigures(loss, smooth, throughput) {
   const { job } = state, steps = orderedSteps().slice(-120), taken = steps.map(([, workers]) => span(workers)).filter(Number.isFinite)
   const shares = partShares(steps), useful = 1 - (shares.wait ?? 0) - (shares.recovery ?? 0) - (shares.data ?? 0)
-  const members = job.view?.members?.length, wanted = job.wanted ?? (job.workers?.length || null) // of a job that is over nobody knows
+  const members = job.view?.members?.length, wanted = job.wanted ?? (job.workers?.length || null) // unknown for a finished job
   const rate = last(throughput.values), middle = duration(median(taken))
   const step = Math.max(job.step ?? 0, ...latest("orch.step.number").map(({ value }) => value || 0))
   const recovery = lastRecovery(), healed = recovery ? duration(recovery.end_s - recovery.start_s) : null
@@ -102,7 +102,8 @@ function drawFigures(loss, smooth, throughput) {
     checkpoint(job) ?? figure("leader changes", count(job.leader_changes), "", `term ${job.term ?? "–"}`),
   ].join(""))
 }
-// The age is what would be lost with all workers. None: the job writes none.
+// The checkpoint's age is the work that would be lost if all workers died. Returns null if the job writes no
+// checkpoints.
 const OVERDUE = 3 // times the interval
 function checkpoint({ checkpoint: newest }) {
   const told = name => latest(name).reduce((found, one) => one.at_s > (found?.at_s ?? 0) ? one : found, null)?.value ?? NaN
@@ -114,7 +115,7 @@ function checkpoint({ checkpoint: newest }) {
 const figure = (label, value, unit, note, hue = "", drawn = "") =>
   `<div class="figure${drawn ? " drawn" : ""}"${hue ? ` style="--hue:${hue}"` : ""}><label>${label}</label><b>${value}</b><em>${unit}</em><p>${esc(note)}</p>${drawn}</div>`
 
-const SPARK_PART = 0.04 // of its value: smaller changes look small
+const SPARK_PART = 0.04 // minimum y range as a fraction of the value, so that small changes look small
 function spark(values, color) {
   const shown = values.filter(Number.isFinite).slice(-60)
   if (shown.length < 3) return ""
@@ -143,8 +144,8 @@ function drawShares() {
     <div class="shares">${names.map(name => `<div><span class="key" style="--c:${PHASES[name]}"></span>${name}<span class="number">${percent(shares[name])}%</span></div>`).join("")}</div>`)
 }
 function drawHeat() {
-  const steps = orderedSteps().slice(-HEAT_STEPS - 1, -1) // the newest is still being told
-  const bars = [], next = new Map() // worker -> the step after this one that it has told
+  const steps = orderedSteps().slice(-HEAT_STEPS - 1, -1) // the newest step is still incomplete
+  const bars = [], next = new Map() // worker -> the next step that it reported
   for (const [step, workers] of [...steps].reverse()) {
     const usual = median([...workers.values()].map(told => told.own_s))
     for (const [worker, told] of finished(workers)) {

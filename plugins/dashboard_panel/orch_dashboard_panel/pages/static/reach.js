@@ -1,4 +1,4 @@
-// Who can reach whom, a square for each direction; and every partition, during and after it.
+// The connectivity matrix, with a cell per direction, and the list of current and past network partitions.
 import { isOver, now, state } from "./feed.js"
 import { clock, esc, fill, lasted, none, table, tag } from "./text.js"
 import { natural } from "./crowd.js"
@@ -35,7 +35,7 @@ function matrix(nodes, cut, unknown) {
   return `<table class="reach">${head}${rows.join("")}</table><div class="legend signs">${legend}</div>
     ${more ? `<p class="none">and ${more} more worker${more > 1 ? "s" : ""}, without a broken connection</p>` : ""}`
 }
-function choose(nodes, cut) { // who is cut off from most comes first, if there is no room for all
+function choose(nodes, cut) { // if not all nodes fit, prefer those with the most broken links
   if (nodes.length <= NODES_LIMIT) return nodes
   const worth = new Map(nodes.map(node => [node, 0]))
   for (const { hearer, heard } of cut) for (const node of [hearer, heard]) worth.set(node, (worth.get(node) ?? 0) + 1)

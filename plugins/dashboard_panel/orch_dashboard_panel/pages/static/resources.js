@@ -1,4 +1,4 @@
-// What the job takes of its hosts, per process and per host.
+// The Resources page: CPU, memory, network, disk and GPU usage, per process and per host.
 import { isFresh, isOver, latest, lines, now, process, state } from "./feed.js"
 import { drawLines, legend } from "./draw.js"
 import { bytes, esc, fill, percent, table } from "./text.js"
@@ -19,7 +19,7 @@ export function draw() {
   drawRates("disk", "system.disk.io", labels => `${host(labels)} ${labels.disk_io_direction ?? ""}`, start_s, end_s)
   drawDevices(start_s, end_s)
 }
-// A host's counters are old when a job begins: from the 0 with which a series starts there is no rate.
+// A host's counters predate the job, so the jump from a series' initial 0 is not a rate.
 function drawRates(name, metric, labelOf, start_s, end_s) {
   const shown = lines(metric).map(({ labels, times, values }) => ({
     label: labelOf(labels), times: times.slice(1),
@@ -29,7 +29,7 @@ function drawRates(name, metric, labelOf, start_s, end_s) {
   drawLines(name, shown, { start_s: Number.isFinite(from) ? from : start_s, end_s, floor: 0, absent: ABSENT })
   legend(name, shown.map((line, i) => [line.label, LINES[i % LINES.length]]))
 }
-// Cards of accelerators are there when somebody has told of one.
+// The GPU cards appear only once a GPU has been reported.
 const device = labels => [labels.hw_name, labels.hw_id].filter(Boolean).join(" ") || labels.orch_process || "0"
 function drawDevices(start_s, end_s) {
   const page = document.getElementById("page-resources"), hasDevices = lines("hw.gpu.utilization").length + lines("hw.gpu.memory.usage").length > 0

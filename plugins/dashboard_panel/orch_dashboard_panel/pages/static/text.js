@@ -1,4 +1,4 @@
-// Figures and moments as a person reads them. Everything that comes from the job goes through `esc` before it is HTML.
+// Formatting of numbers, times and HTML. All text from the job must pass through `esc` before it is used as HTML.
 const ESCAPES = { "&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "'": "&#39;" }
 export const esc = text => String(text ?? "").replace(/[&<>"']/g, sign => ESCAPES[sign])
 export const count = value => Number.isFinite(value) ? Math.round(value).toLocaleString("en-US") : "–"
@@ -26,7 +26,7 @@ export const tag = (word, hue) => `<span class="tag" style="--hue:${hue}">${esc(
 export function table(heads, rows) {
   return `<table><thead><tr>${heads.map(head => `<th>${esc(head)}</th>`).join("")}</tr></thead><tbody>${rows.join("")}</tbody></table>`
 }
-export function fill(element, html) { // what has not changed is left alone, so that a reader can select and scroll
+export function fill(element, html) { // skip unchanged content, to keep the user's selection and scroll position
   if (!element || element.shown === html) return
   const { activeElement: active } = document, focused = element.contains(active) && active
   element.shown = html; element.innerHTML = html

@@ -1,11 +1,11 @@
-// Phases of steps as bars in a row per worker: live on the overview, around a failure in a replay; recoveries over them.
+// The step timeline: phases and recoveries as bars in a row per worker, shown live or around a failure.
 import { drawBars, legend, note } from "./draw.js"
 import { PHASES, STEP_PHASES } from "./colors.js"
 import { esc, lasted } from "./text.js"
 import { place } from "./feed.js"
 import { slowest } from "./crowd.js"
 
-const LEAST_PART = 0.004 // of the chart's width: a recovery is never too short to be seen
+const LEAST_PART = 0.004 // minimum width of a recovery bar as a fraction of the chart, so that it stays visible
 
 // recoveries: [{ start_s, end_s, worker }]
 export function drawTimeline(name, phases, recoveries, start_s, end_s, absent) {
