@@ -169,7 +169,7 @@ def _is_shown(row: Mapping[str, Any], ends: set[tuple[str, ...]]) -> bool:
 
 
 def _is_settled(status: Mapping[str, Any], now_s: float) -> bool:
-    """Return True if the current view is old enough that every worker that received it has reported it in its metrics."""
+    """Return True if the current view is old enough to be in the metrics of every worker that received it."""
     view = status.get("view") or {}
     return now_s - float(status.get("started_at") or 0.0) - float(view.get("at_s") or 0.0) > ADOPTED_S
 

@@ -191,7 +191,7 @@ class History:
         return int(known)
 
     def _trim(self) -> None:
-        """Delete the oldest spans and events beyond the row limit, so that a flood of logs cannot evict metric points."""
+        """Delete the oldest spans and events beyond the row limit, so that a flood of logs cannot evict points."""
         for table in ("spans", "events"):
             self._db.execute(
                 f"delete from {table} where rowid <= (select max(rowid) from {table}) - ?", (self._rows_limit,)
@@ -259,7 +259,7 @@ class History:
                 return
 
     def phases(self, start_s: float, end_s: float) -> list[Phase]:
-        """Read from disk the step phases that start between `start_s` and `end_s`, including those evicted from memory."""
+        """Read from disk the step phases that start between `start_s` and `end_s`, even if evicted from memory."""
         with self._lock:
             found = self._db.execute(
                 "select rows from phases where finish >= ? and start <= ? order by start", (start_s, end_s)

@@ -130,7 +130,7 @@ class Ring:
         return self._columns(tier).between(start_s, np.nextafter(end_s, -np.inf)).copy()
 
     def restore(self, tier: Tier, rows: Floats) -> None:
-        """Append saved data in the format of :meth:`rows`, skipping points that are not newer than the tier's latest."""
+        """Append saved data in the format of :meth:`rows`, skipping points up to the tier's latest."""
         columns = self._columns(tier)
         columns.append(rows[:, rows[TIME] > columns.all[TIME, -1]] if len(columns) else rows)
         newest_s, newest = columns.all[TIME, -1], columns.all[LAST, -1]

@@ -141,7 +141,7 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
 
 
 def _waiting(board: Board) -> int:
-    """Return the number of connected viewers, plus one if the job has ended, because its user then waits for the exit."""
+    """Return the number of connected viewers, plus one if the job has ended, as its user then waits for the exit."""
     return len(board.feed) + board.job.is_over
 
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 from orch_core.contracts.cluster_state import Cause as ViewCause
-from orch_core.contracts.cluster_state import Document, LifeState, Partition, Place, View, ViewMember
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Partition, Slot, View, ViewMember
 from orch_core.contracts.ids import CoordinatorId, SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobName, JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
@@ -136,14 +136,14 @@ def test_an_old_status_does_not_know_what_lasts() -> None:
     assert lasting({"partitions": [{"ends": ["w1", "w3"], "since": 1.0}]}) == frozenset({("w1", "w3")})
 
 
-# ---- what orch_core/protocol/leader/partitions.py tells
+# ---- events from orch_core/protocol/leader/partitions.py
 
 
-def document(*ends: str) -> Document:
+def cluster_state(*ends: str) -> ClusterState:
     names = [WorkerId(name) for name in (A, B, C)]
-    places = tuple(Place(SlotId(name[:2]), name, LifeState.MEMBER) for name in names)
+    places = tuple(Slot(SlotId(name[:2]), name, IncarnationState.MEMBER) for name in names)
     view = View(ViewNumber(1), tuple(ViewMember(n, "") for n in names), ViewCause.START, "", Step(0), 0.0)
-    made = Document(JobSpec(JobName("job")), 0.0, places=places, views=(view,), formed=ViewNumber(1), wanted=3)
+    made = ClusterState(JobSpec(JobName("job")), 0.0, places=places, views=(view,), formed=ViewNumber(1), wanted=3)
     return replace(made, partitions=(Partition(ends, 1.0),)) if ends else made
 
 
@@ -159,7 +159,7 @@ def observed(unreachable: tuple[str, ...] = (), silent: str = "", unheard: str =
     return Observed(statuses, unheard=frozenset({CoordinatorId(unheard)} if unheard else ()))
 
 
-def as_told(before: Document, seen: Observed) -> list[tuple[str, ...]]:
+def as_told(before: ClusterState, seen: Observed) -> list[tuple[str, ...]]:
     """Return the endpoints in the partition and heal events that the leader emits when it observes `seen`."""
     after = protocol.watch(before, before, seen, 10.0, 10.0)
     return [each.ends for each in after.events if each.kind in ("partition", "healed")]  # the dashboard reads these
@@ -171,5 +171,5 @@ def test_the_leader_says_who_is_cut_off_and_who_is_back() -> None:
         (("w1",), observed(silent=B)),
         (("c2",), observed(unheard="c2")),
     ):
-        assert as_told(document(), seen) == [ends]
-        assert as_told(document(*ends), observed()) == [ends]
+        assert as_told(cluster_state(), seen) == [ends]
+        assert as_told(cluster_state(*ends), observed()) == [ends]

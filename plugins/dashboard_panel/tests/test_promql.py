@@ -199,7 +199,7 @@ def test_a_grid_gives_what_each_of_its_times_gives(store: Store) -> None:
 
 
 def asked_at(series: str, step_s: float, query: str, at_s: float) -> float:
-    """Evaluate `query` at `at_s` over one series that starts at time 0, as in Prometheus' test data; return the value."""
+    """Evaluate `query` at `at_s` over one series that starts at time 0, and return the only value."""
     store, since_s = Store(), 1_000_000.0
     made = store.series_of(Metric("metric", Kind.GAUGE), "", ())
     assert made

@@ -23,7 +23,7 @@ LOCAL_PARENT = 0x100 | 0x01  # flags: it is known that the parent is not remote;
 
 
 class SpanEncoder:
-    """A replacement for the SDK's `encode_spans` that encodes `PastSpan`s directly and passes other spans to the SDK."""
+    """A replacement for the SDK's `encode_spans` that encodes `PastSpan`s directly and leaves the rest to the SDK."""
 
     def __init__(self, resource_for: ResourceFor, encode: Encode) -> None:
         self._resource_for, self._encode = resource_for, encode

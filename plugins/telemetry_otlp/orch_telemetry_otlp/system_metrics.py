@@ -94,7 +94,7 @@ class Process:
         return int(self._look()[21]) * PAGE
 
     def _look(self) -> list[bytes]:
-        """Return the cached fields of /proc/PID/stat, starting at the state, as the name before it may contain spaces."""
+        """Return the cached fields of /proc/PID/stat, from the state on, as the name before it may contain spaces."""
         if time.monotonic() - self._read_at > FRESH_S:
             self._stat = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()
             self._read_at = time.monotonic()

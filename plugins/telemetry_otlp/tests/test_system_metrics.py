@@ -12,7 +12,7 @@ from orch_telemetry_otlp.system_metrics import Process, Utilization, observe_hos
 
 
 def test_the_first_share_of_the_cpus_is_that_of_the_process_so_far() -> None:
-    """CPU time advances in 10 ms ticks, so one tick in the millisecond before the first export would read as ten CPUs."""
+    """CPU time advances in 10 ms ticks, so one tick just before the first export could read as ten CPUs."""
     for _ in range(20):
         [told] = Utilization(Process(os.getpid()))()
         assert 0 < told.value <= 1

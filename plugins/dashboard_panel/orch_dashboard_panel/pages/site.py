@@ -34,7 +34,7 @@ class Site:
         self._drawing: asyncio.Task[str] | None = None
 
     def start(self) -> None:
-        """Start loading or rendering the page in the background, if necessary, so that the first viewer need not wait."""
+        """Start loading or rendering the page in the background, if needed, so the first viewer need not wait."""
         if self._shipped is not None:
             return
         if self._drawing is None or (self._drawing.done() and self._failed(self._drawing)):

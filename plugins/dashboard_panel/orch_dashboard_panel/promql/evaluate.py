@@ -187,13 +187,13 @@ class _Evaluation:
         return self.absent(expression, found)
 
     def timestamp(self, expression: Expression) -> list[Row]:
-        """Evaluate PromQL's `timestamp()`: the sample times for a selector, and the evaluation times for anything else."""
+        """Evaluate PromQL's `timestamp()`: the sample times for a selector, else the evaluation times."""
         if isinstance(expression, Selector):
             return [row.renamed(row.values) for row in self._instant(expression, times_only=True)]
         return [row.renamed(np.where(row.present, self._times, np.nan)) for row in self.vector(expression)]
 
     def to_scalar(self, rows: Sequence[Row]) -> Floats:
-        """Evaluate PromQL's `scalar()`: at each time, the value of the only present row, or NaN unless exactly one is."""
+        """Evaluate PromQL's `scalar()`: at each time, the value of the only present row, or else NaN."""
         if not rows:
             return np.full(len(self._times), np.nan)
         present = np.array([row.present for row in rows])
