@@ -1,7 +1,7 @@
-"""orch: trains PyTorch models on machines that fail.
+"""orch: fault-tolerant distributed training for PyTorch.
 
-A training script needs ``init``, and perhaps ``shuffled`` and ``mixed`` for streams. They are imported when they are
-first asked for, so that a process that does not train (the command line, a coordinator) never loads torch.
+A training script calls ``init``, and may use ``shuffled`` and ``mixed`` for streams. These names are imported on first
+use, so that processes that do not train (the command line, a coordinator) never load torch.
 """
 
 from importlib import import_module

@@ -1,14 +1,13 @@
-"""Named points at the effect boundaries of the live processes, so that a test can kill exactly there.
+"""Failpoints: named locations in the code at which a test can kill, stop or delay a process.
 
-A point is one line, ``reach("barrier-sent", step)``, and costs well under 100 ns while nothing is armed. What happens
-there is told by one variable, read where a process starts (never here)::
+A failpoint is one call, such as ``reach("barrier-sent", step)``, and costs well under 100 ns while none is armed. Each
+process reads one environment variable at startup and passes it to :func:`arm`::
 
     ORCH_FAILPOINTS=point:step:action[@who][,point:step:action[@who]...]
 
-`step` is a number or ``*``. At a replica's points it counts how often the process has been there. `action` is ``kill``
-(SIGKILL to itself), ``stop`` (SIGSTOP to itself), ``raise``, ``exit:CODE`` or ``sleep:MILLISECONDS``. `who` is the
-beginning of a process's id, in whole parts: ``@w1`` means every life of place w1, ``@w1.1`` its first life only. Each
-entry fires once per process.
+`step` is a number or ``*``; at a replica's failpoints it counts how often the process has passed the point. `action` is
+``kill`` (SIGKILL), ``stop`` (SIGSTOP), ``raise``, ``exit:CODE`` or ``sleep:MILLISECONDS``. `who` selects processes by
+id: ``@w1`` matches every incarnation of slot w1, and ``@w1.1`` only the first. Each entry fires once per process.
 """
 
 import os
@@ -23,15 +22,15 @@ VARIABLE = "ORCH_FAILPOINTS"
 POINTS: Mapping[str, str] = {
     "contributed": "a worker has sent its part of a round of the step",
     "barrier-sent": "a worker has sent its part of the step's barrier and has not seen the others'",
-    "applied": "a worker has left the inner loop of the step and has not begun the outer body",
-    "outer-body": "a worker has ended the outer body of the step",
+    "applied": "a worker has left the inner loop of the step and has not begun the post-backward code",
+    "outer-body": "a worker has ended the post-backward code of the step",
     "hello-sent": "a worker has sent the first of its hellos for a view",
     "state-half-sent": "a member has sent about half of its share of State(s) to a joiner",
     "state-half-received": "a joiner has received a share of State(s)",
-    "followed": "a follower has all of State(s), and its script has not seen it",
+    "followed": "a joiner has all of State(s), and its script has not seen it",
     "before-first-view": "a worker is ready and no view has been installed yet",
     "before-end-commit": "the leader is about to commit the end of the job",
-    "after-end-commit": "the leader has committed the end of the job and told nobody",
+    "after-end-commit": "the leader has committed the end of the job and not published it",
     "persist": "a replica is about to make entries durable",
     "persisted": "a replica has made entries durable and sent nothing that depends on it",
     "send": "a replica is about to send a message",
@@ -39,7 +38,7 @@ POINTS: Mapping[str, str] = {
 
 
 class FailpointRaised(OrchError):
-    """What the action ``raise`` raises."""
+    """The exception raised by a failpoint whose action is ``raise``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,15 +53,15 @@ _armed: dict[str, list[Failpoint]] | None = None
 
 
 def reach(point: str, step: int = -1) -> None:
-    """The process is at `point` of `step`. Does nothing unless a failpoint is armed for it."""
+    """Run the action that is armed for `point` at `step`, if there is one."""
     if _armed is not None:
         _reach(_armed, point, step)
 
 
 def arm(spec: str, who: str = "") -> None:
-    """Set this process's failpoints, forgetting earlier ones. `spec` is the variable's text, `who` this process's id.
+    """Replace this process's failpoints with the entries of `spec` that match its id, `who`.
 
-    Raises ConfigurationError.
+    `spec` has the format of ORCH_FAILPOINTS. Raises ConfigurationError if it is invalid.
     """
     global _armed
     mine: dict[str, list[Failpoint]] = {}
@@ -75,7 +74,7 @@ def arm(spec: str, who: str = "") -> None:
 
 
 def disarm() -> None:
-    """Forget every failpoint."""
+    """Remove all failpoints of this process."""
     arm("")
 
 
@@ -88,7 +87,7 @@ def _reach(armed: dict[str, list[Failpoint]], point: str, step: int) -> None:
 
 
 def _act(failpoint: Failpoint) -> None:
-    os.write(2, f"orch: failpoint {failpoint.point} fires: {failpoint.action}\n".encode())  # last words, for the log
+    os.write(2, f"orch: failpoint {failpoint.point} fires: {failpoint.action}\n".encode())  # unbuffered, before a kill
     match failpoint.action:
         case "kill":
             os.kill(os.getpid(), signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""What file systems can do, and what those say that cannot: shares of SMB, and many in user space."""
+"""File system helpers that tolerate missing features, as on SMB shares and many FUSE file systems."""
 
 import errno
 import os
@@ -9,13 +9,15 @@ FORBIDDEN = {errno.EACCES, errno.EPERM}
 
 
 def flush_folder(folder: Path) -> None:
-    """Make the names in it last: after a power failure a file's new name counts only if its folder was flushed, too.
-    Where that is impossible, names are as durable as the file system makes them. Raises OSError if the disk fails."""
+    """Fsync a directory, so that the names of new or renamed files in it survive a power failure.
+
+    Does nothing if the file system or the permissions do not allow that. Raises OSError for other errors.
+    """
     try:
         handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
         if error.errno in FORBIDDEN:
-            return  # one may write in it, and not read it
+            return  # the directory may be writable without being readable
         raise
     try:
         os.fsync(handle)
@@ -27,6 +29,9 @@ def flush_folder(folder: Path) -> None:
 
 
 def free_bytes(folder: Path) -> int | None:
-    """None: the file system does not know. Raises OSError."""
+    """Return the free space of the file system that contains `folder`, or None if it reports no size.
+
+    Raises OSError if the file system cannot be queried.
+    """
     system = os.statvfs(folder)
     return system.f_bavail * system.f_frsize if system.f_blocks else None

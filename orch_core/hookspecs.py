@@ -1,7 +1,7 @@
-"""Every hook of orch: the plugin author's manual.
+"""The specifications of all hooks that plugins can implement.
 
-A plugin is a distribution of its own with one entry point, in the group of its kind, whose value is a module that
-imports little::
+A plugin is a separate distribution with one entry point, in the group for its kind. The entry point names a module that
+is cheap to import::
 
     # pyproject.toml of the distribution orch-sync-topk, package orch_sync_topk
     [project.entry-points."orch.sync"]
@@ -12,13 +12,12 @@ imports little::
 
     @hookimpl
     def orch_make_sync(options):
-        from orch_sync_topk.strategy import TopK    # heavy imports sit inside the hook's body
-
+        from orch_sync_topk.strategy import TopK    # keep heavy imports inside the hook
         return TopK()
 
-Only the plugins that a job has chosen by kind and name are loaded, so a module may be imported in a process that must
-stay small. A hook takes any subset of the arguments named here, by name. Each kind has one factory, which the plugin
-must implement; ``orch_add_options``, ``orch_count_servers`` and the broadcasts are optional.
+Only the plugins that a job selects by kind and name are loaded, but that may happen in a process that must stay small.
+An implementation may accept any subset of a hook's arguments, by name. Each kind has one factory hook, which the plugin
+must implement. ``orch_add_options``, ``orch_count_servers`` and the notification hooks are optional.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -51,82 +50,137 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 
 @hookspec(firstresult=True)
 def orch_make_consensus(spec: ReplicaSpec) -> Consensus | None:
-    """Make one replica of a consensus backend (group ``orch.consensus``, `--consensus NAME`).
+    """Create one replica of a consensus backend (group ``orch.consensus``, `--consensus NAME`).
 
-    Called once per coordinator process, before its event loop runs anything else. Must not connect or open files:
-    that is ``start()``. None: this plugin cannot serve `spec`, which ends the coordinator with an error.
+    Called once per coordinator process, before its event loop runs anything else. Open connections and files in
+    ``start()``, not here.
+
+    Args:
+        spec: The replica's id, peers, folder and options.
+
+    Returns:
+        The replica, or None if the plugin cannot serve `spec`, which makes the coordinator exit with an error.
     """
 
 
 @hookspec(firstresult=True)
 def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync[Any] | None:
-    """Make a gradient sync strategy (group ``orch.sync``, `--sync NAME`).
+    """Create a gradient sync strategy (group ``orch.sync``, `--sync NAME`).
 
-    Called once per worker process, when the layout of the buckets is known and before step 0. `options` holds every
-    option that ``orch_add_options`` declares, checked and converted. None is an error.
+    Called once per worker process, after the bucket layout is known and before step 0.
+
+    Args:
+        options: The validated and converted value of every option that ``orch_add_options`` declares.
+
+    Returns:
+        The strategy. None is an error.
     """
 
 
 @hookspec(firstresult=True)
 def orch_make_checkpoint_store(url: str) -> CheckpointStore | None:
-    """Open a store for checkpoints (group ``orch.checkpoint``). The plugin's name is the scheme of `url`.
+    """Open a checkpoint store (group ``orch.checkpoint``).
 
-    Called once per process that writes or reads checkpoints. None: the URL is not for this plugin, which is an error.
+    Called once per process that writes or reads checkpoints.
+
+    Args:
+        url: The location of the checkpoints. Its scheme selects the plugin of that name.
+
+    Returns:
+        The store, or None if the plugin does not handle this URL, which is an error.
     """
 
 
 @hookspec(firstresult=True)
 def orch_make_exporter(resource: ProcessResource) -> Exporter | None:
-    """Make the exporter of this process's telemetry (group ``orch.telemetry``, `--telemetry NAME`).
+    """Create the telemetry exporter of this process (group ``orch.telemetry``, `--telemetry NAME`).
 
-    Called once per process of a job, early, and in the process from which workers are forked, where the result is not
-    started: start threads and open connections in ``start()``. None: nothing is exported from this process.
+    Called once, early, in each process of a job. It is also called in the fork server, which never starts the exporter,
+    so start threads and open connections in ``start()``.
+
+    Args:
+        resource: The identity of this process.
+
+    Returns:
+        The exporter, or None to export nothing from this process.
     """
 
 
 @hookspec(firstresult=True)
 def orch_make_dashboard(job: JobSpec, folder: Path, port: int, host: str, url: str) -> Dashboard | None:
-    """Make the live page of a job (group ``orch.dashboard``).
+    """Create the live web page of a job (group ``orch.dashboard``).
 
-    Called once, by the agent or by `orch dashboard`; `folder` is the job's. Port 0 means any free one, another number
-    means that port or the next free one. `host` is the address to listen on. `url` is where a proxy shows the page to
-    others, or "". Off loopback, and behind a proxy, the page must ask for a token. None: there is no page.
+    Called once, by the agent or by `orch dashboard`. The page must require a token unless it listens on loopback
+    without a proxy.
+
+    Args:
+        job: The job's settings.
+        folder: The job's folder.
+        port: The port to listen on; if it is taken, use the next free one. 0 means any free port.
+        host: The address to listen on.
+        url: The URL at which a proxy publishes the page, or "".
+
+    Returns:
+        The dashboard, or None if there is no page.
     """
 
 
 @hookspec(firstresult=True)
 def orch_make_launcher(target: str, options: Mapping[str, str], agent: AgentCommand) -> Launcher | None:
-    """Make what starts a job's agents on other hosts (group ``orch.launch``, `--on NAME:TARGET`).
+    """Create the launcher that starts a job's agents on other hosts (group ``orch.launch``, `--on NAME:TARGET`).
 
-    Called by the command that starts the job, or goes on with it. `options` are those of `--on-opt`, as typed: an
-    engine may have any number of its own. `agent` is what it should start, but not yet. None is an error.
+    Called by the command that starts or resumes the job. Do not start any agent yet.
+
+    Args:
+        target: The TARGET part of `--on`.
+        options: The `--on-opt` values, unvalidated, because a backend may accept arbitrary options.
+        agent: The command to run on each host.
+
+    Returns:
+        The launcher. None is an error.
     """
 
 
 @hookspec(firstresult=True)
 def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) -> None:
-    """Fit a framework to orch (group ``orch.integration``). The plugin's name is the module that it waits for.
+    """Adapt a training framework to orch (group ``orch.integration``).
 
-    Called in each worker whose script has imported that module, before the script goes on. ``after_import(name, act)``
-    calls `act` once the script has imported the module `name`, too, such as a part of the framework: import no such
-    part here. The result is ignored.
+    The plugin's name is the name of the framework's module. The hook is called in each worker right after the script
+    imports that module. The result is ignored.
+
+    Args:
+        after_import: ``after_import(name, act)`` calls `act` once the script has also imported the module `name`. Use
+            it for submodules of the framework instead of importing them here.
     """
 
 
 @hookspec(firstresult=True)
 def orch_make_command(name: str) -> "click.Command | None":
-    """Return the click command for `orch NAME` (group ``orch.command``). The plugin's name is the command's.
+    """Create the click command for `orch NAME` (group ``orch.command``).
 
-    Called only when that command is used: `orch --help` lists it with the description of its distribution, and imports
-    nothing. The command's callback returns the exit code. None is an error.
+    Called only when the command is used: `orch --help` shows the description of the plugin's distribution and imports
+    nothing.
+
+    Args:
+        name: The name of the command, which is also the plugin's name.
+
+    Returns:
+        The command, whose callback returns the exit code. None is an error.
     """
 
 
 @hookspec(firstresult=True)
 def orch_check_alerts(path: Path) -> str | None:
-    """Read a file of alert rules for `orch alerts check` (group ``orch.dashboard``); one line that says what is in it.
+    """Validate a file of alert rules for `orch alerts check` (group ``orch.dashboard``).
 
-    Raises ConfigurationError, one sentence with the line in the file. None: this dashboard has no alerts.
+    Args:
+        path: The file to check.
+
+    Returns:
+        A one-line summary of the rules, or None if this dashboard does not support alerts.
+
+    Raises:
+        ConfigurationError: The file is invalid. The message is one sentence that includes the line number.
     """
 
 
@@ -135,34 +189,58 @@ def orch_check_alerts(path: Path) -> str | None:
 
 @hookspec(firstresult=True)
 def orch_add_options() -> Sequence[Option] | None:
-    """Declare what `--sync-opt KEY=VALUE` and the like accept for this plugin. There is no second mechanism.
+    """Declare the options that flags such as `--sync-opt KEY=VALUE` accept for this plugin.
 
-    Called when the command line is read and again in each process that makes the object. None: it has no options.
+    Called when the command line is parsed, and again in each process that calls the plugin's factory hook.
+
+    Returns:
+        The options, or None if the plugin has none.
     """
 
 
 @hookspec(firstresult=True)
 def orch_count_servers(options: Mapping[str, OptionValue]) -> int | None:
-    """How many dedicated servers a job with this sync strategy has, in addition to its workers.
+    """Return the number of dedicated servers that this sync strategy needs in addition to the job's workers.
 
-    Called once, when the command line is read. Servers are workers that compute no gradients; the
-    strategy decides what they own (:meth:`GradientSync.owners`). None: there are none.
+    Called once, when the command line is parsed. Servers are workers that compute no gradients;
+    :meth:`GradientSync.owners` decides which parameters they own.
+
+    Args:
+        options: The converted options, as for ``orch_make_sync``.
+
+    Returns:
+        The number of servers, or None for no servers.
     """
 
 
-# ---- broadcasts: in the agent only, one plugin at a time; one that raises is reported and not called again -----------
+# ---- notifications: in the agent, one plugin at a time; one that raises is reported and not called again -----------
 
 
 @hookspec
 def orch_run_started(job: JobSpec, folder: Path) -> None:
-    """A job has started: its folder exists and its first coordinators run. The result is ignored."""
+    """Notify the plugin that a job has started: its folder exists and its first coordinators are running.
+
+    Args:
+        job: The job's settings.
+        folder: The job's folder.
+    """
 
 
 @hookspec
 def orch_view_changed(view: View) -> None:
-    """A view has been installed. Called once per view that the agent sees, in order; may skip some. Result ignored."""
+    """Notify the plugin that the job's membership has a new view.
+
+    Views arrive in order, each at most once. The agent may miss some.
+
+    Args:
+        view: The new view, with its members and the reason for the change.
+    """
 
 
 @hookspec
 def orch_run_ended(summary: Summary) -> None:
-    """The job is over and its processes have ended; `summary` is what `--summary` writes. The result is ignored."""
+    """Notify the plugin that the job has ended and its processes have exited.
+
+    Args:
+        summary: The job's outcome, as `--summary` writes it.
+    """

@@ -1,19 +1,21 @@
-"""Names and units of everything that orch measures, over the OpenTelemetry API; and what is told only afterwards.
+"""The metrics, spans and events that orch records, on top of the OpenTelemetry API.
 
-Metrics and events go through the API: without an SDK (an exporter plugin installs one) a call is a no-op of 0.05 us.
-Spans of which both ends are known only when they are over, as all of the core's are, are no objects while they last:
-they wait here as values until an exporter takes them with :func:`drain`. Until one listens nothing is kept.
+Metrics and events go directly through the API. Without an SDK, which an exporter plugin installs, a call is a no-op of
+0.05 us. The core's spans are recorded only after they have ended: they are buffered here as plain values until an
+exporter collects them with :func:`drain`. Nothing is buffered before an exporter calls :func:`listen`.
 
-A process in which nothing happens measures the same again and again, so exporters may send its metrics seldom. A span
-or an event says that something has happened; where a gauge alone has changed, :func:`hurry` does.
+The metrics of an idle process do not change, so exporters may send them infrequently. Recording a past span or an event
+requests a prompt export; call :func:`hurry` if only a gauge has changed.
 
 ::
 
     telemetry.RAFT_TERM.set(4)
     telemetry.event("view", "view 3: w2.1 died", at_s=time.time(), number=17)
+
     trace = telemetry.trace_of(telemetry.RECOVERY, job, started_at, view)   # the same in every process
     telemetry.past_span(telemetry.REDO, start_ns, end_ns, trace=trace, parent=trace.root, attributes={"view": 3})
-    with telemetry.span("import", what="torch"):  # where a block fits, and for plugins
+
+    with telemetry.span("import", what="torch"):  # for a block of code, also in plugins
         ...
 """
 
@@ -31,9 +33,9 @@ from orch_core.contracts.ids import WorkerId
 from orch_core.local import cgroups as cgroups  # for exporters, which see nothing else of that folder
 from orch_core.local.journal import Journal
 
-SCOPE = "orch"  # the instrumentation scope; the version is the resource's business
-SPANS_LIMIT = 2048  # that wait for an exporter
-# Of histograms, where a receiver has not asked for exponential ones. OpenTelemetry's own bounds are for milliseconds.
+SCOPE = "orch"  # the instrumentation scope; the version is a resource attribute
+SPANS_LIMIT = 2048  # the maximum number of buffered spans
+# Histogram buckets, unless exponential ones are requested. OpenTelemetry's defaults suit milliseconds.
 BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 50.0, 100.0)
 
 _meter = metrics.get_meter(SCOPE)
@@ -44,7 +46,7 @@ _events = _logs.get_logger(SCOPE)
 
 
 class ViewInstruments:
-    """Of who is in a view, or leads it."""
+    """The gauges that describe the current view, recorded for its members and by the leader."""
 
     def __init__(self, meter: metrics.Meter) -> None:
         self.number = meter.create_gauge("orch.view.number", "{view}", "The number of the current view")
@@ -53,7 +55,7 @@ class ViewInstruments:
 
 
 class WorkerInstruments:
-    """What an agent measures of a worker, in its name: see :class:`Speakers`."""
+    """The metric instruments that an agent records on behalf of one worker (see :class:`Speakers`)."""
 
     def __init__(self, meter: metrics.Meter) -> None:
         self.step_duration = meter.create_histogram(
@@ -155,21 +157,21 @@ Attribute = str | int | float | bool
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """A trace that several processes write without telling each other: its id follows from what it is about."""
+    """The ids of a trace that several processes contribute to, derived by :func:`trace_of` without communication."""
 
     id: int
-    root: int  # the id of the span that the others hang on
+    root: int  # the id of the root span
 
 
 class Sender(NamedTuple):
-    """A worker in whose name its agent sends."""
+    """The worker on whose behalf an agent exports telemetry."""
 
     worker: WorkerId
     pid: int
 
 
 class PastSpan(NamedTuple):
-    """A span that is over. Times are Unix, in nanoseconds."""
+    """A span that has ended. Times are Unix time in nanoseconds."""
 
     name: str
     trace_id: int
@@ -182,7 +184,7 @@ class PastSpan(NamedTuple):
 
 
 class _Outbox:
-    """Spans that wait, written by any thread."""
+    """A bounded buffer of spans awaiting export, which any thread may write to."""
 
     def __init__(self) -> None:
         self._waiting: deque[PastSpan] = deque()
@@ -210,10 +212,16 @@ _is_urgent = True
 
 
 def trace_of(kind: str, job: str, started_at: float, number: int | str) -> Trace:
-    """The trace of one step, recovery or checkpoint. `started_at`: a job's name may be used again.
+    """Return the trace and root span ids for one step, recovery or checkpoint of a job.
 
-    Its id is a hash of these, so agent, leader and workers write to one trace without exchanging ids. gRPC's metadata
-    could not carry them: statuses and documents are sent in streams that stay open.
+    The ids are a hash of the arguments, so the agent, the leader and the workers write to one trace without exchanging
+    ids. gRPC metadata could not carry them, because statuses and cluster states travel on long-lived streams.
+
+    Args:
+        kind: The subject of the trace, such as STEP, RECOVERY or CHECKPOINT.
+        job: The job's name.
+        started_at: The job's start time, which distinguishes jobs that reuse a name.
+        number: The value that identifies this step, recovery or checkpoint within the job.
     """
     digest = hashlib.sha256(f"orch/1/{kind}/{job}/{started_at!r}/{number}".encode()).digest()
     return Trace(int.from_bytes(digest[:16]) or 1, int.from_bytes(digest[16:24]) or 1)
@@ -229,7 +237,20 @@ def past_span(
     span_id: int = 0,
     attributes: Mapping[str, Attribute] | None = None,
 ) -> int:
-    """Tell of a span that is over; its id. Without `trace` it is one of its own."""
+    """Record a span that has already ended.
+
+    Args:
+        name: The span's name.
+        start_ns: The start, as Unix time in nanoseconds.
+        end_ns: The end, as Unix time in nanoseconds.
+        trace: The trace that the span belongs to; by default a new one.
+        parent: The id of the parent span, or 0 for a root span.
+        span_id: The span's id; by default a random one.
+        attributes: The span's attributes. Each key gets the prefix ``orch.``.
+
+    Returns:
+        The span's id, or 0 if no exporter is listening and the span was discarded.
+    """
     if not _spans.is_open:
         return 0
     hurry()
@@ -240,13 +261,21 @@ def past_span(
 
 
 def new_span_id() -> int:
-    """Not from the `random` module, whose state belongs to the script."""
+    """Return a random non-zero span id, without using the `random` module, whose state belongs to the script."""
     return secrets.randbits(64) or 1
 
 
 @contextmanager
 def span(name: str, **attributes: Attribute) -> Iterator[trace.Span]:
-    """A span around a block; a child of the one that is open in this thread or task."""
+    """Record a span around a ``with`` block, as a child of the current span of this thread or task.
+
+    Args:
+        name: The span's name.
+        **attributes: The span's attributes. Each key gets the prefix ``orch.``.
+
+    Yields:
+        The OpenTelemetry span.
+    """
     with _tracer.start_as_current_span(name, attributes=_prefixed(attributes)) as opened:
         yield opened
 
@@ -272,7 +301,16 @@ _SEVERITIES = {
 
 
 def event(kind: str, text: str, *, at_s: float, number: int | None = None, **attributes: Attribute) -> None:
-    """`number`: of one of the document's its place among all of the job's, so that who hears it twice knows."""
+    """Emit an event as an OpenTelemetry log record named ``orch.KIND``.
+
+    Args:
+        kind: The kind of event, which also determines its severity.
+        text: A human-readable description.
+        at_s: The time of the event, as Unix time in seconds.
+        number: For an event from the cluster state, its sequence number in the job, so that receivers can drop
+            duplicates.
+        **attributes: The event's attributes. Each key gets the prefix ``orch.``.
+    """
     if number is not None:
         attributes["event.number"] = number
     hurry()
@@ -290,7 +328,7 @@ def event(kind: str, text: str, *, at_s: float, number: int | None = None, **att
 
 
 def hurry() -> None:
-    """Send this process's metrics soon: a gauge has changed, and a person should see that within a second."""
+    """Request a prompt export of this process's metrics, so that users see a changed gauge within a second."""
     global _is_urgent
     _is_urgent = True
 
@@ -299,17 +337,27 @@ def hurry() -> None:
 
 
 class Speakers(Protocol):
-    """An exporter's way to send metrics in the name of others; called while it drains."""
+    """The interface through which an exporter lets an agent record metrics on behalf of its workers.
+
+    The methods are called during :func:`drain`.
+    """
 
     def meter_for(self, sender: Sender) -> metrics.Meter:
-        """Its instruments have the worker's resource. The exporter also measures that process."""
+        """Return a meter whose instruments carry the worker's resource attributes.
+
+        The exporter also records process metrics for that worker.
+        """
 
     def forget(self, sender: Sender) -> None:
-        """The worker has ended: the next export of metrics is its last."""
+        """Stop exporting the metrics of a worker that has exited, after one final export."""
 
 
 def listen(speakers: Speakers) -> None:
-    """Keep from now on what :func:`drain` is to give: an exporter has started."""
+    """Start buffering spans for :func:`drain`. An exporter calls this when it starts.
+
+    Args:
+        speakers: The exporter's means of recording metrics on behalf of workers.
+    """
     global _speakers
     _speakers = speakers
     _spans.is_open = True
@@ -317,38 +365,39 @@ def listen(speakers: Speakers) -> None:
 
 
 def is_listened_to() -> bool:
+    """Return whether an exporter has called :func:`listen` in this process."""
     return _spans.is_open
 
 
 def speakers() -> Speakers:
-    """Of the exporter that listens."""
+    """Return the :class:`Speakers` that the exporter passed to :func:`listen`, which must have been called."""
     assert _speakers is not None
     return _speakers
 
 
 def add_source(source: Source) -> None:
-    """`source` is called by :func:`drain`, in the exporter's thread: it records metrics and returns spans."""
+    """Register a callback that :func:`drain` runs in the exporter's thread to record metrics and return spans."""
     _sources.append(source)
 
 
 def drain() -> list[PastSpan]:
-    """All spans that have ended since the last call. Call it from one thread, before metrics are collected."""
+    """Return all spans that have ended since the last call. Call it from one thread, before collecting metrics."""
     return [*_spans.take(), *(span for source in _sources for span in source())]
 
 
 def take_urgency() -> bool:
-    """Whether something has happened in this process since the last call."""
+    """Return whether a prompt export was requested since the last call, and clear the request."""
     global _is_urgent
     was_urgent, _is_urgent = _is_urgent, False
     return was_urgent
 
 
 def lose_steps(count: int) -> None:
-    """Steps that a worker has made faster than they were read."""
+    """Count step records that were dropped because a worker produced them faster than they were read."""
     global _steps_lost
     _steps_lost += count
 
 
 def lost() -> dict[str, int]:
-    """What was told faster than it was taken, ever: kind -> how many."""
+    """Return the total numbers of "spans" and "steps" that were dropped because a buffer was full."""
     return {"spans": _spans.lost, "steps": _steps_lost}

@@ -1,4 +1,4 @@
-"""Spans of steps and of the phases in them, from what workers have written in their journals."""
+"""Conversion of the step records in workers' journals to trace spans for steps and their phases."""
 
 import itertools
 import math
@@ -12,12 +12,12 @@ from orch_core.telemetry import PastSpan, Sender, Trace
 
 Piece = tuple[str, int, int]  # phase, begin, end
 
-SPANS_PER_EXPORT = 160  # of a worker's steps, beside those of slow ones
-SLOW = 2.0  # times the median: somebody will want to know why
-SHORTEST_NS = 50_000  # a shorter piece is no span; it counts in the metric
-ALONE_PER_S, ALONE_PER_EXPORT = 200.0, 1000  # steps without their phases
+SPANS_PER_EXPORT = 160  # per worker, not counting the spans of slow steps
+SLOW = 2.0  # a step that takes this many times the median is always traced
+SHORTEST_NS = 50_000  # shorter intervals get no span, but still count in the metric
+ALONE_PER_S, ALONE_PER_EXPORT = 200.0, 1000  # limits for step spans that are exported without their phases
 CUT_OFF = "orch.cut_off"
-LOGGED = "orch.logged."  # and the name that the script has given
+LOGGED = "orch.logged."  # a prefix for the names that the script logs
 NAMES = {
     OPTIMIZER: telemetry.OPTIMIZER,
     DATA: telemetry.DATA,
@@ -28,14 +28,14 @@ NAMES = {
 
 
 def cut(told: StepTold) -> list[Piece]:
-    """Marks to pieces; what was waited in a piece is one of its own."""
+    """Split a step record into (phase, begin, end) intervals, with waiting time as separate intervals."""
     ends = [*(at for _, at in told.marks[1:]), told.ended]
     pieces = [(NAMES[kind], begin, end) for (kind, begin), end in zip(told.marks, ends, strict=True) if end > begin]
     return list(_without(pieces, sorted(told.waits))) if told.waits else pieces
 
 
 def _without(pieces: Iterable[Piece], waits: Iterable[Interval]) -> Iterator[Piece]:
-    """`waits`: in order."""
+    """Yield the phase intervals with the `waits`, which must be sorted, carved out as WAIT intervals."""
     left = iter(waits)
     wait = next(left, None)
     for phase, begin, end in pieces:
@@ -54,14 +54,15 @@ def _without(pieces: Iterable[Piece], waits: Iterable[Interval]) -> Iterator[Pie
 
 
 def lasted(told: StepTold) -> int:
-    """Nanoseconds."""
+    """Return the duration of a recorded step in nanoseconds."""
     return told.ended - told.marks[0][1]
 
 
 def traced(steps: Sequence[StepTold], workers: int) -> set[int]:
-    """Numbers of those that become spans: every second, fourth, ... one, as on other hosts, and slow ones.
+    """Return the numbers of the steps to export with spans for their phases.
 
-    `workers`: so many have made these steps.
+    These are the slow steps, the interrupted steps and every n-th step. n is a power of two, so that the samples of
+    different hosts overlap. `workers` is the number of workers that recorded `steps`.
     """
     if not steps:
         return set()
@@ -73,7 +74,10 @@ def traced(steps: Sequence[StepTold], workers: int) -> set[int]:
 
 
 def alone(steps: Sequence[StepTold]) -> set[int]:
-    """Numbers of those that become a span even if their phases do not: whoever leads tells in it what was logged."""
+    """Return the numbers of the steps to export as a span even if their phases are not exported.
+
+    They are a rate-limited sample of the lowest member's steps, whose spans carry the logged values.
+    """
     led = [one for one in steps if one.leads]
     if not led:
         return set()
@@ -83,14 +87,17 @@ def alone(steps: Sequence[StepTold]) -> set[int]:
 
 
 def clock_offset_ns() -> int:
-    """What Unix time is ahead of time.perf_counter_ns(), which all processes of a host share."""
+    """Return the offset to add to ``time.perf_counter_ns()``, which a host's processes share, to get Unix time."""
     return time.time_ns() - time.perf_counter_ns()
 
 
 def spans_of(
     told: StepTold, pieces: Sequence[Piece], its_trace: Trace, offset_ns: int, sender: Sender
 ) -> Iterator[PastSpan]:
-    """The worker's step, a child of the lowest member's, and its phases below it. `sender`: whose step it is."""
+    """Yield the span of one step of the worker `sender`, followed by child spans for its phases.
+
+    The lowest member's step span is the root of the trace; those of other members are its children.
+    """
     ids = _ids()
     mine, parent = (its_trace.root, 0) if told.leads else (next(ids), its_trace.root)
     which: dict[str, telemetry.Attribute] = {"orch.step": told.step}
@@ -108,7 +115,7 @@ def spans_of(
 
 
 def _ids() -> Iterator[int]:
-    """New ones for one step: a random number for the first, which costs as much as all the others."""
+    """Yield consecutive span ids from a random start, because random numbers are expensive."""
     first = telemetry.new_span_id()
     for more in itertools.count():
         yield (first + more) % 2**64 or 1

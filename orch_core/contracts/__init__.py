@@ -1,1 +1,4 @@
-"""Nouns: frozen values, ids, errors, and one ABC per hook. Standard library only; import what you need by module."""
+"""The types that the core and its plugins share: immutable values, ids, errors and the base classes of plugins.
+
+Import each name from its module; this package exports nothing itself.
+"""

@@ -1,6 +1,8 @@
-"""The document: all replicated state of a job, one small versioned value with one writer, the leader.
+"""The cluster state: all replicated state of a job, as one small versioned value that only the leader writes.
 
 The same JSON is stored by the consensus backend, streamed to agents and workers and shown by ``orch status --json``.
+Field names are part of that format, so some use older terms: "place" for slot, "life" for incarnation, "cut" for
+resharding and "made" for global step.
 """
 
 from collections.abc import Mapping
@@ -28,20 +30,23 @@ from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec, JobStatus
 VIEWS_KEPT = 64
 EVENTS_KEPT = 256
 RECOVERIES_KEPT = 256
-HAS_LEFT = "has left"  # the words for Ending.LEFT
+HAS_LEFT = "has left"  # `Slot.why` for Ending.LEFT
 
 V = TypeVar("V", "ClusterState", "Slot", "Assignment")
 
 
 def amended(value: V, **fields: object) -> V:
-    """``dataclasses.replace`` for rules that run on every status and seldom change anything: then `value` itself."""
+    """Return a copy of `value` with `fields` replaced, or `value` itself if no field would change.
+
+    This is cheaper than ``dataclasses.replace`` for rules that run on every status and rarely change anything.
+    """
     if all(getattr(value, name) == new for name, new in fields.items()):
         return value
     return replace(value, **fields)  # type: ignore[arg-type]  # checked by replace itself
 
 
 class IncarnationState(StrEnum):
-    """starting -> ready -> member -> (leaving ->) gone. Nothing comes back from gone."""
+    """The lifecycle state of a worker process: starting -> ready -> member -> (leaving ->) gone. Gone is final."""
 
     STARTING = "starting"
     READY = "ready"
@@ -51,20 +56,20 @@ class IncarnationState(StrEnum):
 
 
 class Ending(StrEnum):
-    """How a life ended."""
+    """The way in which an incarnation (one worker process) ended."""
 
     LEFT = "left"  # on purpose
-    EVICTED = "evicted"  # put out of a view, or it gave way by itself
+    EVICTED = "evicted"  # removed from a view, or exited by itself to be replaced
     DIED = "died"  # in any other way
 
     @property
     def is_failure(self) -> bool:
-        """The next life of the place is a restart that counts."""
+        """Whether replacing the incarnation counts as a restart."""
         return self is Ending.DIED
 
 
 class Cause(StrEnum):
-    """Why a view was installed."""
+    """The reason why the leader installed a new view."""
 
     START = "start"
     DEATH = "death"
@@ -72,7 +77,7 @@ class Cause(StrEnum):
     UNREACHABLE = "unreachable"
     JOIN = "join"
     LEAVE = "leave"
-    BROKEN = "broken"  # links broke and nobody is to blame: the same members again
+    BROKEN = "broken"  # links broke but no member is at fault, so the members stay the same
     RESTART = "restart"  # every holder of the state is dead
 
     @property
@@ -82,16 +87,16 @@ class Cause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """A slot of the job and the newest life that fills it."""
+    """A worker slot of the job, such as ``w2``, with the state of its newest incarnation."""
 
     id: SlotId
     worker: WorkerId
     state: IncarnationState
     host: str = ""
     pid: int | None = None
-    address: str = ""  # where its peers dial it, host:port
-    why: str = ""  # what ended this life, for people
-    ended: Ending | None = None  # None: it is not gone, or went under an earlier release
+    address: str = ""  # host:port at which peers connect to the worker
+    why: str = ""  # a human-readable reason why the incarnation ended
+    ended: Ending | None = None  # None if it is not gone, or if an earlier release recorded its end
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,9 +105,9 @@ class ViewMember:
     address: str
 
 
-@dataclass(frozen=True)  # without slots, for what is remembered
+@dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
 class View:
-    """A numbered list of members, oldest membership first. "Lowest member" means: first in this list."""
+    """A numbered membership of the job. Members are ordered by seniority; the "lowest member" is the first."""
 
     number: ViewNumber
     members: tuple[ViewMember, ...]
@@ -110,12 +115,12 @@ class View:
     reason: str
     at_step: GlobalStep
     at_s: float  # seconds since the job started, on the leader's clock
-    fresh: bool = False  # nobody is known to hold a state: start from State(0)
-    origin: tuple[WorkerId, ...] = ()  # members of the last fresh view: they hold State(0) if they hold nothing newer
-    joined: int = 0  # so many of the last members are new
-    shards: int = 0  # of a fresh view: into which its first batch is cut
-    leaving: tuple[WorkerId, ...] = ()  # members that stay until others have taken over what only they have
-    rereads: bool = False  # if no member has a state after all, all give way to lives that read a checkpoint
+    fresh: bool = False  # no member is known to hold training state, so start from State(0)
+    origin: tuple[WorkerId, ...] = ()  # members of view 1, who hold State(0) unless they hold a newer state
+    joined: int = 0  # the number of new members, which are at the end of `members`
+    shards: int = 0  # the shard count of a fresh view's first batch
+    leaving: tuple[WorkerId, ...] = ()  # members that stay until they have handed over state that only they hold
+    rereads: bool = False  # if no member holds state, all exit and their replacements read a checkpoint
 
     @cached_property
     def workers(self) -> tuple[WorkerId, ...]:
@@ -123,13 +128,13 @@ class View:
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """By member."""
+        """The host of each member, in member order."""
         return tuple(host_of(member.address) for member in self.members)
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Why a job ends with exit code 1 or 2. The first one is the one that is kept."""
+    """An error that ends a job with exit code 1 or 2. Only a job's first failure is recorded."""
 
     worker: WorkerId
     kind: str  # "script" | "configuration" | "strategy" | "exit" | "poison" | "drift"
@@ -144,35 +149,35 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class Training:
-    """What the loops of the script are, known once a worker has called ``batches``."""
+    """The dimensions of the script's training loops, known once a worker has called ``batches``."""
 
     epochs: int
-    samples: int  # N, the data set's length. 0: it is a stream that does not know it
-    batch_size: int  # B, the global one
+    samples: int  # the length of the data set; 0 for a stream of unknown length
+    batch_size: int  # the global batch size
     drop_last: bool = False  # an epoch's last batch is left out if it is smaller
-    regular: bool = True  # all epochs are alike, as far as they have been seen
+    regular: bool = True  # all epochs seen so far have the same shape
     limit: int | None = None  # training ends after so many steps
     extra: int = (
-        0  # steps more than these epochs have: an earlier run has read a part of one in batches of another size
+        0  # additional steps, because an earlier run read part of an epoch with another batch size
     )
 
     @property
     def steps(self) -> int | None:
-        """As many as a DataLoader would make; None where nobody can know."""
+        """The total number of training steps, counted as a DataLoader would, or None if it cannot be predicted."""
         if not (self.regular and self.samples):
             return self.limit
         steps = self.epochs * self.batches(self.samples) + self.extra
         return steps if self.limit is None else min(steps, self.limit)
 
     def batches(self, samples: int) -> int:
-        """That so many samples make."""
+        """Return the number of batches that `samples` samples fill, taking `drop_last` into account."""
         whole, rest = divmod(samples, self.batch_size)
         return whole + (1 if rest and not self.drop_last else 0)
 
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """The end of training, equal on all members."""
+    """The result of training, which is the same on all members."""
 
     steps: GlobalStep
     digest: str  # of State(steps)
@@ -180,15 +185,15 @@ class Finished:
     final: Mapping[str, float | None]  # the last step's logged means; None where not finite
     training: Training
     bit_exact: bool = True
-    inexact: str = ""  # why not
+    inexact: str = ""  # why the result is not bit-exact
     stopped: bool = False  # by run.stop(), a `break` or `orch stop`, before the last step
-    cursor: Cursor | None = None  # where the next step would stand
-    cuts: Reshardings = ()  # into how many shards batches were cut, from which steps on
+    cursor: Cursor | None = None  # the data position of the step that would come next
+    cuts: Reshardings = ()  # each shard count that was used, with its first step
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What one failure cost, measured by the lowest member that saw it. Milliseconds."""
+    """The duration of each phase of a recovery, in milliseconds, as measured by the lowest member that saw it."""
 
     view: ViewNumber
     step: GlobalStep
@@ -202,7 +207,7 @@ class Recovery:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One line of events.jsonl."""
+    """An entry in the job's history, written as one line of events.jsonl."""
 
     at: float  # Unix time, seconds
     kind: str
@@ -210,14 +215,18 @@ class Event:
     worker: WorkerId | None = None
     view: ViewNumber | None = None
     step: GlobalStep | None = None
-    took_s: float | None = None  # of what has ended with it: how long that lasted
-    stacks: str = ""  # of a stuck worker's threads, as Python writes them; in the document only the newest event's
-    ends: tuple[str, ...] = ()  # of a partition: a Partition's
+    took_s: float | None = None  # the duration of whatever this event ends, such as a partition
+    stacks: str = ""  # thread stacks of a stuck worker; the cluster state keeps only the newest event's
+    ends: tuple[str, ...] = ()  # `Partition.ends`, for events about a network partition
 
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """Who is cut off: a place from everybody, two places from each other, or a coordinator from the leader."""
+    """An ongoing network partition.
+
+    `ends` names one slot that is cut off from everything, two slots that cannot reach each other, or one coordinator
+    that the leader cannot reach.
+    """
 
     ends: tuple[str, ...]
     since: float  # Unix time, seconds: when it was noticed
@@ -225,32 +234,35 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """A life that a signal ended while it computed a shard: three in turn on one shard are poison."""
+    """A record of a worker that a signal killed while it computed a shard. Three on the same shard fail the job."""
 
     worker: WorkerId
     step: GlobalStep
     shard: Shard
-    stuck: bool = False  # its agent has killed it, because it was stuck there
+    stuck: bool = False  # its agent killed it because it hung in that shard
 
 
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """A member that has been in one place of the user's code for too long while others wait for it."""
+    """A record of a member that has hung in user code while other members wait for it."""
 
     worker: WorkerId
     step: Step
-    shard: Shard | None  # None: between the step before and this one
-    at: float  # Unix time, seconds: when it was found
-    for_s: float  # how long it had been there by then
-    replaced: bool = False  # its agent kills it when it has its stacks
-    frame: str = ""  # where its script is: the innermost frame of the user's own code, if that is known
-    told: bool = False  # there is an event
-    made: GlobalStep = GlobalStep(0)  # steps of the script until there
+    shard: Shard | None  # None if it hangs between the previous step and this one
+    at: float  # Unix time, seconds: when the hang was detected
+    for_s: float  # the duration of the hang at that time
+    replaced: bool = False  # its agent kills it after collecting its stacks
+    frame: str = ""  # the innermost stack frame in user code, if known
+    told: bool = False  # the event for this hang has been published
+    made: GlobalStep = GlobalStep(0)  # the global step at which it hangs
 
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """Which agent fills a place, and with which life. No other agent may start one there, and this one no other."""
+    """The leader's permission for one agent to start one incarnation (`life`) in one slot (`place`).
+
+    No other agent may start a worker in that slot, and this agent may start no other incarnation there.
+    """
 
     place: SlotId
     agent: AgentId
@@ -259,55 +271,57 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True)
 class ClusterState:
+    """The replicated state of a job: its spec, slots, views, checkpoints, events and outcome."""
     job: JobSpec
     started_at: float  # Unix time, seconds
     status: JobStatus = JobStatus.STARTING
     first_step_at: float | None = None  # Unix time, seconds: when step 0 was applied first
     wanted: int = 1  # workers, without the servers
-    drained: tuple[SlotId, ...] = ()  # places that stay empty although a higher one is filled, and servers for good
-    draining: tuple[WorkerId, ...] = ()  # lives that have to leave, until they are gone
+    drained: tuple[SlotId, ...] = ()  # slots that stay empty although a higher one is filled, and removed servers
+    draining: tuple[WorkerId, ...] = ()  # workers that were asked to leave and are not gone yet
     places: tuple[Slot, ...] = ()
     views: tuple[View, ...] = ()
     formed: ViewNumber | None = None
     formed_members: tuple[WorkerId, ...] = ()  # kept although the view itself may have left `views`
-    partitions: tuple[Partition, ...] = ()  # that last
+    partitions: tuple[Partition, ...] = ()  # ongoing network partitions
     refused: tuple[CoordinatorId, ...] = ()  # coordinators that have lost their log, and do not count
-    dead: tuple[WorkerId, ...] = ()  # certainly dead: an agent's or an operator's word
+    dead: tuple[WorkerId, ...] = ()  # confirmed dead by an agent or an operator
     deaths: tuple[Death, ...] = ()
     stuck: tuple[Stuck, ...] = ()
     stop: str = ""  # "" | "stopped" | "interrupted": members end at one step
     finished: Finished | None = None
     ended: tuple[WorkerId, ...] = ()  # exited 0 after the end: nobody is admitted any more
-    end_at: int | None = None  # training ends after so many steps: by run.stop(), or it had, and all holders died since
+    end_at: int | None = None  # the step count at which to end: set by run.stop(), or to redo a lost end
     failure: Failure | None = None
-    resumed_at: GlobalStep = GlobalStep(0)  # as the script counts: the job has begun with a checkpoint
+    resumed_at: GlobalStep = GlobalStep(0)  # the global step of the checkpoint from which the job resumed
     lost_steps: int = 0
     reached: Step = Step(0)  # the open step, as far as it was known at `reached_at` or the last view change
-    reached_evaluations: int = 0  # of the steps before that one
+    reached_evaluations: int = 0  # how many of the steps before `reached` were evaluations
     reached_at: float = 0.0  # Unix time, seconds
     restarts: int = 0
     leader_changes: int = 0
     term: Term = Term(0)  # of the last writer
     recoveries: tuple[Recovery, ...] = ()
     events: tuple[Event, ...] = ()
-    events_total: int = 0  # how many there ever were: the agent writes each to events.jsonl once
+    events_total: int = 0  # all events so far, so that the agent writes each to events.jsonl once
     views_total: int = 0
-    checkpoints: tuple[str, ...] = ()  # that are whole, newest last
-    save: int = 0  # the newest order to write one
-    saved: int = 0  # the newest order that was carried out
-    unsaved: int = 0  # the newest order that a member could not carry out
-    save_at: float = 0.0  # Unix time, seconds: when the newest one was given
-    save_in: ViewNumber = ViewNumber(0)  # and in which view
+    checkpoints: tuple[str, ...] = ()  # names of complete checkpoints, newest last
+    save: int = 0  # the number of the newest checkpoint request
+    saved: int = 0  # the newest request that was completed
+    unsaved: int = 0  # the newest request that a member failed to write
+    save_at: float = 0.0  # Unix time, seconds: when the newest request was made
+    save_in: ViewNumber = ViewNumber(0)  # the view in which it was made
     assignments: tuple[Assignment, ...] = ()  # none in a job with one agent
-    cut: Resharding | None = None  # the newest order to cut batches anew
-    forgotten: tuple[ViewNumber, ViewNumber] | None = None  # there may have been views between these: see `recall`
-    lineage: tuple[tuple[str, int], ...] = ()  # of a single coordinator: its starts, and where they ended; see `recall`
+    cut: Resharding | None = None  # the newest resharding request
+    # views between these numbers may be lost: see `log_recovery`
+    forgotten: tuple[ViewNumber, ViewNumber] | None = None
+    lineage: tuple[tuple[str, int], ...] = ()  # a single coordinator's starts, each with its last revision
     revision: int = 0  # grows by one with each commit
     version: Literal[1] = 1
 
     @property
     def view(self) -> View | None:
-        """The present view."""
+        """The current view, or None before the first one."""
         return self.views[-1] if self.views else None
 
     def told(
@@ -322,41 +336,50 @@ class ClusterState:
         stacks: str = "",
         ends: tuple[str, ...] = (),
     ) -> "ClusterState":
-        """With one event more. `at`: Unix time, seconds."""
+        """Return a copy of the cluster state with one event appended. `at` is Unix time in seconds."""
         kept = tuple(replace(e, stacks="") if e.stacks else e for e in self.events) if stacks else self.events
         events = (*kept, Event(at, kind, text, worker, view, step, took_s, stacks, ends))[-EVENTS_KEPT:]
         return replace(self, events=events, events_total=self.events_total + 1)
 
     def had_ended(self, at: float) -> bool:
-        """Whether the job had ended by then. Unix time, seconds."""
+        """Return whether the job had already ended at Unix time `at`."""
         ends = [event.at for event in self.events if event.kind in ("ended", "failed")]
         return self.status.final and at > max(ends, default=self.started_at)
 
     @property
     def living_members(self) -> tuple[WorkerId, ...]:
-        """Of the present view, as far as it is known. If there is none, training goes on from a checkpoint."""
+        """The members of the current view that are not known to be dead.
+
+        If there are none, training resumes from a checkpoint.
+        """
         return () if self.view is None else tuple(worker for worker in self.view.workers if worker not in self.dead)
 
     @property
     def addresses_of_hosts(self) -> Mapping[str, str]:
-        """By their names: where the living workers of each listen. An engine may put several agents on one machine."""
+        """A map from each host's name to the address on which its live workers listen.
+
+        Names can share an address, because a launcher backend may put several agents on one machine.
+        """
         return {p.host: host_of(p.address) for p in self.places if p.address and p.state is not IncarnationState.GONE}
 
     @property
     def named_checkpoints(self) -> tuple[str, ...]:
-        """Those that a leader has heard of, newest last."""
+        """The checkpoint names, newest last, without the placeholders NEWEST and UNHEARD."""
         return tuple(name for name in self.checkpoints if name not in (NEWEST, UNHEARD))
 
     @property
     def begins_anew(self) -> bool:
-        """The present view starts from State(0), a restart, and is not formed yet."""
+        """Whether the current view is a restart (a fresh view other than the first) that is not formed yet."""
         view = self.view
         return view is not None and view.fresh and view.number > 1 and self.formed != view.number
 
     @property
     def loses_steps(self) -> bool:
-        """A view has started without a formed member since the last one was formed. Those that follow go on from there,
-        and what is computed again shows when one of them is formed."""
+        """Whether steps may have been lost since the last formed view.
+
+        That is the case if a later view is a restart or has none of the formed view's members. The number of lost steps
+        is known only when one of the later views is formed.
+        """
         since = [view for view in self.views if view.number > (self.formed or 0)]
         return any(
             (view.fresh and view.number > 1) or (self.formed and {*self.formed_members}.isdisjoint(view.workers))
@@ -365,22 +388,22 @@ class ClusterState:
 
     @property
     def filled(self) -> tuple[Slot, ...]:
-        """Places that have a life or will get one: not those that somebody has left for good."""
+        """The slots that have a live worker or will get one, excluding those vacated for good."""
         seats = self.seats
         return tuple(place for place in self.places if place.state is not IncarnationState.GONE or place.id in seats)
 
     @property
     def seats(self) -> tuple[SlotId, ...]:
-        """The places that should be filled."""
+        """The ids of the slots that should be filled, including servers."""
         servers = (SlotId(f"s{i}") for i in range(self.job.servers))
         return (*self.worker_seats, *(place for place in servers if place not in self.drained))
 
     @property
     def worker_seats(self) -> tuple[SlotId, ...]:
-        """Without the servers: the lowest `wanted` ones that are not drained."""
+        """The ids of the worker slots that should be filled: the lowest `wanted` ones that are not drained."""
         candidates = (SlotId(f"w{i}") for i in range(self.wanted + len(self.drained)))
         return tuple([place for place in candidates if place not in self.drained][: self.wanted])
 
     def sends_away(self, worker: WorkerId) -> bool:
-        """Whether this life is told to leave: by name, or because its place is not wanted."""
+        """Return whether `worker` must leave, because it is being drained or its slot is no longer wanted."""
         return worker in self.draining or slot_and_incarnation(worker)[0] not in self.seats

@@ -1,11 +1,11 @@
-"""Contracts <-> JSON. One way to write a value down, for the wire, the disk and `--json`.
+"""JSON encoding and decoding of contract types, used on the wire, on disk and for `--json`.
 
-Field names are the JSON names. Strict where it matters: a missing field without a default, a value of the wrong type
-or a newer version is :class:`MalformedMessage`; unknown fields are ignored, so that older readers live with newer
-writers of the same version. Numbers that are not finite become null: the output is strict JSON.
+JSON keys are the field names. A missing field without a default, a value of the wrong type or a newer version raises
+:class:`MalformedMessage`. Unknown fields are ignored, so that older readers accept newer writers of the same version.
+Non-finite numbers become null, so the output is strict JSON.
 
-Names of files need not be UTF-8, and Python keeps such bytes as lone surrogates. msgspec knows none: where there are
-any, :mod:`json` writes and reads them as escapes.
+File names need not be UTF-8, and Python represents such bytes as lone surrogates. msgspec rejects those, so values that
+contain any go through :mod:`json`, which escapes them.
 """
 
 import json
@@ -16,11 +16,11 @@ import msgspec
 from orch_core.contracts.errors import MalformedMessage
 
 V = TypeVar("V")
-MESSAGE_LIMIT = 16 * 1024 * 1024  # bytes; a document is about 10 KB
+MESSAGE_LIMIT = 16 * 1024 * 1024  # bytes; a cluster state is about 10 KB
 
 
 def encode(value: Any) -> bytes:
-    """Compact JSON of dataclasses, mappings, sequences and scalars."""
+    """Encode dataclasses, mappings, sequences and scalars as compact JSON."""
     try:
         return _ENCODER.encode(value)
     except UnicodeEncodeError:
@@ -30,7 +30,7 @@ def encode(value: Any) -> bytes:
 
 
 def decode(kind: type[V], data: bytes | str) -> V:
-    """The inverse of :func:`encode`. Raises MalformedMessage."""
+    """Decode JSON into an instance of `kind`. Raises MalformedMessage if the data is invalid or too large."""
     if len(data) > MESSAGE_LIMIT:
         raise MalformedMessage(f"a {kind.__name__} of {len(data)} bytes is larger than {MESSAGE_LIMIT}")
     try:
@@ -46,12 +46,12 @@ def decode(kind: type[V], data: bytes | str) -> V:
 
 
 def to_json(value: Any) -> Any:
-    """What a reader of the JSON finds: dicts, lists and scalars."""
+    """Convert `value` to the plain dicts, lists and scalars that its JSON encoding contains."""
     return json.loads(encode(value))
 
 
 def from_json(kind: type[V], raw: Any) -> V:
-    """Build a `kind` from what :mod:`json` has read. Raises MalformedMessage."""
+    """Build an instance of `kind` from parsed JSON (dicts, lists and scalars). Raises MalformedMessage."""
     try:
         return msgspec.convert(raw, kind)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
@@ -66,7 +66,7 @@ _ENCODER = msgspec.json.Encoder(enc_hook=_refuse)
 
 
 def _malformed(kind: type, error: Exception) -> MalformedMessage:
-    """``JobSpec.args[0]: expected `str`, got `int```."""
+    """Convert a decoding error to a MalformedMessage that names the field, such as ``JobSpec.args[0]: ...``."""
     what, _, path = str(error).partition(" - at `$")
     where = f"{kind.__name__}{path.rstrip('`')}"
     if where.endswith(".version"):

@@ -1,7 +1,7 @@
-"""The consensus contract: one small document, one fenced writer.
+"""The interface of consensus plugins, which replicate one small value that has one fenced writer.
 
-This is the shape that Raft, etcd, Consul and the Kubernetes API can all give. The document is bytes here: a backend
-never looks inside.
+The value is the job's encoded cluster state, called the *document* in this interface. A backend treats it as opaque
+bytes. Raft, etcd, Consul and the Kubernetes API can all provide this interface.
 """
 
 from abc import ABC, abstractmethod
@@ -16,10 +16,13 @@ from orch_core.contracts.ids import CoordinatorId, Term
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSpec:
-    """What one replica is told when it is made. `peers` holds every replica, itself included."""
+    """The configuration of one replica, passed to the hook ``orch_make_consensus``.
+
+    `peers` lists every replica, including this one.
+    """
 
     id: CoordinatorId
-    peers: Mapping[CoordinatorId, str]  # host:port of the replicas' own traffic
+    peers: Mapping[CoordinatorId, str]  # the host:port of each replica for consensus traffic
     folder: Path  # private to this replica, survives its restarts
     token: str  # the job's secret: both ends of every stream between replicas must know it
     listener: socket | None = None  # bound, not listening; None: bind the address in `peers`
@@ -29,7 +32,7 @@ class ReplicaSpec:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """A document that a majority holds."""
+    """A version of the encoded cluster state that is durable on a majority of replicas."""
 
     document: bytes
     term: Term
@@ -38,7 +41,10 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class ConsensusStatus:
-    """What this replica believes. `quorum`: it is in touch with a majority, itself included, right now."""
+    """One replica's local knowledge of its role, the leader and the other replicas.
+
+    `quorum` is true if the replica is currently in contact with a majority, counting itself.
+    """
 
     id: CoordinatorId
     role: str  # "leader" | "follower" | "candidate"; without a vote: "joining" | "refused"
@@ -47,80 +53,118 @@ class ConsensusStatus:
     quorum: bool
     commit_index: int = 0
     last_commit_s: float | None = None  # duration of the last commit, seconds
-    unheard: tuple[CoordinatorId, ...] = ()  # of a leader: replicas that have not answered it for a second
-    refused: tuple[CoordinatorId, ...] = ()  # replicas, perhaps this one, that have no vote: they lost their memory
+    unheard: tuple[CoordinatorId, ...] = ()  # on a leader: replicas that have not responded for a second
+    refused: tuple[CoordinatorId, ...] = ()  # replicas, possibly this one, that lost their log and may not vote
     missing: tuple[CoordinatorId, ...] = ()  # replicas that this one waits for, because a first start needs all
 
 
 class Leadership(ABC):
-    """The right to write. Ends by itself; never renewed."""
+    """One term's right to write the cluster state, returned by :meth:`Consensus.lead`.
+
+    A leadership can end at any time and is never renewed; call ``lead`` again to get a new one.
+    """
 
     term: Term
-    document: bytes | None  # the newest committed one when leadership began; None: there has never been one
+    document: bytes | None  # the newest committed value when the leadership began, or None if there was none
 
     @abstractmethod
     async def commit(self, document: bytes) -> None:
-        """Return when `document` is durable on a majority. One commit is in flight at a time.
+        """Replicate a new cluster state, and return once it is durable on a majority.
 
-        Raises LeadershipLost when it is not, or when this replica cannot know.
+        The caller has at most one commit in flight.
+
+        Args:
+            document: The encoded cluster state.
+
+        Raises:
+            LeadershipLost: The value was not committed, or this replica cannot know whether it was.
         """
 
     @abstractmethod
     async def lost(self) -> None:
-        """Return as soon as this leadership is over."""
+        """Wait until this leadership has ended."""
 
     async def resign(self) -> None:
-        """Give way to another replica, if there is one: this one is in nobody's reach but theirs.
+        """Hand leadership to another replica, if there is one, because only other replicas can reach this one.
 
-        Returns at once; :meth:`lost` tells when it is over. A backend that has no way to do it goes on leading.
+        Returns immediately; :meth:`lost` returns when the leadership has ended. The default does nothing, so a backend
+        without this ability keeps leading.
         """
 
     async def replace(self, replica: CoordinatorId) -> None:
-        """The memory of `replica` is gone for ever: a new replica without one may take its id, and counts from then on.
+        """Allow a new replica with an empty log to take over the id and the vote of one whose log is lost for good.
 
-        Returns when that is durable on a majority. Raises LeadershipLost when it is not, or when this replica cannot
-        know, and ConfigurationError if `replica` still answers, or if the backend has no way to do it.
+        Returns once that decision is durable on a majority.
+
+        Args:
+            replica: The id of the replica whose log is lost.
+
+        Raises:
+            LeadershipLost: The decision was not committed, or this replica cannot know whether it was.
+            ConfigurationError: `replica` still responds, or the backend does not support replacement (the default).
         """
         raise ConfigurationError(f"this consensus plugin cannot replace {replica}: see its documentation")
 
 
 class Consensus(ABC):
-    """One replica of a consensus backend. All methods are called from one asyncio loop."""
+    """One replica of a consensus backend. All methods are called from one asyncio event loop.
 
-    encrypts = False  # it does what `ReplicaSpec.tls_token` asks for. Without that, such a job is refused
+    A coordinator calls :meth:`start`, then runs :meth:`watch` and :meth:`lead` concurrently, and finally calls
+    :meth:`close`.
+    """
+
+    encrypts = False  # True if the backend honours `ReplicaSpec.tls_token`; otherwise jobs that set it are refused
 
     @abstractmethod
     async def start(self) -> None:
-        """Open the log, listen and connect. Raises ConfigurationError for an unusable folder or port."""
+        """Open the log, start listening and connect to the peers.
+
+        Raises:
+            ConfigurationError: The folder or the port cannot be used.
+        """
 
     @abstractmethod
     async def close(self) -> None:
-        """Stop. Idempotent."""
+        """Stop the replica and release its resources. Idempotent."""
 
     @abstractmethod
     async def lead(self) -> Leadership:
-        """Wait until this replica leads and has applied the first entry of its own term."""
+        """Wait until this replica is the leader and has applied the first entry of its own term.
+
+        Returns:
+            The leadership through which to commit during this term.
+        """
 
     @abstractmethod
     def watch(self) -> AsyncIterator[Committed]:
-        """Yield the newest committed document now, if there is one, and each newer one; older ones may be skipped."""
+        """Yield the newest committed cluster state, if there is one, and then each newer one.
+
+        Intermediate versions may be skipped.
+        """
 
     @abstractmethod
     def status(self) -> ConsensusStatus:
-        """What this replica believes at this moment."""
+        """Return this replica's current role, term and knowledge of the other replicas."""
 
 
 class ReplicaMembership(ABC):
-    """Optional, for backends that are embedded: change who the replicas are."""
+    """An optional interface for changing the set of replicas of an embedded consensus backend.
+
+    The core does not call it yet.
+    """
 
     @abstractmethod
-    async def add_learner(self, replica: CoordinatorId, address: str) -> None: ...
+    async def add_learner(self, replica: CoordinatorId, address: str) -> None:
+        """Add a replica at `address` that receives the log but does not vote."""
 
     @abstractmethod
-    async def promote(self, replica: CoordinatorId) -> None: ...
+    async def promote(self, replica: CoordinatorId) -> None:
+        """Make a learner a voting replica."""
 
     @abstractmethod
-    async def remove(self, replica: CoordinatorId) -> None: ...
+    async def remove(self, replica: CoordinatorId) -> None:
+        """Remove a replica from the group."""
 
     @abstractmethod
-    async def transfer(self, replica: CoordinatorId) -> None: ...
+    async def transfer(self, replica: CoordinatorId) -> None:
+        """Transfer leadership to `replica`."""

@@ -1,55 +1,55 @@
-"""One tree of errors, a class per decision that the caller can take.
+"""The exceptions that orch raises, with one class for each way in which a caller can react.
 
 ::
 
     OrchError
     ├── ConfigurationError      the user must change something; exit 2
-    │   ├── PluginError         ... about what is installed or chosen
-    │   └── LoopError           ... about how the script uses the two loops
+    │   ├── PluginError         ... about which plugins are installed or selected
+    │   └── LoopError           ... about how the script uses the training loops
     ├── ScriptFailed            a worker's script raised; exit 1
-    ├── MalformedMessage        a peer or a file speaks nonsense: drop it, say so
-    ├── Unreachable             no coordinator answers, none leads, or a store does not answer: try again later
-    ├── LeadershipLost          stop leading; somebody else writes the document now
-    ├── ViewBroken              leave the view and wait for the next plan; never reaches a script
-    └── StrategyError           a sync strategy breaks its rules; exit 1
+    ├── MalformedMessage        invalid data from a peer or a file: discard and report it
+    ├── Unreachable             no coordinator, leader or store is available: retry later
+    ├── LeadershipLost          stop leading; another replica may write the cluster state now
+    ├── ViewBroken              leave the view and wait for the next one; never reaches a script
+    └── StrategyError           a sync strategy violates its contract; exit 1
 """
 
 
 class OrchError(Exception):
-    """Whatever orch raises on purpose. The text is one sentence that says what to do."""
+    """The base class of all errors that orch raises deliberately. The message is one sentence on what to do."""
 
 
 class ConfigurationError(OrchError):
-    """The user must change a flag, a file or the script. Trying again does not help."""
+    """An error that the user must fix by changing a flag, a file or the script. Retrying does not help."""
 
 
 class PluginError(ConfigurationError):
-    """An unknown, doubled, outdated, misspelt or broken plugin."""
+    """An error about a plugin that is unknown, duplicated, outdated or broken, or about its options."""
 
 
 class LoopError(ConfigurationError):
-    """The script uses ``epochs``, ``batches`` or a batch in a way that cannot give the same weights everywhere."""
+    """A use of ``epochs``, ``batches`` or a batch that cannot produce the same weights on all workers."""
 
 
 class ScriptFailed(OrchError):
-    """A worker's script raised an exception."""
+    """An error reporting that a worker's script raised an exception."""
 
 
 class MalformedMessage(OrchError):
-    """Bytes from a peer or from a file that are not what they should be."""
+    """An error for invalid data received from a peer or read from a file."""
 
 
 class Unreachable(OrchError):
-    """No coordinator of the job answers, none of them leads, or a store of checkpoints cannot be used now."""
+    """A temporary failure: no coordinator responds, none is the leader, or the checkpoint store is unavailable."""
 
 
 class LeadershipLost(OrchError):
-    """This replica is no longer the one writer, or cannot know whether its last write is in."""
+    """An error reporting that this replica no longer leads, or cannot know whether its last write was committed."""
 
 
 class ViewBroken(OrchError):
-    """The group of the present view is closed. Raised inside orch only."""
+    """An internal signal that the current view's communication group is closed. It never reaches a script."""
 
 
 class StrategyError(OrchError):
-    """A gradient sync strategy breaks a rule of its contract. Names strategy, bucket and shard."""
+    """A violation of the gradient sync contract by a strategy. The message names the strategy, bucket and shard."""

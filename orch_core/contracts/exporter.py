@@ -1,4 +1,7 @@
-"""The telemetry and dashboard contracts. The core speaks the OpenTelemetry API; an exporter installs what listens."""
+"""The interfaces of telemetry and dashboard plugins.
+
+The core records telemetry through the OpenTelemetry API, and an exporter plugin installs the providers behind it.
+"""
 
 import threading
 from abc import ABC, abstractmethod
@@ -9,7 +12,7 @@ from orch_core.contracts.ids import JobName
 
 @dataclass(frozen=True, slots=True)
 class ProcessResource:
-    """Who sends: becomes OpenTelemetry resource attributes."""
+    """The identity of a process that sends telemetry, exported as OpenTelemetry resource attributes."""
 
     job: JobName
     process: str  # "w2.3", "c0", "agent"
@@ -18,47 +21,64 @@ class ProcessResource:
 
 
 class Exporter(ABC):
-    """Installs providers for the OpenTelemetry API in this process. Never load-bearing: bounded, drops are counted.
+    """A plugin object that installs the OpenTelemetry providers of one process and exports their data.
 
-    Made in one process and started in another, perhaps: workers are forked from a process that has made one, so that
-    its imports are there. Whatever has a thread, a connection or a random number of its own belongs into `start`.
+    Training must never depend on an exporter: it uses bounded buffers and counts what it drops.
+
+    An exporter may be created in one process and started in another, because the fork server creates one to preload its
+    imports. So create threads, connections and random values in :meth:`start`, not in the constructor.
     """
 
     @abstractmethod
     def start(self) -> None:
-        """Begin: `orch_core.telemetry.listen()`, with a way to speak for workers.
+        """Start exporting.
 
-        Before each export take what `orch_core.telemetry.drain()` gives.
+        An implementation calls :func:`orch_core.telemetry.listen` once, and :func:`orch_core.telemetry.drain` before
+        each export.
         """
 
     @abstractmethod
     def close(self, timeout_s: float) -> None:
-        """Flush for at most `timeout_s` and stop; must not hold the process up any longer. Any thread, idempotent."""
+        """Flush pending data and stop. Idempotent, and callable from any thread.
+
+        Args:
+            timeout_s: The longest time, in seconds, by which the exporter may delay the exit of the process.
+        """
 
 
 class Dashboard(ABC):
-    """Serves the live page in a process of its own."""
+    """A plugin object that serves a job's live web page from a separate process."""
 
-    #: What to tell the user once it serves, such as that it uses another port than requested.
+    #: A message to show the user after `start`, for example that the requested port was taken.
     note: str = ""
 
     @abstractmethod
     def start(self) -> str:
-        """Start serving; the page's address, with a token if it takes one. Raises PluginError."""
+        """Start serving the page.
+
+        Returns:
+            The page's URL, including an access token if one is required.
+
+        Raises:
+            PluginError: The dashboard could not be started.
+        """
 
     def receiver(self) -> str:
-        """Where the job's processes send OTLP over gRPC, as http://HOST:PORT; "" if they need not."""
+        """Return the endpoint (http://HOST:PORT) to which the job's processes send OTLP over gRPC, or "" for none."""
         return ""
 
     def receiver_for_hosts(self) -> str:
-        """The same for the job's processes on other hosts, if `orch run --on` has started some. https://HOST:PORT takes
-        a certificate of the job (:mod:`orch_core.network.authority`), http://HOST:PORT the job's token as
-        ``authorization: Bearer``."""
+        """Return the OTLP endpoint for processes on other hosts that `orch run --on` started, or "" for none.
+
+        An https://HOST:PORT endpoint requires a certificate of the job (:mod:`orch_core.network.authority`). An
+        http://HOST:PORT endpoint requires the job's token as ``authorization: Bearer``.
+        """
         return ""
 
     def wait(self) -> None:
-        """Until it serves no longer, for whatever reason."""
+        """Block until the dashboard stops serving, for any reason. The default blocks forever."""
         threading.Event().wait()
 
     @abstractmethod
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Stop serving the page."""

@@ -1,4 +1,4 @@
-"""What a job is: the values that are fixed when it starts and stored with it."""
+"""The definition of a job: the settings that are fixed when it starts, and the file that stores them."""
 
 import math
 from collections.abc import Mapping
@@ -10,16 +10,20 @@ from orch_core.contracts.checkpoint import scheme_of
 from orch_core.contracts.cursor import Reshardings
 from orch_core.contracts.ids import CoordinatorId, JobName
 
-DEFAULT_SHARDS = 12  # of a spec that says nothing else
+DEFAULT_SHARDS = 12  # the default of `JobSpec.shards`
 DEFAULT_BUCKET_BYTES = 25 * 1024 * 1024
 DEFAULT_CHECK_EVERY = 100
 DEFAULT_KEEP_OLDER = 4
-NEWEST = "newest"  # in place of a checkpoint's name: the newest one that a worker finds
-UNHEARD = "unheard"  # the same, of this run only: there may be one, although no leader has heard of it
+NEWEST = "newest"  # a placeholder for a checkpoint name: the newest checkpoint that a worker finds
+UNHEARD = "unheard"  # like NEWEST, but only of this run, which may have written one that no leader knows of
 
 
 def read_interval(text: str) -> tuple[int, float]:
-    """Of checkpoints: steps, or else seconds. Raises ValueError with a sentence's end."""
+    """Parse a checkpoint interval such as "500" or "60s" into (steps, seconds), one of which is 0.
+
+    Raises:
+        ValueError: The text is not a positive interval. The message is a hint to append to an error.
+    """
     number, by_time = text.removesuffix("s"), text.endswith("s")
     try:
         found = float(number) if by_time else int(number)
@@ -31,7 +35,7 @@ def read_interval(text: str) -> tuple[int, float]:
 
 
 class JobStatus(StrEnum):
-    """Where a job stands. The last four are final and stand in the summary, too."""
+    """The status of a job. FINISHED, STOPPED, FAILED and INTERRUPTED are final and appear in the summary."""
 
     STARTING = "starting"
     RUNNING = "running"
@@ -43,57 +47,62 @@ class JobStatus(StrEnum):
 
     @property
     def final(self) -> bool:
+        """Whether a job with this status has ended."""
         return self in (JobStatus.FINISHED, JobStatus.STOPPED, JobStatus.FAILED, JobStatus.INTERRUPTED)
 
 
 @dataclass(frozen=True, slots=True)
 class JobSpec:
-    """What the user asked for. Everything that the bits of the weights depend on is in here."""
+    """The settings with which a job was started, including every setting of orch that affects the trained weights."""
 
     name: JobName
     seed: int = 0
     shards: int = DEFAULT_SHARDS
-    cuts: Reshardings = ()  # from which step on batches are cut into how many shards instead
-    fixed_shards: bool = True  # `orch scale` does not change their number
+    cuts: Reshardings = ()  # later shard counts, each with the step from which it applies
+    fixed_shards: bool = True  # `orch scale` does not change the shard count
     workers: int = 1
     min_workers: int = 1
     max_workers: int = 1
-    servers: int = 0  # in addition, for a strategy that has some
+    servers: int = 0  # dedicated servers in addition to the workers, if the sync strategy uses any
     max_restarts: int = 3
     check_every: int = DEFAULT_CHECK_EVERY
-    step_timeout_s: float | None = None  # a worker that the others have waited for so long is replaced; None: never
+    step_timeout_s: float | None = None  # replace a worker that others have waited for this long; None: never
     bucket_bytes: int = DEFAULT_BUCKET_BYTES
     threads: int = 1  # torch's intra-op threads: some kernels' bits depend on them
-    deal: str = "fluid"  # a slow worker gets fewer shards; or "equal". The weights are the same
+    deal: str = "fluid"  # shard assignment: "fluid" gives slow workers fewer shards, "equal" does not. Same weights
     transport: str = "auto"  # of gradients: "links" or "collective". The weights are the same
-    overlap: str = "auto"  # rounds begin inside the backward pass: "on" or "off". The weights are the same
+    overlap: str = "auto"  # start syncing during the backward pass: "auto", "on" or "off". Same weights
     sync: str = "allreduce"
     sync_options: Mapping[str, str] = field(default_factory=dict)
     consensus: str = "raft"
     telemetry: str = ""  # the plugin that exports what every process measures; "": none
     checkpoint: str = ""  # where checkpoints go; "": nowhere
     checkpoint_every_s: float = 60.0
-    checkpoint_every_steps: int = 0  # instead of that; 0: by the time
-    keep_last: int = 3  # of the newest checkpoints
-    keep_older: int = DEFAULT_KEEP_OLDER  # in addition, spread over the run
-    keep_best: str = ""  # a Metric, by which the best one is chosen that stays, too
-    grace_s: float = 9.0  # from SIGTERM to SIGKILL, as far as whoever sends them allows
-    resume: tuple[str, ...] = ()  # checkpoints to begin with, the best one last; or NEWEST, whatever each host has
-    auto_resume: bool = False  # with NEWEST: the job begins if there is none at all
-    integrations: bool = True  # plugins fit the frameworks that the script imports to orch
+    checkpoint_every_steps: int = 0  # if not 0, used instead of `checkpoint_every_s`
+    keep_last: int = 3  # the number of recent checkpoints to keep
+    keep_older: int = DEFAULT_KEEP_OLDER  # the number of older checkpoints to keep, spread over the run
+    keep_best: str = ""  # a Metric as text; the best checkpoint by this metric is kept too
+    grace_s: float = 9.0  # the expected time from SIGTERM to SIGKILL
+    resume: tuple[str, ...] = ()  # checkpoints to resume from, the preferred one last; or NEWEST
+    auto_resume: bool = False  # with NEWEST: start from scratch if there is no checkpoint
+    integrations: bool = True  # load integration plugins for the frameworks that the script imports
     script: str = ""
     module: bool = False  # `-m MODULE`
     args: tuple[str, ...] = ()
     version: Literal[1] = 1
-    per_worker_batches: int = 0  # each of this many shards gets a whole batch of a framework; 0: they share one
+    per_worker_batches: int = 0  # this many shards each get a whole batch of a framework; 0: shards split one batch
 
     @property
     def shares_place(self) -> bool:
-        """Its checkpoints are not in the job's folder, but where other jobs may have theirs, too."""
+        """Whether checkpoints go to a URL or absolute path that other jobs may share, not into the job's folder."""
         return bool(scheme_of(self.checkpoint)) or self.checkpoint.startswith("/")
 
     def checkpoint_url(self, home: str) -> str:
-        """Where this job's checkpoints are. `home`: the folder of all jobs on this host."""
+        """Return the URL or path under which this job's checkpoints are stored.
+
+        Args:
+            home: The folder that contains the folders of all jobs on this host.
+        """
         place = self.checkpoint
         if not self.shares_place:
             return f"{home}/{self.name}/{place}"
@@ -102,16 +111,16 @@ class JobSpec:
 
 @dataclass(frozen=True, slots=True)
 class CoordinatorAddress:
-    """Where one replica is reached. Both are host:port."""
+    """The two ``host:port`` addresses of a coordinator: one for clients and one for other replicas."""
 
     id: CoordinatorId
     address: str  # gRPC: workers, agents, the command line
-    peer_address: str = ""  # the replicas' own traffic
+    peer_address: str = ""  # consensus traffic between replicas
 
 
 @dataclass(frozen=True, slots=True)
 class JobFile:
-    """``job.json`` in the job's folder, mode 0600: how the processes of a job find each other."""
+    """The content of ``job.json`` (mode 0600) in the job's folder, by which the job's processes find each other."""
 
     job: JobName
     agent_pid: int
@@ -120,13 +129,13 @@ class JobFile:
     spec: JobSpec
     started_at: float  # Unix time, seconds
     insecure: bool = False  # connections to other hosts are not encrypted, and the user accepts that
-    again: tuple[str, ...] = ()  # what is typed after `orch` to go on with the job
-    directory: str = ""  # where that is typed
-    on: str = ""  # the engine that starts its agents, as `orch run --on` was given it; "": none does
-    whereabouts: str = ""  # a file that says where the coordinators are now, if they may move
+    again: tuple[str, ...] = ()  # the arguments to `orch` that resume the job
+    directory: str = ""  # the working directory for that command
+    on: str = ""  # the value of `orch run --on`; "" if no launcher backend starts the agents
+    whereabouts: str = ""  # a file with the coordinators' current addresses, if they can move
     version: Literal[1] = 1
 
     @property
     def tls_token(self) -> str:
-        """With which connections to other hosts are encrypted; "": they are not."""
+        """The token used to encrypt connections to other hosts, or "" if they are not encrypted."""
         return "" if self.insecure else self.token

@@ -1,7 +1,7 @@
-"""What starts agents on other hosts, for `orch run --on ENGINE`.
+"""The interface of launcher plugins, which start agents on other hosts for `orch run --on`.
 
-A launcher starts copies of one command, says which of them there are, and ends one. How many there should be is decided
-by :mod:`orch_core.protocol.agent.fleet`, so a lost host, a time limit and `orch scale` are nothing to it.
+A launcher starts copies of one command, lists them and stops them. :mod:`orch_core.protocol.agent.fleet` decides how
+many there should be, so a launcher needs no logic for lost hosts, time limits or `orch scale`.
 """
 
 from abc import ABC, abstractmethod
@@ -15,74 +15,102 @@ from orch_core.contracts.ids import JobName
 
 @dataclass(frozen=True, slots=True)
 class AgentCommand:
-    """What should run on each host: `orch agent`."""
+    """The `orch agent` command that a launcher runs on each host, with its directory and environment."""
 
     job: JobName
     python: str  # the interpreter's path, the same on every host
-    options: tuple[str, ...]  # of `orch agent`, but for those of :meth:`argv`
-    directory: str  # in which it is started, the same on every host
-    token_file: Path  # here, mode 0600: the token must not stand in any argument
-    outputs: Path  # a folder here: what the agent NAME prints goes to the end of its file NAME.out
-    environment: Mapping[str, str] = field(default_factory=dict)  # variables that it needs
+    options: tuple[str, ...]  # options of `orch agent`, except those that :meth:`argv` adds
+    directory: str  # the working directory, the same on every host
+    token_file: Path  # a local file, mode 0600; the token must not appear in any command line
+    outputs: Path  # a local folder; append the output of agent NAME to NAME.out in it
+    environment: Mapping[str, str] = field(default_factory=dict)  # variables that the agent needs
 
     def argv(self, name: str, workers: int) -> Sequence[str]:
-        """`name`: by which the leader, people and the launcher know this agent. `workers`: that it may run."""
+        """Return the command line of one agent.
+
+        Args:
+            name: The name that identifies the agent to the leader, the launcher and the user.
+            workers: The number of workers that the agent may run.
+        """
         own = ("--name", name, "--workers", str(workers))
         return (self.python, "-m", "orch_core.cli.main", "agent", *own, *self.options)
 
 
 class AgentState(StrEnum):
-    PENDING = "pending"  # the engine has no host for it yet
+    """The state of an agent as its launcher backend reports it."""
+    PENDING = "pending"  # waiting for the backend to allocate a host
     RUNNING = "running"
 
 
 class Launcher(ABC):
-    """An engine, for one job. All methods are called in one thread, which may wait for some seconds."""
+    """A backend, such as Slurm or ssh, that starts the agents of one job on other hosts.
+
+    All methods are called from one thread and may block for a few seconds.
+    """
 
     @abstractmethod
     def room(self, workers: int) -> int:
-        """How many workers each agent runs, of so many in all, if the user does not say it."""
+        """Return the number of workers per agent to use if the user has not chosen one.
+
+        Args:
+            workers: The job's total number of workers.
+        """
 
     @abstractmethod
     def start(self, count: int, workers: int) -> None:
-        """Ask for `count` agents more, with so many workers each, and do not wait for them. It may have room for fewer.
+        """Request more agents, without waiting for them to start. A backend that lacks capacity may start fewer.
 
-        Raises ConfigurationError if the user must change something.
+        Args:
+            count: The number of additional agents.
+            workers: The number of workers that each of them may run.
+
+        Raises:
+            ConfigurationError: The request cannot succeed until the user changes something.
         """
 
     @abstractmethod
     def agents(self) -> Mapping[str, AgentState]:
-        """Those of this job that wait or run, by name, also if an earlier process has started them. Raises OSError if
-        that is not known now."""
+        """List this job's pending and running agents, including those that an earlier process started.
+
+        Returns:
+            The state of each agent, by name.
+
+        Raises:
+            OSError: The backend cannot provide the list right now.
+        """
 
     @abstractmethod
     def stop(self, name: str) -> None:
-        """Ask an agent to leave, as SIGTERM does. It may have ended."""
+        """Ask the agent `name` to shut down gracefully, as SIGTERM does. The agent may already have exited."""
 
     @abstractmethod
     def preview(self, count: int, workers: int) -> str:
-        """What :meth:`start` would do, for people to read."""
+        """Return a human-readable description of what :meth:`start` would do with the same arguments."""
 
     def neighbour(self) -> str:
-        """A host on which agents will run, if that is known. This one is reached at the address that it has on the way
-        there."""
+        """Return a host on which agents will run, or "" if none is known.
+
+        The local address on the route to that host is the one at which agents are told to reach this host.
+        """
         return ""
 
     def attempts(self) -> int:
-        """How many agents in a row may come to nothing before a job that has never had one fails."""
+        """Return how many agents in a row may fail to connect before a job that never had an agent fails."""
         return 1
 
     def is_dead(self, name: str) -> bool:
-        """Whether this agent, which :meth:`agents` does not name, has ended for certain, and its workers with it. Then
-        training goes on without them, from a checkpoint if nobody else has the state."""
+        """Return whether an agent that :meth:`agents` no longer lists has certainly exited, along with its workers.
+
+        If so, training continues without those workers, from a checkpoint if no other worker holds the state.
+        """
         return False
 
     def why_pending(self) -> str:
-        """Why agents wait for a host, if the engine knows that. One sentence without a full stop."""
+        """Return why agents are waiting for a host, as one sentence without a full stop, or "" if that is unknown."""
         return ""
 
     def follow(self, name: str) -> None:
-        """This agent runs, but :meth:`agents` does not name it: see to its output again."""
+        """Resume collecting the output of the agent `name`, which is running although :meth:`agents` omits it."""
 
     def close(self) -> None:
-        """The job is over. Ends what still waits or runs."""
+        """Stop all agents that are still pending or running. Called when the job has ended."""

@@ -1,4 +1,4 @@
-"""By which logged value the best checkpoint is chosen, and whether a high or a low one is good."""
+"""The metric by which `--keep-best` chooses the best checkpoint."""
 
 import difflib
 import math
@@ -11,20 +11,22 @@ HIGH = {
     *("accuracy", "acc", "top", "precision", "recall", "f1", "auc", "auroc", "map", "iou", "miou", "dice", "r2"),
     *("bleu", "rouge", "reward", "return"),
 }
-ALIKE = 0.8  # a slip of the keys
+ALIKE = 0.8  # the similarity above which a word is treated as a typo
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """Its text is ``max:NAME`` or ``min:NAME``."""
+    """The name of a logged value and whether to maximize or minimize it, written ``max:NAME`` or ``min:NAME``."""
 
     name: str
     highest: bool  # a high value is good
 
     @classmethod
     def of(cls, text: str) -> "Metric":
-        """A name alone will do if one of its words says what is good: ``val_loss``. Raises ValueError with the end of a
-        sentence."""
+        """Parse ``max:NAME``, ``min:NAME``, or a bare name that implies the direction, such as ``val_loss``.
+
+        Raises ValueError, with a hint to append to an error message, if the direction is unclear.
+        """
         kind, colon, name = text.partition(":")
         if colon and name and kind in ("max", "min"):
             return cls(name, kind == "max")
@@ -42,6 +44,6 @@ class Metric:
         return f"{'max' if self.highest else 'min'}:{self.name}"
 
     def score(self, values: Mapping[str, float]) -> float | None:
-        """The higher the better. None: it was not logged, or was not finite."""
+        """Return this metric's value in `values`, signed so that higher is better; None if missing or not finite."""
         value = values.get(self.name, math.nan)
         return (value if self.highest else -value) if math.isfinite(value) else None

@@ -1,4 +1,4 @@
-"""What a plugin lets its user set with `--sync-opt NAME=VALUE` and the like: declared, then checked and converted."""
+"""Declaration, validation and conversion of plugin options, which users set with flags like `--sync-opt`."""
 
 import difflib
 from collections.abc import Mapping, Sequence
@@ -15,19 +15,33 @@ _WANTED = {str: "text", int: "an integer", float: "a number", bool: "true or fal
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """One option. Declared by the hook ``orch_add_options``; the factory hook gets the converted value by `name`."""
+    """An option that a plugin declares in the hook ``orch_add_options``.
 
-    name: str  # people may write dashes as underscores
+    The plugin's factory hook receives the converted value as ``options[name]``. For example::
+
+        Option("ratio", float, 0.01, "the fraction of each gradient to send")
+    """
+
+    name: str  # users may write dashes as underscores
     type: type[str] | type[int] | type[float] | type[bool]
     default: OptionValue
     help: str
-    choices: tuple[OptionValue, ...] = ()  # empty: anything of the type
+    choices: tuple[OptionValue, ...] = ()  # if empty, any value of the type is allowed
 
 
 def convert(owner: str, declared: Sequence[Option], given: Mapping[str, str]) -> dict[str, OptionValue]:
-    """Texts from a command line -> values, with the defaults filled in. `owner`, as in "sync plugin 'topk'".
+    """Convert option values from the command line to their declared types, and fill in the defaults.
 
-    Raises PluginError, one sentence with the wrong key or value.
+    Args:
+        owner: The plugin as error messages name it, such as "sync plugin 'topk'".
+        declared: The options that the plugin accepts.
+        given: The user's values, as text by option name.
+
+    Returns:
+        A value for every declared option, by name.
+
+    Raises:
+        PluginError: A name is unknown, or a value has the wrong type or is not among the choices.
     """
     by_name = {_dashed(option.name): option for option in declared}
     values = {option.name: option.default for option in declared}

@@ -1,7 +1,8 @@
-"""What a process knows about itself and its neighbours. Sent whole; the newest one wins.
+"""The status messages that workers and agents send to the leader, and the progress that the leader sends back.
 
-A worker sends :class:`WorkerStatus`, an agent :class:`AgentStatus`, up the same kind of stream on which the document
-comes down. :class:`Progress` comes down beside the document: what is worth showing and not worth a commit.
+Each status is complete and replaces the previous one. A worker sends :class:`WorkerStatus` and an agent
+:class:`AgentStatus`, on the stream on which they receive the cluster state. :class:`Progress` accompanies the cluster
+state and holds values that are worth displaying but not worth a commit.
 """
 
 from collections.abc import Mapping
@@ -15,58 +16,59 @@ from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, Vi
 
 
 class Phase(StrEnum):
-    """How far a worker's script has come."""
+    """The phase of a worker's script, from startup to the end of training."""
 
     STARTING = "starting"  # before its first batches()
-    FOLLOWING = "following"  # takes the state and results of a view beside it, and is not level with it yet
-    READY = "ready"  # waits to be taken into a view
+    FOLLOWING = "following"  # a joiner that is catching up with the members from outside the view
+    READY = "ready"  # waits to be admitted to a view
     TRAINING = "training"
     DONE = "done"  # left its last step; serves the state until the end is committed
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerStatus:
+    """A worker's complete report to the leader: its phase, view, progress, links, checkpoints and failures."""
     worker: WorkerId
-    sequence: int  # grows with each status of this life
+    sequence: int  # increases with each status of this incarnation
     pid: int
     host: str
-    address: str  # where its peers dial it, host:port
+    address: str  # host:port at which peers connect to the worker
     phase: Phase
-    doing: str = ""  # for people: "building the model"
+    doing: str = ""  # a human-readable activity, such as "building the model"
     view: ViewNumber | None = None  # the newest view it has adopted
-    opened: ViewNumber | None = None  # the newest view for which it says: I hold the state
+    opened: ViewNumber | None = None  # the newest view for which it holds the training state
     opened_step: Step | None = None  # the step with which `opened` began
     applied: Step | None = None  # None: holds no state
     entered: Step | None = None  # the step that it has begun: see `Stepper.begun`
-    exchanges: bool = False  # ... but its script is not there yet: before that, state changes hands
+    exchanges: bool = False  # its script has not entered that step yet, because state is transferred first
     computing: Shard | None = None
     shards: tuple[Shard, ...] = ()
-    epoch: int = 0  # whose loop it is in
-    cursor: Cursor | None = None  # where its next step stands
+    epoch: int = 0  # the epoch that its script is in
+    cursor: Cursor | None = None  # the data position of its next step
     broken: ViewNumber | None = None  # the view that it has left because a link of it broke
     broken_peers: tuple[WorkerId, ...] = ()
-    unreachable: tuple[WorkerId, ...] = ()  # members of `view` that it cannot greet
+    unreachable: tuple[WorkerId, ...] = ()  # members of `view` with which it cannot exchange hellos
     reached: tuple[
         WorkerId, ...
-    ] = ()  # of a waiting worker: the members and other waiting workers that have answered it
+    ] = ()  # for a joiner: the members and other joiners that answered its probes
     leaving: bool = False
     left: Step | None = None  # its loops have ended after this step
-    stops: Step | None = None  # its script wants no step after this one, and waits for the others' word
-    newcomer: bool = False  # it came in the middle of an epoch, and has not begun one itself
-    astray: WorkerId | None = None  # a member whose script was at another place in the open step
+    stops: Step | None = None  # its script asked to stop after this step and waits for the other members
+    newcomer: bool = False  # it joined in the middle of an epoch and has not started an epoch yet
+    astray: WorkerId | None = None  # a member whose cursor differed from this worker's in the open step
     paused: bool = False  # it waits for more members
-    owned: str = ""  # of which parameters it has the optimizer state, as its position says
-    owned_bytes: int = 0  # of these parameters
-    has_shard_state: bool = False  # of a strategy, for shards that it carries
+    owned: str = ""  # the parameters whose optimizer state it holds: see `Position.owned`
+    owned_bytes: int = 0  # the size of those parameters
+    has_shard_state: bool = False  # it holds sync strategy state for its shards
     settled: bool = True  # as far as it knows all members have the optimizer state that they should have
-    saved: tuple[str, int] | None = None  # the newest checkpoint that it has completed, and the order's number
+    saved: tuple[str, int] | None = None  # its newest completed checkpoint, with the request number
     unsaved: tuple[int, str] | None = (
-        None  # the newest order for a checkpoint of which it could not write its part; why
+        None  # the newest checkpoint request for which it failed to write its part, and why
     )
-    warnings: tuple[str, ...] = ()  # what people should know about the checkpoints that it has written
+    warnings: tuple[str, ...] = ()  # warnings for the user about the checkpoints that it wrote
     starts_anew: bool = False  # it could not read any checkpoint
-    unread: str = ""  # why, if there may be one
-    read_older: bool = False  # it could not read the newest one, but an older one
+    unread: str = ""  # why reading failed, if a checkpoint may exist
+    read_older: bool = False  # it fell back to an older checkpoint because the newest was unreadable
     done: Finished | None = None
     failure: Failure | None = None
     is_saving: bool = False  # its script has failed, and it saves the state before the job ends
@@ -76,14 +78,14 @@ class WorkerStatus:
     steps_per_s: float = 0.0
     first_step_at: float | None = None  # Unix time at which it had applied its first step
     recovery: Recovery | None = None
-    pass_ms: float = 0.0  # what one of its passes costs; 0: not known
+    pass_ms: float = 0.0  # the duration of one of its passes; 0: unknown
     evaluated: Mapping[str, float | None] = field(default_factory=dict)  # see Progress
     evaluated_at: GlobalStep | None = None
     version: Literal[1] = 1
 
     @property
     def made(self) -> GlobalStep:
-        """Steps of the script before the open or the next one, as far as that is known."""
+        """The number of global steps that the worker has completed, as far as its status shows."""
         step = Step(0 if self.applied is None else self.applied + 1)
         return GlobalStep(step) if self.cursor is None else self.cursor.made(step)
 
@@ -96,7 +98,7 @@ class ProcessState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """What a worker wrote down before a pass, where its agent can read it after a kill."""
+    """The step, shard and samples of a pass, which a worker records beforehand so its agent can report a crash."""
 
     step: GlobalStep
     shard: Shard
@@ -108,18 +110,18 @@ STACKS_LIMIT = 4096  # characters
 
 @dataclass(frozen=True, slots=True)
 class Stacks:
-    """What the threads of a stuck worker did when its agent asked. Empty strings: it gave no answer."""
+    """The thread stacks of a stuck worker, collected by its agent. The strings are empty if it did not respond."""
 
     step: Step
     shard: Shard | None
-    note: Note | None = None  # of the pass that it is in: newer than any status if it cannot send one
-    frame: str = ""  # the innermost one of the user's own code: "train.py:33 in loss"
-    text: str = ""  # as Python writes them, the script's first, at most STACKS_LIMIT
+    note: Note | None = None  # the current pass; newer than its status if the worker cannot send one
+    frame: str = ""  # the innermost frame in user code: "train.py:33 in loss"
+    text: str = ""  # in Python's format, the script's thread first, at most STACKS_LIMIT characters
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessReport:
-    """An agent's word about one worker process."""
+    """An agent's report on one of its worker processes."""
 
     worker: WorkerId
     pid: int
@@ -128,27 +130,28 @@ class ProcessReport:
     note: Note | None = None
     failure: Failure | None = None
     stacks: Stacks | None = None
-    saw: ViewNumber | None = None  # of a dead one: the newest view that it knew of; None: that is not known
+    saw: ViewNumber | None = None  # for a dead worker: the newest view that it knew of; None: unknown
 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """What an agent of a job on several hosts would run."""
+    """The capacity that an agent offers to a multi-host job: a number of workers, or specific slots."""
 
     workers: int
-    places: tuple[SlotId, ...] = ()  # these and no others; none: whatever the leader assigns
+    places: tuple[SlotId, ...] = ()  # the only slots that it accepts; if empty, the leader chooses
 
 
 @dataclass(frozen=True, slots=True)
 class AgentStatus:
+    """An agent's complete report to the leader: its worker processes, its capacity and any stop request."""
     agent: AgentId
     sequence: int
     host: str
-    processes: tuple[ProcessReport, ...] = ()  # exited ones stay until the document says gone
-    failure: Failure | None = None  # restarts used up: the job cannot go on
+    processes: tuple[ProcessReport, ...] = ()  # exited ones stay until the cluster state shows them as gone
+    failure: Failure | None = None  # set when restarts are used up and the job must fail
     stop: str = ""  # "" | "stopped" | "interrupted": what the agent was asked for
-    offer: Offer | None = None  # None: the only agent of its job, which fills all places
-    coming: int = 0  # agents on other hosts that it has asked for and that are on their way
+    offer: Offer | None = None  # None for a job's only agent, which fills all slots
+    coming: int = 0  # the number of agents that it has requested on other hosts and still expects
     version: Literal[1] = 1
 
 
@@ -157,7 +160,7 @@ Status: TypeAlias = WorkerStatus | AgentStatus
 
 @dataclass(frozen=True, slots=True)
 class WorkerProgress:
-    """A worker as `orch status` shows it."""
+    """One worker's row in the output of `orch status`."""
 
     id: WorkerId
     pid: int | None
@@ -167,28 +170,28 @@ class WorkerProgress:
     step: GlobalStep | None
     doing: str = ""
     pass_ms: float = 0.0
-    unreachable: tuple[WorkerId, ...] = ()  # a member's word: whom of the view it cannot greet
+    unreachable: tuple[WorkerId, ...] = ()  # for a member: the members with which it cannot exchange hellos
     reached: tuple[WorkerId, ...] = ()  # as a waiting worker reports it: the workers that have answered it
     owned_bytes: int = 0  # of the parameters that it owns, where parameters have owners
 
 
 @dataclass(frozen=True, slots=True)
 class AgentProgress:
-    """An agent of several that the leader hears, and that offers to run workers."""
+    """The capacity and load of an agent that offers to run workers in a multi-host job."""
 
     host: str  # its name
-    room: int  # for so many workers
-    workers: int  # places that it has
+    room: int  # the number of workers that it can run
+    workers: int  # the number of slots assigned to it
 
     @property
     def free(self) -> int:
-        """For so many workers more."""
+        """The number of additional workers that the agent can run."""
         return max(0, self.room - self.workers)
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """What the leader knows from statuses. Never committed."""
+    """The job's training progress, which the leader derives from statuses and never commits."""
 
     step: GlobalStep = GlobalStep(0)  # steps that have been applied somewhere
     epoch: int = 0
@@ -200,7 +203,7 @@ class Progress:
     training: Training | None = None
     cursor: Cursor | None = None  # of the step that is open
     evaluated: Mapping[str, float | None] = field(default_factory=dict)  # by run.evaluate, or logged between two epochs
-    evaluated_at: GlobalStep | None = None  # so many steps were made when the newest of these came
+    evaluated_at: GlobalStep | None = None  # the global step of the newest of these values
     agents: tuple[AgentProgress, ...] = ()  # none in a job with one agent
     unhosted: int = 0  # workers that wait for a host, in a job on several
     version: Literal[1] = 1

@@ -1,4 +1,4 @@
-"""The summary of a job, as `--summary FILE` writes it. Names are fixed; later releases add to them."""
+"""The summary of a job, as `--summary FILE` writes it. Field names are stable; later releases may add fields."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -20,6 +20,7 @@ class ViewSummary:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
+    """The outcome and statistics of a job that has ended."""
     job: JobName
     status: JobStatus
     steps: int
@@ -39,11 +40,11 @@ class Summary:
     recoveries: tuple[Recovery, ...]
     restarts: int
     leader_changes: int
-    resumed_at: int = 0  # the step with which it began, because it has gone on from a checkpoint
+    resumed_at: int = 0  # the global step of the checkpoint from which the job resumed
     inexact: str = ""  # why it is not bit-exact
-    cuts: str = ""  # into how many shards batches were cut, as --shards takes it: "3,5@120"
+    cuts: str = ""  # the shard counts used, in the format of --shards: "3,5@120"
     evaluated: Mapping[str, float | None] = field(default_factory=dict)  # by run.evaluate, or logged between two epochs
-    evaluated_at: int | None = None  # so many steps were made when the newest of these came
+    evaluated_at: int | None = None  # the global step of the newest of these values
     failure: Failure | None = None  # why it has failed
-    left: bool = False  # this host has left a job on several hosts, which may go on there
+    left: bool = False  # this host left a multi-host job, which may still run on the other hosts
     version: Literal[1] = 1

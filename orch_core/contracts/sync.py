@@ -1,6 +1,7 @@
-"""The gradient sync contract: a strategy is a coroutine over shards, written as if there were one worker per shard.
+"""The interface of gradient sync plugins.
 
-::
+A strategy is a coroutine that runs once per shard, as if each shard had its own worker. A shard is a fixed part of the
+global batch, that is, a micro-batch. For example::
 
     class TopK(GradientSync[Tensor]):
         lossy = True
@@ -11,15 +12,16 @@
             comm.stage("residual", grad - kept)
             return await comm.mean(kept)
 
-Rules that make fault tolerance free:
+A *round* is one call of :meth:`Comm.sum`, :meth:`Comm.mean` or :meth:`Comm.gather` by all shards. A strategy is fault
+tolerant without further work if it follows these rules:
 
-* no mutation except through :meth:`Comm.stage`, and never of ``bucket.grad`` or of a round's result;
-* randomness from :meth:`Comm.rng` only;
-* address shards, never workers;
-* every shard issues the same rounds with the same shapes, and all of them return the same tensor. (What
-  :meth:`Comm.gather` collects may differ in its first dimension.)
+* Change state only through :meth:`Comm.stage`. Never modify ``bucket.grad`` or the result of a round.
+* Take random numbers only from :meth:`Comm.rng`.
+* Refer to shards, never to workers.
+* Issue the same rounds with the same shapes on every shard, and return the same tensor from all of them. (The values
+  passed to :meth:`Comm.gather` may differ in their first dimension.)
 
-Results of rounds are kept until the step is applied, so a lost shard is replayed on a survivor.
+The results of rounds are kept until the step is applied, so a surviving worker can replay a lost shard.
 """
 
 from abc import ABC, abstractmethod
@@ -43,11 +45,11 @@ class BucketParameter(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Bucket(Generic[T]):
-    """Parameters whose gradients travel together.
+    """One shard's gradients for a group of parameters that are synchronized together.
 
-    `grad` is flat, contiguous and 64-byte aligned: float32 for parameters of float32, bfloat16 and float16 (they are
-    added in float32), float64 for float64; complex parameters appear as pairs of reals. It is one shard's gradient,
-    and never empty.
+    `grad` is flat, contiguous, 64-byte aligned and never empty. It is float32 for float32, bfloat16 and float16
+    parameters (which are summed in float32) and float64 for float64 parameters. Complex parameters appear as pairs of
+    reals.
     """
 
     index: int
@@ -57,77 +59,132 @@ class Bucket(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Keeper:
-    """A member, as :meth:`GradientSync.owners` sees it."""
+    """The description of one member that :meth:`GradientSync.owners` receives."""
 
     host: str
     serves: bool = False  # a dedicated server: it computes no gradients
-    leaves: bool = False  # it has been asked to go, and goes once others have what it has
+    leaves: bool = False  # it was asked to leave, and exits once others have taken over its state
 
 
 class Comm(ABC, Generic[T]):
-    """What a strategy may do, for one shard, bucket and step."""
+    """The collectives, state and random numbers available to a strategy for one shard, bucket and step."""
 
-    step: GlobalStep  # of the script: evaluations are none
+    step: GlobalStep  # the global step; evaluations do not count
     shard: Shard
-    shards: int  # V
+    shards: int  # the shard count
 
     @abstractmethod
     async def sum(self, value: T) -> T:
-        """One round: the canonical sum of every shard's `value`. All shards get the same tensor: do not change it."""
+        """Sum a tensor over all shards, in a fixed order that does not depend on the workers.
+
+        Args:
+            value: This shard's contribution, with the same shape on every shard.
+
+        Returns:
+            The sum. Shards share this tensor, so do not modify it.
+        """
 
     @abstractmethod
     async def mean(self, value: T) -> T:
-        """:meth:`sum` times 1/V (for integers: an error)."""
+        """Average a tensor over all shards: :meth:`sum` multiplied by ``1 / shards``.
+
+        Args:
+            value: This shard's contribution, with the same shape on every shard. An integer tensor is an error.
+
+        Returns:
+            The mean. Do not modify it.
+        """
 
     async def gather(self, value: T) -> Sequence[T]:
-        """One round: every shard's `value`, in the order of shards. Their first dimensions may differ. Do not change
-        them.
+        """Collect a tensor from every shard.
 
-        Nothing is added up, so each value goes to every other worker: what is sent grows with the number of shards.
+        Every value is sent to every other worker, so the traffic grows with the shard count.
+
+        Args:
+            value: This shard's contribution. Its first dimension may differ between shards.
+
+        Returns:
+            The values of all shards, in shard order. Do not modify them.
         """
         raise NotImplementedError(f"{type(self).__name__} cannot gather")
 
     @abstractmethod
     def state(self, name: str, *, like: T | None = None, scope: Literal["shard", "job"] = "shard") -> T:
-        """The state staged under `name` in an earlier step; zeros shaped as `like` if there is none.
+        """Return strategy state that an earlier step stored with :meth:`stage`.
 
-        Scope "shard" is this shard's own and travels with it; "job" is the same for all shards. Do not change it.
+        Args:
+            name: The name under which the state was staged.
+            like: A template: if nothing was staged yet, the result is zeros shaped like this tensor.
+            scope: "shard" for state that belongs to this shard and moves with it between workers, or "job" for state
+                that is the same for all shards.
+
+        Returns:
+            The stored tensor. Do not modify it.
         """
 
     @abstractmethod
     def stage(self, name: str, value: T, *, scope: Literal["shard", "job"] = "shard") -> None:
-        """Make `value` the state from the next step on, if this step is applied.
+        """Store strategy state for later steps. The change takes effect only if the current step is applied.
 
-        With scope "job" every shard must stage the same bits (from results of rounds and rng("step")).
+        Args:
+            name: The name by which :meth:`state` returns the value.
+            value: The new state.
+            scope: As for :meth:`state`. With "job", every shard must stage a bitwise identical value, so derive it only
+                from the results of rounds and from ``rng("step")``.
         """
 
     @abstractmethod
     def rng(self, scope: Literal["shard", "step"]) -> Any:
-        """A generator (torch.Generator on the CPU) seeded from (seed, step, bucket) and, for "shard", the shard."""
+        """Return a CPU ``torch.Generator`` that is seeded from the job's seed, the step and the bucket.
+
+        Args:
+            scope: "step" for the same numbers on all shards, or "shard" to include the shard in the seed.
+        """
 
 
 class GradientSync(ABC, Generic[T]):
-    """A gradient sync strategy. One instance per worker process; keep no state of training in it."""
+    """The base class of gradient sync strategies.
 
-    lossy: ClassVar[bool] = False  # shard state may be reset by a death; the summary then says bit_exact: false
+    Each worker process has one instance. Keep training state in :meth:`Comm.stage`, not in the instance. The module's
+    docstring has an example and the rules.
+    """
+
+    lossy: ClassVar[bool] = False  # a worker's death may reset shard state; the summary then has bit_exact: false
     deterministic: ClassVar[bool] = True  # same inputs, same bits
-    reads_grad_later: ClassVar[bool] = True  # after the first await; False saves a copy of bucket.grad per shard,
-    # unless there is shard state: when that is lost, the step's coroutines run again
-    is_mean: ClassVar[bool] = False  # reduce() returns comm.mean(bucket.grad) and does nothing else: it may be left out
+    # reduce() reads bucket.grad after its first await. False saves a copy per shard,
+    reads_grad_later: ClassVar[bool] = True
+    # unless there is shard state, whose loss makes the step's coroutines run again
+    is_mean: ClassVar[bool] = False  # reduce() only returns comm.mean(bucket.grad), so orch may skip calling it
     adds_bfloat16: bool = False  # with `is_mean`: each shard's gradient, and each sum of two, is rounded to bfloat16
 
     @abstractmethod
     async def reduce(self, bucket: Bucket[T], comm: Comm[T]) -> T:
-        """Called once per shard, bucket and step. Returns the gradient to apply, shaped like bucket.grad."""
+        """Combine one shard's gradients with those of the other shards. Called for each shard, bucket and step.
+
+        Args:
+            bucket: This shard's gradients.
+            comm: The collectives and state for this shard, bucket and step.
+
+        Returns:
+            The gradient to apply, shaped like ``bucket.grad`` and identical on all shards.
+        """
 
     def owners(
         self, sizes: Sequence[int], members: Sequence[Keeper], held: Sequence[Collection[int]]
     ) -> Sequence[Collection[int]]:
-        """Which members own each parameter: only they keep its optimizer state and update it, and they send the others
-        its new value. A strategy that does not define this lets every member own everything.
+        """Choose the members that own each parameter. By default every member owns every parameter.
 
-        `sizes`: bytes of each parameter. `held`: who has its optimizer state now; what moves costs time. Members are
-        given as their indices, and each parameter needs at least one. Two let a job go on when one dies. A pure
-        function: all members call it when a view begins, and must come to the same answer.
+        Only a parameter's owners keep its optimizer state and update it; they send the new value to the other members.
+        All members call this method when a view begins and must get the same result, so it must be a pure function.
+
+        Args:
+            sizes: The size of each parameter in bytes.
+            members: The members of the view.
+            held: For each parameter, the indices of the members that hold its optimizer state now. Moving that state
+                takes time.
+
+        Returns:
+            For each parameter, the indices of its owners: at least one, or two if the job should continue when an owner
+            dies.
         """
         return [range(len(members))] * len(sizes)
