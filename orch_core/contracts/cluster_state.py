@@ -156,7 +156,7 @@ class Training:
     batch_size: int  # the global batch size
     drop_last: bool = False  # an epoch's last batch is left out if it is smaller
     regular: bool = True  # all epochs seen so far have the same shape
-    limit: int | None = None  # training ends after so many steps
+    limit: int | None = None  # the maximum number of steps
     extra: int = (
         0  # additional steps, because an earlier run read part of an epoch with another batch size
     )

@@ -1,13 +1,13 @@
-"""How a process ended, in words: the end of a sentence that begins with its name."""
+"""Human-readable descriptions of process exit codes."""
 
 import signal
 
 
 def how_it_ended(exit_code: int | None, *, guess: bool = False) -> str:
-    """``how_it_ended(17) == "ended with exit code 17"``, ``how_it_ended(-9) == "was killed by signal 9"``.
+    """Describe an exit code with a phrase to follow the process's name, such as "was killed by signal 9".
 
-    `exit_code`: as in subprocess, negative for a signal; None: not known. `guess`: name the usual cause of SIGKILL, for
-    a process that nobody is known to have killed.
+    `exit_code` is negative for a signal, as in subprocess, and None if unknown. `guess` adds the usual cause of
+    SIGKILL, for a process that is not known to have been killed deliberately.
     """
     if exit_code is None:
         return "has ended"
@@ -19,7 +19,7 @@ def how_it_ended(exit_code: int | None, *, guess: bool = False) -> str:
 
 
 def _named(number: int) -> str:
-    """The signal's name, for the numbers that few people know by heart."""
+    """Return a signal's name in parentheses, such as " (SIGSEGV)", or "" for an unknown signal number."""
     try:
         return f" ({signal.Signals(number).name})"
     except ValueError:

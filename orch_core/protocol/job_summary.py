@@ -1,4 +1,4 @@
-"""The summary of a job, made in one way for ``orch run`` and for a job of one under plain Python. Pure."""
+"""Construction of a job's summary and exit code, shared by ``orch run`` and scripts run with plain Python."""
 
 import json
 
@@ -9,7 +9,7 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary, ViewSummary
 
-INTERRUPTED = 130  # also the exit code of a process that was told to end before its job
+INTERRUPTED = 130  # also the exit code of a process that was interrupted before its job ended
 
 
 def summarize(
@@ -23,7 +23,7 @@ def summarize(
     failure: Failure | None = None,
     left: bool = False,
 ) -> Summary:
-    """The job as `--summary` shows it, however it ended. Times are Unix seconds."""
+    """Build the summary that `--summary` writes, for a job that ended in any way. Times are Unix seconds."""
     cluster_state = cluster_state or ClusterState(job=spec, started_at=started_at)
     progress = progress or Progress()
     finished = cluster_state.finished
@@ -66,13 +66,13 @@ def summarize(
 
 
 def exit_code(status: JobStatus, failure: Failure | None) -> int:
-    """Of `orch run`, and of every other process that ends with its job."""
+    """Return the exit code of `orch run`, and of any other process that ends with its job, for a final status."""
     if status is JobStatus.FAILED:
         return failure.exit_code if failure is not None and failure.exit_code else 1
     return INTERRUPTED if status is JobStatus.INTERRUPTED else 0
 
 
 def summary_json(summary: Summary) -> bytes:
-    """The summary as strict JSON for people and programs."""
+    """Encode the summary as indented, strict JSON."""
     told = {"version": summary.version, **codec.to_json(summary)}
     return (json.dumps(told, indent=2, ensure_ascii=False, allow_nan=False) + "\n").encode()

@@ -1,16 +1,16 @@
-"""How long training will still take. Pure."""
+"""An estimate of the remaining training time."""
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.status import Progress
 
-ENOUGH = 32  # steps in the present view, before their mean says more than the speed of the newest ones
+ENOUGH = 32  # steps in the current view after which their mean is a better estimate than the recent speed
 
 
 def remaining_s(cluster_state: ClusterState, progress: Progress, wall: float) -> float | None:
-    """Seconds; None where nobody can know. `wall`: Unix time, seconds.
+    """Estimate the remaining training time in seconds, or return None if that is impossible.
 
-    The members of a view decide how fast it is. So its whole duration counts, with evaluations, checkpoints and the
-    script's code between epochs, and nothing that was before it.
+    Speed depends on the membership, so the estimate uses the whole duration of the current view, including evaluations,
+    checkpoints and code between epochs, and nothing earlier. `wall` is the current Unix time.
     """
     total = progress.training.steps if progress.training is not None else None
     view, step = cluster_state.view, progress.step

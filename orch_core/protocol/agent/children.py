@@ -1,29 +1,29 @@
-"""Which processes of a job should run on this host: ``reconcile(wanted, observed) -> actions``.
+"""The rules by which an agent starts, restarts and kills the worker processes on its host.
 
-The agent calls it on every hint and every heartbeat; it is idempotent, so a call too many costs nothing. Each place has
-one life at a time; a process that starts again is a new life. What the end of a life means:
+The agent calls :func:`reconcile` whenever something may have changed, and on every heartbeat; extra calls are harmless.
+Each slot has one process at a time, and each restart is a new incarnation. The way a process ends determines what
+follows:
 
 ======================  ================================================================================
-exit code 75            evicted: a new life, not counted
-a signal, another code  a new life, counted: more than `max_restarts` within 10 minutes end the job
-a failure record        the script or its configuration is wrong: the leader ends the job, nobody is restarted
-0 after "finished"      the place has nothing more to do
-0 of one that has left  no failure: a new life if the place is still wanted
-0 otherwise             an error that names the worker, unless a leader explains it within some seconds
+exit code 75            evicted: restarted, not counted
+a signal, another code  restarted and counted: more than `max_restarts` within 10 minutes fail the job
+a failure record        the script or its configuration is wrong: no restart, the leader fails the job
+0 after "finished"      the slot is done
+0 after leaving         not a failure: restarted if the slot is still wanted
+0 otherwise             an error that names the worker, unless a leader explains it within a few seconds
 ======================  ================================================================================
 
-The count starts again at zero when a life of the place has been a member for 100 steps. A process that the document
-shows as gone ends by itself, and is killed if that takes longer than a second. A frozen one cannot read the document,
-so it gets 10 s, within which most of them go on. A member that should leave learns it from the document; a life that is
-not a member yet is asked by SIGTERM, and killed if it does not end.
+The count resets once an incarnation has been a member for 100 steps. A process that the cluster state shows as gone
+should exit by itself, and is killed after a second. A frozen process cannot read the cluster state, so it gets 10 s,
+within which most resume. A member learns from the cluster state that it must leave; a worker that is not a member yet
+gets SIGTERM, and is killed if it does not exit.
 
-After the end of training nobody is replaced: a worker that dies in the rest of the script is not started again while
-another one still runs it. If all of them die there, the leader has the job train again, for exactly as many steps
-(`ClusterState.end_at`).
+After training has finished, a worker that dies in the rest of the script is not restarted while another still runs it.
+If all of them die there, the leader makes the job train again up to the same step (`ClusterState.end_at`).
 
-Where there are several agents, each starts only the lives that the document assigns to it. An agent's id belongs to its
-job folder, whose lock it holds, so there is one agent of an id at a time. What an earlier agent of this id had started
-has died with it, and is reported as dead (`inherited`).
+With several agents, each starts only the incarnations that the cluster state assigns to it. An agent's id belongs to
+its job folder, which it locks, so only one agent has an id at a time. Workers of an earlier agent with that id died
+with it, and are reported as dead (`inherited`).
 """
 
 import signal
@@ -40,28 +40,28 @@ from orch_core.protocol.leader.slot_assignment import is_superseded
 from orch_core.protocol.worker.member import is_failure
 
 WINDOW_S = 600.0  # restarts are counted within this time
-FORGIVING_STEPS = 100  # of training by a life of the place: its earlier deaths are forgotten
-FAST_S = 5.0  # a life shorter than this makes the next one wait
+FORGIVING_STEPS = 100  # steps as a member after which the slot's earlier failures are forgotten
+FAST_S = 5.0  # repeated exits within this time of starting delay the next start
 FIRST_DELAY_S, LONGEST_DELAY_S = 0.5, 10.0
-DOOMED_S = 1.0  # from "gone" in the document to SIGKILL; it should end by itself
-FROZEN_S = 10.0  # the same for a process that is stopped
+DOOMED_S = 1.0  # from "gone" in the cluster state to SIGKILL; the process should exit by itself
+FROZEN_S = 10.0  # like DOOMED_S, for a stopped process
 TERM_S = 3.0  # from SIGTERM to SIGKILL, when the job is over
-EXPLAIN_S = 5.0  # an exit with code 0 may be seen before the document that explains it
+EXPLAIN_S = 5.0  # an exit with code 0 may be seen before the cluster state that explains it
 
 
 class Intent(Enum):
-    """What the agent was asked to do other than by the document."""
+    """The agent's local mode of operation (run, drain, leave, end or kill), set by signals and local failures."""
 
     RUN = auto()
-    DRAIN = auto()  # the job was asked to end: no worker is started any more
-    LEAVE = auto()  # this agent of several leaves with its workers, and the job goes on
+    DRAIN = auto()  # the job was asked to end, so no more workers are started
+    LEAVE = auto()  # this agent and its workers leave a multi-host job, which continues
     END = auto()  # SIGTERM, and SIGKILL after TERM_S
     KILL = auto()
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """One life, as its agent knows it. Times are seconds of the agent's clock."""
+    """An agent's record of one worker process. Times are seconds on the agent's clock."""
 
     worker: WorkerId
     pid: int
@@ -71,13 +71,13 @@ class Process:
     dying_of: int | None = None  # the signal that is ending it; it is not reaped yet
     dying_at: float | None = None  # when that was seen
     failed: bool = False  # it left a failure record
-    stuck: bool = False  # it was killed for that
+    stuck: bool = False  # it was killed because it hung
     stopped: bool = False  # SIGSTOP, a debugger, a frozen cgroup
-    joined: GlobalStep | None = None  # where training stood when it became a member
-    steps: int = 0  # for which it was a member
-    left: bool = False  # on purpose
-    doomed_at: float | None = None  # since when the document shows it as gone, although it lives
-    asked_at: float | None = None  # it got SIGTERM
+    joined: GlobalStep | None = None  # the global step at which it became a member
+    steps: int = 0  # the number of steps for which it has been a member
+    left: bool = False  # it left the job deliberately
+    doomed_at: float | None = None  # since when the cluster state has shown the live process as gone
+    asked_at: float | None = None  # when it was sent SIGTERM
 
     @property
     def alive(self) -> bool:
@@ -85,12 +85,12 @@ class Process:
 
     @property
     def ended(self) -> bool:
-        """It runs no code of its own any more. Its memory and devices may still be in use until it is reaped."""
+        """Whether the process has exited or is dying. It may hold memory and devices until it is reaped."""
         return not self.alive or self.dying_of is not None
 
     @property
     def counts(self) -> bool:
-        """Whether its end uses up a restart."""
+        """Whether the process has exited in a way that counts against `max_restarts`."""
         if self.alive or self.doomed_at is not None or self.asked_at is not None:
             return False
         return is_failure(self.exit_code)
@@ -103,7 +103,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """Ask it to end."""
+    """An action that sends a signal to a worker process to make it exit."""
 
     pid: int
     signal: int
@@ -119,7 +119,7 @@ Action: TypeAlias = Start | Signal | Kill
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What to do now, whether the job cannot go on, and when to ask again if nothing happens before."""
+    """The result of `reconcile`: actions to take, a failure that ends the job, and when to reconcile again."""
 
     actions: tuple[Action, ...] = ()
     failure: Failure | None = None
@@ -129,15 +129,17 @@ class Verdict:
 def observe(
     processes: Iterable[Process], cluster_state: ClusterState | None, step: GlobalStep, now: float
 ) -> tuple[Process, ...]:
-    """Write into each process what the document says about it. `step`: how far training is."""
+    """Return the process records, updated from the cluster state. `step` is the current global step."""
     if cluster_state is None:
         return tuple(processes)
     return tuple(_observe(process, cluster_state, step, now) for process in processes)
 
 
 def inherited(cluster_state: ClusterState, agent: AgentId, now: float) -> tuple[Process, ...]:
-    """What an agent takes over when it starts: lives that an earlier agent of its id may have started. They have died
-    with it, as workers do. `cluster_state`: from before the agent has offered anything."""
+    """Return records, marked as killed, for the workers that an earlier agent with this id may have started.
+
+    Workers die with their agent. `cluster_state` must predate the new agent's first offer.
+    """
     mine = [worker_id(a.place, a.life) for a in cluster_state.assignments if a.agent == agent]
     return tuple(Process(worker, 0, now, exited_at=now, exit_code=-signal.SIGKILL) for worker in mine)
 
@@ -152,9 +154,18 @@ def reconcile(
     agent: AgentId | None = None,
     until: float = 0.0,
 ) -> Verdict:
-    """What should happen now. `processes`: every life that this agent has started, the dead ones included. `heard_at`:
-    when a leader was last heard. `agent`: its id if there are several; None: it is the only one and fills all
-    places. `until`: with Intent.END, workers may save their state until then."""
+    """Decide which worker processes to start, signal or kill now.
+
+    Args:
+        cluster_state: The newest cluster state, or None if none has arrived.
+        spec: The job's settings.
+        processes: The processes that this agent has started, including dead ones.
+        now: The time on the agent's clock.
+        intent: Whether the agent is running normally or shutting down.
+        heard_at: When the agent last received a message from a leader.
+        agent: This agent's id, or None if it is the job's only agent and fills all slots.
+        until: With Intent.END, the time until which workers may save their state.
+    """
     living = [p for p in processes if p.alive]
     if intent is Intent.KILL:
         return Verdict(tuple(Kill(p.pid) for p in living))
@@ -187,7 +198,7 @@ def reconcile(
 
 
 def prune(processes: Sequence[Process], now: float) -> tuple[Process, ...]:
-    """Forget lives that no rule asks for any more: a job may run for months."""
+    """Drop the records of old dead processes that no rule needs any more, because a job may run for months."""
     newest = dict(sorted(slot_and_incarnation(p.worker) for p in processes))
 
     def is_needed(process: Process) -> bool:
@@ -230,14 +241,17 @@ def _is_gone(worker: WorkerId, cluster_state: ClusterState) -> bool:
 
 
 def _stopped_early(cluster_state: ClusterState | None, intent: Intent) -> bool:
-    """Asked to end while nobody trains: there is no step to finish. Where members are too few, they hold a state."""
+    """Return whether the job was asked to end while it is not training, so that there is no step to finish.
+
+    Members that are paused because they are too few still hold training state.
+    """
     asked = intent in (Intent.DRAIN, Intent.LEAVE) or (cluster_state is not None and bool(cluster_state.stop))
     idle = cluster_state is None or cluster_state.view is None or cluster_state.status is JobStatus.WAITING
     return asked and idle and (cluster_state is None or cluster_state.finished is None)
 
 
 def _end(living: Sequence[Process], now: float, until: float = 0.0, patience_s: float = TERM_S) -> Verdict:
-    """`patience_s`: from SIGTERM to SIGKILL, which does not come before `until` either."""
+    """Return the actions that terminate all live workers: SIGTERM, then SIGKILL after `patience_s` and `until`."""
     actions: list[Action] = []
     looks: list[float] = []
     for process in living:
@@ -280,7 +294,7 @@ def _place(
         return _exit_zero(last, cluster_state, intent, now, heard_at)
     unheard = last is not None and last.exited_at is not None and heard_at is not None and heard_at < last.exited_at
     if last is not None and last.exit_code == 0 and unheard:
-        return Verdict()  # it may have ended because training has: the document that says so may not have arrived yet
+        return Verdict()  # training may have finished, and the cluster state that shows it may not be here yet
     used = _used_restarts(lives, now)
     if last is not None and used > spec.max_restarts:
         return Verdict(failure=_used_up(last, spec))
@@ -291,17 +305,17 @@ def _place(
         return Verdict(next_look=due)
     life = _next_life(place, lives, cluster_state)
     if allowed is not None and allowed < life:
-        return Verdict()  # the leader has not heard yet how the last one ended
+        return Verdict()  # the leader has not yet recorded the end of the previous incarnation
     return Verdict((Start(worker_id(place, allowed or life)),))
 
 
 def _allowed(cluster_state: ClusterState | None, agent: AgentId) -> Mapping[SlotId, int]:
-    """The places that are assigned to this agent, and the life that it may start in each."""
+    """Return the slots assigned to this agent, each with the incarnation number that the agent may start."""
     return {} if cluster_state is None else {a.place: a.life for a in cluster_state.assignments if a.agent == agent}
 
 
 def _superseded(process: Process, cluster_state: ClusterState | None) -> Verdict:
-    """No leader had heard of it when its place went to another agent."""
+    """Return a kill action for a process that no leader knew of when its slot was assigned to another agent."""
     if cluster_state is None or not is_superseded(process.worker, cluster_state):
         return Verdict()
     return Verdict((Kill(process.pid),))
@@ -314,7 +328,7 @@ def _exit_zero(
         return Verdict()
     assert last.exited_at is not None
     due = last.exited_at + EXPLAIN_S
-    if heard_at is None or heard_at < due:  # only a leader can explain it: look again when one is heard from
+    if heard_at is None or heard_at < due:  # only a leader can explain the exit, so check again after its next message
         return Verdict(next_look=due if now < due else None)
     message = (
         f"{last.worker} ended with exit code 0 before training was finished: every worker must go through all of its "
@@ -341,8 +355,11 @@ def _used_up(last: Process, spec: JobSpec) -> Failure:
 
 
 def _due(lives: Sequence[Process]) -> float:
-    """When the next life may start: at once after one short life, later and later after several in a row. A life that
-    was told to leave does not count as a short one."""
+    """Return the earliest time at which a slot's next incarnation may start.
+
+    There is no delay after one short-lived process, and exponential backoff after several in a row. Processes that were
+    asked to leave do not count.
+    """
     in_a_row = 0
     lives = [p for p in lives if not p.left and p.asked_at is None]
     for process in reversed(lives):
@@ -362,7 +379,7 @@ def _next_life(place: SlotId, lives: Sequence[Process], cluster_state: ClusterSt
 
 
 def _surplus(process: Process, cluster_state: ClusterState | None, spec: JobSpec, now: float) -> Verdict:
-    """A life that is told to leave before it is a member. No member waits for it."""
+    """Return the actions that terminate a worker that must leave and is not a member yet: SIGTERM, then SIGKILL."""
     if cluster_state is None:
         away, member = slot_and_incarnation(process.worker)[0] not in _places(None, spec), False
     else:
@@ -387,10 +404,10 @@ def _doomed(process: Process, now: float) -> Verdict:
 
 
 def unburied(processes: tuple[Process, ...], cluster_state: ClusterState | None) -> tuple[Process, ...]:
-    """The living, the newest life of each place, and every dead one that the document does not show as gone.
+    """Return the processes to report to the leader: live ones, each slot's newest, and deaths not yet recorded.
 
-    A death is repeated until it is written down, under a new leader, too. A place's newest life stays, so that the end
-    of the whole job can be read off one report.
+    A death is reported until the cluster state shows it, even across leader changes. Each slot's newest process stays
+    so that one report shows whether the whole job has ended.
     """
     newest: dict[SlotId, int] = {}
     for process in processes:

@@ -1,12 +1,12 @@
-"""How many agents a job should have on other hosts: ``reconcile(wanted, agents) -> start, hand back``.
+"""The rule for how many agents `orch run --on` starts or releases on other hosts.
 
-`orch run --on ENGINE` asks this again and again, and it is the only rule: where agents have too little room for the
-workers that the job wants, the missing ones are started, and one that has run no worker for a while is handed back. So
-a lost host, a preemption, a time limit and `orch scale` are one case.
+The caller runs :func:`reconcile` repeatedly. If the agents lack capacity for the wanted workers, more are started, and
+a surplus agent that has been idle for a while is released. This one rule covers lost hosts, preemption, time limits and
+`orch scale`.
 
-An agent has room from the moment it is asked for. It loses that when the leader does not hear it any more, when it
-leaves, or if it is not heard ARRIVE_S after its start. An engine may need minutes to find out that a host has vanished,
-and nobody waits for that.
+An agent counts as capacity from the moment it is requested. It stops counting when it leaves, when it stops reporting
+to the leader, or if it has not reported ARRIVE_S after it started. A launcher backend may need minutes to notice that a
+host has vanished, so the rule does not wait for that.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,22 +15,22 @@ from dataclasses import dataclass, replace
 from orch_core.contracts.launch import AgentState
 from orch_core.contracts.status import AgentProgress
 
-ARRIVE_S = 90.0  # from the start of an agent until the leader hears it
-SILENT_S = 2.0  # a new leader hears all agents within this time
-IDLE_S = 30.0  # an agent without a worker is handed back after this time
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 2.0, 30.0  # between two tries, after some that came to nothing
+ARRIVE_S = 90.0  # the time allowed from an agent's start to its first report
+SILENT_S = 2.0  # all agents report to a new leader within this time
+IDLE_S = 30.0  # an agent without workers is released after this time
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 2.0, 30.0  # the backoff after failed starts
 
 
 @dataclass(frozen=True, slots=True)
 class Hired:
-    """An agent that the engine names, or that the leader hears. Times are seconds of one clock."""
+    """A record of an agent that the launcher backend lists or that reports to the leader. Times are seconds."""
 
     name: str
-    since: float  # when the engine named it in its present state
+    since: float  # when the backend first listed it in its current state
     is_pending: bool = False  # it waits for a host
-    is_ours: bool = True  # the engine names it: else somebody may have started it by hand
-    heard_at: float | None = None  # by the leader, offering to run workers; None: never
-    idle_since: float | None = None  # it is heard, and has no worker
+    is_ours: bool = True  # the backend lists it; if not, it may have been started by hand
+    heard_at: float | None = None  # when it last offered workers to the leader; None: never
+    idle_since: float | None = None  # since when it has been reporting without any workers
 
     def is_here(self, now: float) -> bool:
         return self.heard_at is not None and now - self.heard_at < SILENT_S
@@ -41,7 +41,7 @@ class Hired:
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """What the engine should do."""
+    """A request to the launcher backend: how many agents to start, and which ones to release."""
 
     start: int = 0
     hand_back: tuple[str, ...] = ()
@@ -50,12 +50,12 @@ class Wish:
 def observe(
     before: Mapping[str, Hired], named: Mapping[str, AgentState], heard: Mapping[str, AgentProgress], now: float
 ) -> Mapping[str, Hired]:
-    """All agents that there are now. `named`: by the engine. `heard`: by the leader."""
+    """Return updated records of all agents that the backend lists (`named`) or the leader sees (`heard`)."""
     return {name: _seen(name, before.get(name), named.get(name), heard.get(name), now) for name in {**named, **heard}}
 
 
 def reconcile(wanted: int, room: int, agents: Sequence[Hired], now: float) -> Wish:
-    """`wanted`: workers in all. `room`: workers of each agent."""
+    """Decide which agents to start or release so that `wanted` workers fit, with `room` workers per agent."""
     coming = [agent for agent in agents if agent.is_coming(now)]
     spare = len(coming) + sum(agent.is_here(now) for agent in agents) - -(-wanted // room)
     if spare <= 0:
@@ -66,7 +66,7 @@ def reconcile(wanted: int, room: int, agents: Sequence[Hired], now: float) -> Wi
 
 
 def pause_s(failures: int) -> float:
-    """How long to wait before the next start, after so many in a row that came to nothing."""
+    """Return the seconds to wait before starting agents again after `failures` consecutive failed starts."""
     return min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 16), LONGEST_PAUSE_S) if failures else 0.0
 
 

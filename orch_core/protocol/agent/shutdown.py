@@ -1,7 +1,7 @@
-"""When and how a job ends on one host. The leader ends it in the document; here is what an agent knows without that:
-signals, failures that no worker can report, and for how long there has been no leader.
+"""The rules for when and how an agent shuts down the job on its host.
 
-Pure: times are seconds of the agent's clock.
+Normally the leader ends a job through the cluster state. These rules add what only the agent knows: signals, failures
+that no worker can report, and how long there has been no leader. Times are seconds on the agent's clock.
 """
 
 from collections.abc import Collection
@@ -13,32 +13,35 @@ from orch_core.protocol.agent.children import Intent
 
 LEADERLESS_S = 2.0  # a job that was asked to stop waits this long for a leader
 FINAL_S = 5.0  # for the leader to commit the end
-COORDINATORLESS_S = 600.0  # training goes on for this long while no majority of coordinators can run
+COORDINATORLESS_S = 600.0  # training continues for this long while no majority of coordinators can run
 SAME_SIGNAL_S = 0.5  # one Ctrl-C may arrive twice: from the terminal and from a wrapper
 
 
 @dataclass(slots=True)
 class Closing:
-    """`coordinators`: their ids. `leaves`: this host is one of several. If it is asked to end, its workers leave, and
-    the job goes on."""
+    """An agent's shutdown state machine, which tracks signals and failures and decides when to end the workers.
+
+    `coordinators` holds the coordinators' ids. `leaves` is true if this host is one of several: on a signal its workers
+    then leave, and the job continues.
+    """
 
     grace_s: float
     coordinators: Collection[str] = ()
     leaves: bool = False
-    led_at: float = 0.0  # when there was a leader last, or when the agent began
+    led_at: float = 0.0  # when a leader was last seen, or when the agent started
 
     failures: list[Failure] = field(default_factory=list)  # all that this agent has seen
-    own: Failure | None = None  # one that no worker can report
+    own: Failure | None = None  # the first failure that no worker can report
     interrupted_at: float | None = None  # Unix time
     _signals: list[float] = field(default_factory=list)
     _failed_at: float | None = None
     _without_coordinators_since: float | None = None
     _idle_since: float | None = None
 
-    # ---------------------------------------------------------------- what happens
+    # ---------------------------------------------------------------- inputs
 
     def interrupt(self, now: float, unix_s: float) -> bool:
-        """SIGTERM or Ctrl-C. True: it is the first one."""
+        """Record a SIGTERM or Ctrl-C, and return whether it is the first."""
         if self._signals and now - self._signals[-1] < SAME_SIGNAL_S:
             return False
         self._signals.append(now)
@@ -46,7 +49,7 @@ class Closing:
         return len(self._signals) == 1
 
     def fail(self, failure: Failure, now: float, *, own: bool) -> None:
-        """`own`: no worker can report it."""
+        """Record a failure. `own` marks one that only the agent, and no worker, can report."""
         self.failures.append(failure)
         self._failed_at = self._failed_at or now
         if own and self.own is None:
@@ -55,9 +58,12 @@ class Closing:
     def judge_coordinators(
         self, failure: Failure | None, cluster_state: ClusterState | None, now: float
     ) -> tuple[bool, bool]:
-        """`failure`: why no majority of them can run here. Returns whether that is news in a job that trains, and
-        whether the job has to fail. Training goes on without coordinators, so there is time to clear a full disk. But
-        no job begins without them."""
+        """Track an outage of the coordinators, and return (whether to warn the user now, whether to fail the job).
+
+        `failure` explains why no majority of coordinators can run, and is None if one can. Training continues without
+        coordinators for COORDINATORLESS_S, which leaves time to clear a full disk. A job that has not started training
+        fails at once.
+        """
         if failure is None:
             self._without_coordinators_since = None
             return False, False
@@ -71,26 +77,26 @@ class Closing:
         fails = self.own is None and not is_through and (not trains or now - since >= COORDINATORLESS_S)
         return is_news and trains, fails
 
-    # ---------------------------------------------------------------- what follows from it
+    # ---------------------------------------------------------------- decisions
 
     @property
     def is_asked(self) -> bool:
-        """To end on this host."""
+        """Whether the agent has received a signal to shut down."""
         return bool(self._signals)
 
     @property
     def is_killed(self) -> bool:
-        """It was asked twice."""
+        """Whether the agent has received a second signal, which means to kill the workers immediately."""
         return len(self._signals) > 1
 
     @property
     def until(self) -> float:
-        """When whoever has asked it to end may kill everything."""
+        """The end of the grace period that began with the first signal, or 0.0 if there was no signal."""
         return self._signals[0] + self.grace_s if self._signals else 0.0
 
     @property
     def reported(self) -> Failure | None:
-        """For the leader."""
+        """The agent's own failure to report to the leader, or None."""
         return self.own if self.own is not None and self._can_be_told(self.own) else None
 
     def intent(self, cluster_state: ClusterState | None, now: float) -> Intent:
@@ -110,12 +116,12 @@ class Closing:
         asked_at = self._signals[0]
         if self._is_leaderless(asked_at, now):
             return Intent.END
-        # The present step may take longer than there is time. Then workers save the state from before it.
+        # The current step may outlast the grace period. Workers then save the state from before that step.
         trains = cluster_state is None or cluster_state.finished is None
         return Intent.END if trains and now - asked_at >= self.grace_s / 2 else Intent.DRAIN
 
     def is_over(self, cluster_state: ClusterState | None, now: float, *, busy: bool) -> bool:
-        """`busy`: a worker of this host lives or is being born."""
+        """Return whether the agent can exit. `busy` is true while a worker on this host is alive or starting."""
         if busy:
             self._idle_since = None
             return False
@@ -135,7 +141,7 @@ class Closing:
         return ends and now - self._idle_since >= FINAL_S
 
     def status(self, cluster_state: ClusterState | None, failure: Failure | None) -> JobStatus:
-        """How the job has ended here. `failure`: what it has failed of, if it has."""
+        """Return the job's final status as seen from this host. `failure` is the job's failure, if any."""
         if self.interrupted_at is not None and failure is not None and failure.at >= self.interrupted_at:
             return JobStatus.INTERRUPTED  # it failed because it was interrupted
         if cluster_state is not None and cluster_state.status.final:
@@ -149,7 +155,7 @@ class Closing:
         return JobStatus.FINISHED if cluster_state.finished is not None else JobStatus.FAILED
 
     def _is_leaderless(self, since: float, now: float) -> bool:
-        """There was no leader for some time, although one was needed."""
+        """Return whether there has been no leader for LEADERLESS_S, counting from `since` at the earliest."""
         return now - max(since, self.led_at) >= LEADERLESS_S
 
     def _can_be_told(self, failure: Failure) -> bool:

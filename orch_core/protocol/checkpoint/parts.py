@@ -1,15 +1,16 @@
-"""Which checkpoints a member writes a part of, and when. The leader's side is in `checkpoint_orders`.
+"""The rules by which members agree on when to write a checkpoint, and on who writes which part.
 
-Each barrier part names the newest order that its sender is willing to follow. The oldest of these counts, for all
-members of that barrier. They write the state with which the next batch begins, each its part of it.
+The leader's side is in `leader.checkpoint_schedule`. In each step's barrier, every member names the newest checkpoint
+request (*order*) that it can fulfil. The oldest of those applies to all members of the barrier. Each then writes its
+part of the state at the start of the next batch.
 
-Nothing here depends on views that come after the barrier. So two members that have applied the same steps write parts
-of the same checkpoint, whatever happens in between. A worker that joins later writes no part of it. If one of the
-members goes, its part is missing, and the checkpoint is given up: the next one follows soon.
+The outcome does not depend on views after the barrier, so two members that have applied the same steps write parts of
+the same checkpoint. A worker that joins later writes no part. If a member is lost before it has written its part, the
+checkpoint is abandoned and the next one follows soon.
 
-No other one follows the last one. So all members keep its state until it is whole, and the first that lives writes what
-the dead have left undone (:func:`left_to`). If none of them lives, a worker that has joined since writes a whole
-checkpoint by itself (:meth:`SaveAgreement.heir`).
+The final checkpoint has no successor. So all members keep its state until it is complete, and the first live member
+writes the parts of dead ones (:func:`left_to`). If none is alive, a worker that joined later writes a whole checkpoint
+by itself (:meth:`SaveAgreement.heir`).
 """
 
 from collections.abc import Collection, Sequence
@@ -21,8 +22,10 @@ from orch_core.protocol.worker.member import Plan
 
 @dataclass(frozen=True, slots=True)
 class Writers:
-    """Which part this member writes. Members that see the same store share the work; every other store gets a complete
-    copy."""
+    """The members that write one checkpoint together, and this member's index among them.
+
+    Members that share a store split the work; each distinct store gets a complete copy.
+    """
 
     index: int
     workers: tuple[WorkerId, ...]
@@ -34,59 +37,71 @@ class Writers:
 
 
 def alone(me: WorkerId, view: ViewNumber) -> Writers:
-    """Of a member that writes a whole checkpoint by itself."""
+    """Return the `Writers` of a member that writes a whole checkpoint by itself."""
     return Writers(0, (me,), view)
 
 
 @dataclass(frozen=True, slots=True)
 class News:
-    """The newest information from the leader. It arrives whatever the script is doing."""
+    """The latest checkpoint request and membership from the leader, updated independently of the script."""
 
-    order: int = 0  # the newest one
-    living: Collection[WorkerId] | None = None  # members; None: not known
+    order: int = 0  # the number of the newest checkpoint request
+    living: Collection[WorkerId] | None = None  # the live members; None: unknown
     awaits: bool = False  # the job wants more members: a worker may be about to join
 
 
 @dataclass(slots=True)
 class SaveAgreement:
-    """One per worker."""
+    """One worker's record of which checkpoint requests the members have agreed to, and which part it must write."""
 
-    followed: int = 0  # the newest order that all members follow. Part of the state: a joining worker learns it
+    followed: int = 0  # the newest request that all members accepted; sent to joiners with the state
     _due: Writers | None = None
-    #: Since the view that has ended the last applied step.
+    #: The writers in each view, from the view that ended the last applied step onwards.
     _writers: dict[ViewNumber, Writers] = field(default_factory=dict)
 
     def enter(self, plan: Plan) -> None:
-        """This worker is a member of a view."""
+        """Record which members share this worker's checkpoint store in a view that it has entered."""
         if (writers := writers_in(plan)) is not None:
             self._writers[plan.view.number] = writers
 
     def willing(self, heard: int, *, free: bool, wants: bool = False) -> int:
-        """The newest order that this member can follow. `heard`: the newest one. `free`: it could write now. `wants`:
-        it would write a checkpoint without an order. If all members want that, they do, and the leader goes on counting
-        from there."""
+        """Return the number of the newest checkpoint request that this member can accept in the next barrier.
+
+        `heard` is the newest request received. `free` is true if the member could write now. `wants` is true if it
+        would write a checkpoint without a request; if all members want that, they write one, and the leader continues
+        numbering from there.
+        """
         return max(heard, self.followed + wants) if free else self.followed
 
     def decide(self, order: int, ended_in: ViewNumber) -> None:
-        """A step is applied. `order`: the oldest one in its barrier. `ended_in`: the view of that barrier. Other
-        views may have come and gone before a member that is a step behind learns what it has decided."""
+        """Record the checkpoint request that the barrier of an applied step agreed on.
+
+        `order` is the oldest request number in the barrier, and `ended_in` is the barrier's view. A member that is a
+        step behind may learn the result several views later.
+        """
         self._writers = {view: writers for view, writers in self._writers.items() if view >= ended_in}
         if order > self.followed:
             self.followed, self._due = order, self._writers.get(ended_in)
 
     def take(self) -> Writers | None:
-        """A batch begins where another worker could begin. This member's part of the state, if it has to write one."""
+        """Return and clear this member's pending checkpoint part, or return None if none is due.
+
+        Call this at the start of a batch from which another worker could resume.
+        """
         writers, self._due = self._due, None
         return writers
 
     def last(self, ended_in: ViewNumber) -> Writers | None:
-        """Training is over, and its last barrier was in this view: the last state is written, too."""
+        """Return the writers of the final checkpoint, given the view of the last barrier; None if not among them."""
         self._due = None
         return self._writers.get(ended_in)
 
     def heir(self, ended_in: ViewNumber) -> tuple[Writers, tuple[WorkerId, ...]] | None:
-        """The same of a worker that has joined after the last barrier: its writers, which it takes if all of these
-        workers are gone and no checkpoint has the state."""
+        """Return the fallback role in the final checkpoint of a worker that joined after the last barrier.
+
+        The result is the `Writers` for writing a whole checkpoint alone, and the workers that must all be gone, without
+        having saved the state, before this worker does so. Returns None for other workers.
+        """
         if not ended_in or ended_in in self._writers or not self._writers:
             return None
         newest = self._writers[max(self._writers)]
@@ -94,8 +109,11 @@ class SaveAgreement:
 
 
 def left_to(writers: Writers, missing: Collection[int], news: News) -> tuple[int, ...] | None:
-    """Which of the last checkpoint's `missing` parts this member writes in addition to its own, before it completes it.
-    None: another member does that. Find out what is missing after `news` has come."""
+    """Return the `missing` parts of the final checkpoint that this member must write for dead members.
+
+    Returns None if another member is responsible for completing the checkpoint. Determine `missing` after receiving
+    `news`.
+    """
     gone = {
         index
         for index, worker in enumerate(writers.workers)
@@ -111,15 +129,18 @@ def are_gone(workers: Collection[WorkerId], news: News) -> bool:
 
 
 def why_given_up(order: int, missing: Sequence[WorkerId], news: News, *, last: bool = False) -> str:
-    """Why nobody will complete the checkpoint of this order; "" if somebody may. `missing`: those whose parts are not
-    durable; find out after `news` has come. `last`: training is over, and no other checkpoint follows."""
+    """Return why the checkpoint for request `order` will never be completed, or "" if it still may be.
+
+    `missing` lists the workers whose parts are not durable; determine it after receiving `news`. `last` marks the final
+    checkpoint, which no newer request replaces.
+    """
     if news.living is not None and (gone := [worker for worker in missing if worker not in news.living]):
         return f"{gone[0]} is gone, and its part is missing"
     return "the leader has ordered another one" if news.order > order and not last else ""
 
 
 def writers_in(plan: Plan) -> Writers | None:
-    """None: this member sees no store."""
+    """Return the members of the plan's view that share this member's checkpoint store, or None if it has none."""
     view = plan.view
     stores = dict(zip(view.workers, plan.stores, strict=True)) if plan.stores else dict.fromkeys(view.workers, 1)
     mine = stores[plan.me]

@@ -1,16 +1,17 @@
-"""Which checkpoints of a job stay, which go, and from which one a job goes on.
+"""The retention policy: which checkpoints of a job are kept, and from which one the job resumes.
 
-* The newest ones stay: one of them may turn out to be damaged.
-* Some older ones stay, because training may go wrong long before somebody notices. The older they are, the further they
-  are apart. So going back costs a few times as long as the trouble has lasted, and not the whole run. Nobody has asked
-  for them, so they leave as much of the disk free as the checkpoints take.
-* The best one stays, if the user has said what good means.
-* A checkpoint with NaN in its weights is worth nothing, and takes the place of no other one. Only the newest of these
-  stays: that is where the job is, and where it goes on if all workers die.
+* Several of the newest are kept, because one may turn out to be damaged.
+* Some older ones are kept, because training can go wrong long before anyone notices. Their spacing grows with age, so
+  rolling back costs a small multiple of the problem's duration, not the whole run. They are optional, so they are kept
+  only while the free space is at least the size of the kept checkpoints.
+* The best one is kept, if the user has chosen a metric.
+* A checkpoint with non-finite weights never displaces another. It is kept only while it is the newest, because it
+  represents the job's current state if all workers die.
 
-Where there is no room for the next one, the oldest ones go first, but never the one from which a resumed job goes on.
+If there is no room for the next checkpoint, the oldest are deleted first, but never the one from which the job would
+resume.
 
-All functions take checkpoints in the order in which they were written.
+Unless stated otherwise, functions take checkpoints in the order in which they were written.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -22,19 +23,19 @@ from orch_core.contracts.metric import Metric
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """What the user wants to keep."""
+    """The user's checkpoint retention settings."""
 
-    last: int = 3  # of the newest ones, at least 1
-    older: int = 0  # in addition, spread over the run
+    last: int = 3  # the number of recent checkpoints, at least 1
+    older: int = 0  # the number of older checkpoints, spread over the run
     best: Metric | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """All others go."""
+    """The checkpoints that the retention policy keeps. All others are deleted."""
 
-    needed: tuple[Checkpoint, ...]  # whatever happens
-    spare: tuple[Checkpoint, ...]  # while there is room; the first one goes first
+    needed: tuple[Checkpoint, ...]  # never deleted
+    spare: tuple[Checkpoint, ...]  # deleted, in this order, if space runs out
 
     @property
     def names(self) -> frozenset[str]:
@@ -42,7 +43,7 @@ class Kept:
 
 
 def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None) -> Kept:
-    """`free`: bytes; None: without limit."""
+    """Select the checkpoints to keep. `free` is the store's free space in bytes, or None if unlimited."""
     good = [one for one in found if one.is_finite] or found
     newest, before = good[-rule.last :], good[: -rule.last]
     spoilt = [one for one in found[-1:] if one not in newest]
@@ -54,7 +55,7 @@ def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None) -> Ke
 
 
 def to_go_on_from(newest_first: Iterable[Checkpoint]) -> Iterator[Checkpoint]:
-    """In the order in which to try them: the spoilt ones come last. It looks no further than it has to."""
+    """Lazily yield resumable checkpoints in the order to try them: newest first, with non-finite ones last."""
     spoilt = []
     for one in newest_first:
         if one.is_beginning and one.is_finite:
@@ -65,8 +66,11 @@ def to_go_on_from(newest_first: Iterable[Checkpoint]) -> Iterator[Checkpoint]:
 
 
 def best(found: Iterable[Checkpoint], metric: Metric | None) -> Checkpoint | None:
-    """Of equally good ones the first. What was measured counts, and what passes have logged if nothing was. None: no
-    checkpoint has this value, or the user has not asked."""
+    """Return the finite checkpoint with the best value of `metric`, the earliest one in case of a tie.
+
+    Values in `measured` are used if any checkpoint has one, and otherwise those in `logged`. Returns None if `metric`
+    is None or no checkpoint has a value for it.
+    """
     if metric is None:
         return None
     finite = [one for one in found if one.is_finite]
@@ -77,19 +81,22 @@ def best(found: Iterable[Checkpoint], metric: Metric | None) -> Checkpoint | Non
 
 
 def _spread(older: Sequence[Checkpoint], newest: Sequence[Checkpoint], count: int) -> list[Checkpoint]:
-    """So many of the older ones that the ages of neighbours have similar ratios. The beginning of the run counts as the
-    oldest one: anybody can go back to that."""
+    """Select up to `count` of the `older` checkpoints so that the ages of neighbours have similar ratios.
+
+    The start of the run counts as the oldest checkpoint, because a job can always return to it.
+    """
     if not (older and count):
         return []
     now = newest[-1].step + 1
     kept, ahead = list[Checkpoint](), newest[0].step
     for one in reversed(older):
-        if one.is_beginning and one.step < ahead:  # else the run has gone back to before it
+        if one.is_beginning and one.step < ahead:  # otherwise the run was rolled back past this checkpoint
             kept.insert(0, one)
             ahead = one.step
     while len(kept) > count:
         ages = [now, *(now - one.step for one in kept), now - newest[0].step]
-        least = min(range(len(kept)), key=lambda at: ages[at] / ages[at + 2])  # of the gap that it would leave
+        # the one whose removal leaves the smallest gap
+        least = min(range(len(kept)), key=lambda at: ages[at] / ages[at + 2])
         del kept[least]
     return kept
 

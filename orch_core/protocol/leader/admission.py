@@ -1,11 +1,10 @@
-"""Which workers may join the next view.
+"""The rules for which workers may join the next view.
 
-A death cannot wait, but a join can: nobody else waits for it. So a worker is admitted only if it is *ready*, was heard
-from just now, and has reached every other worker of the next view, members and joining ones: otherwise the view would
-break at once.
+Unlike a death, a join can wait, because no member is blocked by it. So a worker is admitted only if it is ready, has
+reported recently, and has reached every other member of the new view. Otherwise that view might break at once.
 
-A place that has been put out of views again and again because of its links joins only when they have been steady for a
-while, and for longer each time: so a link that flaps does not make views flap.
+A slot that was removed from views repeatedly because of its links rejoins only after they have been stable for a time
+that doubles with each removal. This keeps a flapping link from making views flap.
 """
 
 from itertools import pairwise
@@ -16,17 +15,17 @@ from orch_core.contracts.status import Phase
 from orch_core.protocol.leader.failure_detector import Observed, is_stale, leaves, steady_since
 
 FLAPS_FORGOTTEN_S = 300.0
-FIRST_HOLD_S = 0.5  # the second time that a place is put out; doubled each time
+FIRST_HOLD_S = 0.5  # after a slot's second removal; doubles with each further one
 LONGEST_HOLD_S = 30.0
 _LINKS = (Cause.SILENCE, Cause.UNREACHABLE)
 
 
 def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
-    """Living workers that wait to be admitted, in the order of their places.
+    """Return the live workers that are ready to be admitted to a view, in slot order.
 
-    A follower is admitted once it has caught up with the members: then nobody waits while a state is copied. Where they
-    have finished, or pause because they are too few, there is nothing to follow, and it is admitted as it is. One that
-    was told to join without a state is not, where it could not go on in the middle of an epoch.
+    A joiner is ready once it has caught up with the members, so that no member waits while state is copied. If the
+    members have finished, or are paused because they are too few, there is nothing to catch up with and it is ready as
+    it is. A worker without state is not ready if it could not start in the middle of an epoch.
     """
     if cluster_state.ended or cluster_state.finished is not None:
         return []
@@ -47,7 +46,7 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
         )
         can_begin = status is not None and (status.applied is not None or regular or not train)
         if cluster_state.checkpoints and not living and status is not None:
-            can_begin = status.applied is not None or status.starts_anew  # else it reads one first
+            can_begin = status.applied is not None or status.starts_anew  # otherwise it must read a checkpoint first
         if status is not None and waits and fine and can_begin:
             found.append(ViewMember(place.worker, status.address))
     return found
@@ -56,7 +55,7 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
 def joiners(
     cluster_state: ClusterState, observed: Observed, stay: list[ViewMember], room: int, now: float, wall: float
 ) -> list[ViewMember]:
-    """At most `room` of the ready workers, in addition to the members that stay."""
+    """Select up to `room` ready workers to join the members in `stay`, requiring stable links to all of them."""
     taken: list[ViewMember] = []
     for candidate in ready(cluster_state, observed):
         if len(taken) >= room:
@@ -70,25 +69,25 @@ def joiners(
         )
         if (
             observed.workers[candidate.worker].at >= until
-        ):  # with its next status: the list of workers that it has reached is soon out of date
+        ):  # compare with the time of its status, because `reached` is soon out of date
             taken.append(candidate)
     return taken
 
 
 def _in_reach(joiner: WorkerId, other: WorkerId, observed: Observed) -> bool:
-    """A probe needs an answer, so it proves both directions."""
+    """Return whether `other` has answered the joiner's probe, which proves the link in both directions."""
     status = observed.status(joiner)
     return status is not None and other in status.reached
 
 
 def hold_s(place: SlotId, cluster_state: ClusterState, wall: float) -> float:
-    """How long the links of a place must have been steady before it joins again."""
+    """Return the seconds for which a slot's links must have been stable before it may rejoin."""
     times = times_put_out(place, cluster_state, wall)
     return 0.0 if times < 2 else min(FIRST_HOLD_S * 2.0 ** (times - 2), LONGEST_HOLD_S)
 
 
 def times_put_out(place: SlotId, cluster_state: ClusterState, wall: float) -> int:
-    """How often it has lately been left out of a view because it was silent or unreachable."""
+    """Count the recent views that removed this slot's worker because it was silent or unreachable."""
     since = wall - cluster_state.started_at - FLAPS_FORGOTTEN_S
     recent = [(before, after) for before, after in pairwise(cluster_state.views) if after.at_s >= since]
     return sum(after.cause in _LINKS and _seats(before, place) and not _seats(after, place) for before, after in recent)

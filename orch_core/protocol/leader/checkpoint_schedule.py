@@ -1,12 +1,12 @@
-"""When checkpoints are written: the leader's side. `orch_core.worker.checkpoint.writer` writes them.
+"""The leader's rules for when to request a checkpoint. `orch_core.worker.checkpoint.writer` writes them.
 
-An order is a number in the document. Members follow it at one step, on which their barrier agrees
-(:mod:`orch_core.protocol.checkpoint.parts`). A checkpoint counts when the document names it.
+A request (*order*) is a number in the cluster state. The members fulfil it at one step, on which their barrier agrees
+(:mod:`orch_core.protocol.checkpoint.parts`). A checkpoint counts once the cluster state lists it.
 
-One order is open at a time: a store that is slower than the interval gets fewer checkpoints. If a member that may have
-had a part in the open one is gone, the part may be missing. So the next order follows at once, which also shows the
-others that the old checkpoint will not be completed. If a member could not write its part, the next order comes when it
-would have come anyway.
+Only one request is open at a time, so a store that is slower than the interval gets fewer checkpoints. If a member
+leaves while a request is open, its part may be missing, so the next request follows at once; that also shows the other
+members that the old checkpoint is abandoned. If a member fails to write its part, the next request comes at its regular
+time.
 """
 
 from dataclasses import replace
@@ -19,12 +19,12 @@ from orch_core.contracts.job import UNHEARD
 from orch_core.protocol.leader.failure_detector import Observed
 
 NAMES_KEPT = 8
-HURRY_S = 0.5  # between two orders where all members are about to go
+HURRY_S = 0.5  # the interval between requests while all members are about to exit
 QUIET_S = 3600.0  # the same failure is reported once in this time
 
 
 def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
-    """Name the checkpoints that members have completed, and say why others are missing."""
+    """Record the checkpoints that workers have completed, and add events for failed writes and warnings."""
     statuses = [heard.status for heard in observed.workers.values()]
     for name, number in sorted((s.saved for s in statuses if s.saved is not None), key=lambda saved: saved[1]):
         if name not in cluster_state.checkpoints and number >= cluster_state.saved:
@@ -46,15 +46,15 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
     ):
         cluster_state = replace(
             cluster_state, checkpoints=(UNHEARD,)
-        )  # the last member may have saved the state before it went
+        )  # the last member may have saved the state before it exited
     return cluster_state
 
 
 def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float | None]:
-    """The document with a new order if one is due, and when the next one is (Unix time)."""
+    """Request a checkpoint if one is due. Return the cluster state and the Unix time at which to check again."""
     view, job = cluster_state.view, cluster_state.job
     if job.checkpoint_every_steps:
-        return cluster_state, None  # members know by themselves
+        return cluster_state, None  # members schedule these checkpoints themselves
     if not job.checkpoint or view is None or cluster_state.formed != view.number or cluster_state.first_step_at is None:
         return cluster_state, None
     hurries = _all_leave(cluster_state)
@@ -68,7 +68,7 @@ def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float
             late = f"a checkpoint takes longer than the {job.checkpoint_every_s:g} s between two of them"
             return _complain(
                 cluster_state, wall, f"{late}: the next one waits for it"
-            ), None  # the same words each time
+            ), None  # a constant text, so that repeats are suppressed
         due = wall
     if wall < due:
         return cluster_state, due
@@ -76,7 +76,7 @@ def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float
 
 
 def order_now(cluster_state: ClusterState, wall: float) -> ClusterState:
-    """A user asks for one. Raises ConfigurationError if the job cannot write checkpoints."""
+    """Request a checkpoint at the user's command. Raises ConfigurationError if checkpoints are off."""
     if not cluster_state.job.checkpoint:
         raise ConfigurationError("this job writes no checkpoints: it runs with --checkpoint off")
     return replace(_ordered(cluster_state, wall), revision=cluster_state.revision + 1)
@@ -88,19 +88,22 @@ def _ordered(cluster_state: ClusterState, wall: float) -> ClusterState:
 
 
 def _all_leave(cluster_state: ClusterState) -> bool:
-    """Several members were told to end, and none can: each has optimizer state that the others lack. They may be killed
-    soon, so they write one checkpoint after the other."""
+    """Return whether there are several live members and all of them are leaving.
+
+    They remain members because each has optimizer state that the others lack. They may be killed soon, so they write
+    checkpoints back to back.
+    """
     leaving = {place.worker for place in cluster_state.places if place.state is IncarnationState.LEAVING}
     return len(cluster_state.living_members) > 1 and leaving.issuperset(cluster_state.living_members)
 
 
 def _somebody_has_gone(cluster_state: ClusterState) -> bool:
-    """Whether a member has left the view since the newest order."""
+    """Return whether a member has left the view since the newest checkpoint request."""
     changes = (change for change in pairwise(cluster_state.views) if change[1].number > cluster_state.save_in)
     return any(not {*before.workers} <= {*after.workers} for before, after in changes)
 
 
 def _complain(cluster_state: ClusterState, wall: float, text: str, kind: str = "checkpoint-failed") -> ClusterState:
-    """Add an event, but not the same one every minute."""
+    """Add an event, unless an identical one was added within QUIET_S."""
     known = {event.text for event in cluster_state.events if event.kind == kind and event.at > wall - QUIET_S}
     return cluster_state if text in known else cluster_state.told(wall, kind, text)

@@ -1,19 +1,19 @@
-"""The commands that a user gives to a running job: change the number of workers, remove one, or declare a process dead.
+"""The user's commands to a running job: change the number of workers, remove one, or declare a process dead.
 
-Each order changes the document and returns one sentence about it, or changes nothing because it is done already: a
-command may arrive twice. `cluster.decide` and `children.reconcile` act on the changed document.
+Each command returns a changed cluster state and a one-sentence description. A command may arrive twice, so it changes
+nothing if it has already taken effect. The leader's `decide` and the agents' `reconcile` then act on the new state.
 
-A drained place stays empty until `scale` asks for more workers, as a cordoned node stays empty until it is uncordoned.
+A drained slot stays empty until `scale` asks for more workers, like a cordoned node until it is uncordoned.
 
 ===================  =================================================================================================
-scale N              lives of the highest places leave; or the lowest empty places are wanted, drained ones included.
-                     Batches are cut into N shards, unless the job has a fixed number of them
-drain W              this life leaves and its place stays empty: one worker less, until `scale` asks for more. Where it
-                     is the main worker's, a new life takes it, and the highest place is emptied instead
-drain W (replace)    this life leaves and a new one takes its place
-evict W              it counts as dead, whatever its agent says: no view waits for it, and its state counts as lost
-evict C              a coordinator's log is gone for ever, and a new one takes its place. The leader asks consensus for
-                     that before the document tells of it
+scale N              the workers in the highest slots leave, or the lowest empty slots (even drained ones) are filled.
+                     The shard count becomes N, unless it is fixed
+drain W              W leaves and its slot stays empty until `scale` asks for more. If W is the main worker, it is
+                     replaced and the highest slot is emptied instead
+drain W (replace)    W leaves and a new incarnation fills its slot
+evict W              W counts as dead, whatever its agent reports: no view waits for it, and its state counts as lost
+evict C              the log of coordinator C is lost for good, and a new coordinator replaces it. The leader commits
+                     that through the consensus backend before it adds the event
 ===================  =================================================================================================
 """
 
@@ -29,7 +29,10 @@ Changed = tuple[ClusterState, str]
 
 
 def carry_out(cluster_state: ClusterState, name: str, args: Mapping[str, str]) -> Changed | None:
-    """The changed document, and the event's text. None if nothing has to change. Raises ConfigurationError."""
+    """Apply the command scale, drain or evict, and return the new cluster state and the text for its event.
+
+    Returns None if nothing needs to change. Raises ConfigurationError if the command is invalid or too late.
+    """
     if cluster_state.finished is not None or cluster_state.status.final:
         raise ConfigurationError(f"training is over: it is too late to {name}")
     if cluster_state.stop and name != "evict":
@@ -109,8 +112,10 @@ def _evict(cluster_state: ClusterState, worker: str) -> Changed | None:
 
 
 def _find(cluster_state: ClusterState, name: str) -> Slot | None:
-    """The place whose life this is; None if a later life has followed it. Raises ConfigurationError if there was
-    none."""
+    """Return the slot that a slot id or worker id refers to, or None if that incarnation has been replaced.
+
+    Raises ConfigurationError if no such worker has existed.
+    """
     for place in cluster_state.places:
         if name in (place.id, place.worker):
             return place
@@ -137,8 +142,11 @@ def _is_last_holder(cluster_state: ClusterState, worker: WorkerId) -> bool:
 
 
 def _seated(cluster_state: ClusterState, seats: list[SlotId]) -> ClusterState:
-    """`seats`: the places that should be filled, but for servers. Present lives of other places are told to leave by
-    name, so that they go even if their place is wanted again before they have gone."""
+    """Return the cluster state with `seats` as the worker slots to fill.
+
+    The workers in other slots are drained by id, so that they leave even if their slot is wanted again before they are
+    gone.
+    """
     highest = max((_index(place) for place in seats), default=-1)
     servers = [place for place in cluster_state.drained if is_server(place)]
     drained = (*(SlotId(f"w{i}") for i in range(highest + 1) if f"w{i}" not in seats), *servers)

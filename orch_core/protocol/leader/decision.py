@@ -1,20 +1,20 @@
-"""``decide``: the one pure function that turns what the leader has heard into the next document.
+"""The leader's decision function, which computes the next cluster state from the statuses it has received.
 
-It runs on every status and every deadline, and each run is a short chain of rules:
+:func:`decide` runs on every status and every deadline, and applies these rules in order:
 
-1. take in what processes say about themselves (``lives.take_in``);
-2. a failure ends the job;
-3. if the only coordinator has lost its log, all members must be found before anything else (``log_recovery.gather``);
-4. the common end of training ends it, too (``_finish``);
-5. otherwise the present view stays, or is replaced by number + 1 with a reason (``views.next_view``);
-6. a view whose members all hold the state is formed (``views.form``);
-7. partitions that begin or heal become events (``partitions.watch``);
-8. members that are stuck in the user's code while others wait for them are found (``hang_detector.find``);
-9. where there are several agents, each place is assigned to one of them (``assignments.assign``).
+1. record what processes report about themselves (``incarnations.take_in``);
+2. end the job if there is a failure;
+3. if the only coordinator has lost its log, locate all members before anything else (``log_recovery.gather``);
+4. end the job if all members have finished training (``_finish``);
+5. otherwise keep the current view or replace it with the next one (``views.next_view``);
+6. mark the view as formed once all its members hold the state (``views.form``);
+7. add events for network partitions that begin or heal (``partitions.watch``);
+8. find members that hang in user code while others wait for them (``hang_detector.find``);
+9. with several agents, assign each slot to one of them (``slot_assignment.assign``).
 
-What makes it safe is one invariant: *a view keeps a member of the formed one, or is a counted restart after certain
-death.* Worker ids are never used again, so that member has been in every view since. And a step is applied only with a
-barrier part from every member, so nobody outside the view can be further.
+Safety rests on one invariant: *each view keeps a member of the formed view, or is a counted restart after all of them
+are certainly dead.* Worker ids are never reused, so that member has been in every view since. A step is applied only
+with a barrier message from every member, so no worker outside the view can be further ahead.
 """
 
 from collections.abc import Mapping, Sequence
@@ -46,31 +46,32 @@ __all__ = [
 ]
 
 
-SAVING_S = 12.0  # a little more than workers take at most
-EXCHANGE_S = 60.0  # state changes hands before a step in less, unless somebody who should send it has left
-STARTS_KEPT = 100  # in a document's lineage: clients know the last one
+SAVING_S = 12.0  # slightly longer than workers may take to save the state
+EXCHANGE_S = 60.0  # a state transfer before a step takes less, unless its sender has left
+STARTS_KEPT = 100  # coordinator starts kept in `lineage`; clients know the last one
 
 
 @dataclass(frozen=True, slots=True)
 class NextDocument:
-    """A new document to commit, or nothing; and when to look again even if nothing is heard."""
+    """The result of `decide`: a cluster state to commit, if any, and when to decide again without new statuses."""
 
     cluster_state: ClusterState | None
     look_again_at: float | None = None
 
 
 def initial_cluster_state(spec: JobSpec, wall: float) -> ClusterState:
-    """The document of a job that has just been started."""
-    cut = Resharding(1, spec.shards) if spec.resume and spec.fixed_shards else None  # where the resumed one had others
+    """Return the cluster state of a job that has just started."""
+    # the checkpoint may have another shard count
+    cut = Resharding(1, spec.shards) if spec.resume and spec.fixed_shards else None
     return ClusterState(job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=cut)
 
 
 def next_run(cluster_state: ClusterState, spec: JobSpec, started_at: float) -> ClusterState | None:
-    """The first document of a run that goes on where this one has ended; None: it has not, or nobody wants to go on.
+    """Return the first cluster state of a run that resumes an ended one, or None if no new run should start.
 
-    `started_at`: of the coordinator that leads. One that has seen the end itself is about to go, too. A job that has
-    finished only goes on if a person says so, because a platform would start it for ever. Lives are never started
-    twice: processes of the ended run may still be alive where nobody hears them.
+    `started_at` is the leader's start time; a coordinator that was running when the job ended is about to exit too. A
+    finished job resumes only on explicit request, because a platform would otherwise restart it forever. Incarnation
+    numbers are not reused, because processes of the ended run may still be alive but unreachable.
     """
     if not (cluster_state.had_ended(started_at) and spec.resume):
         return None
@@ -91,7 +92,10 @@ def next_run(cluster_state: ClusterState, spec: JobSpec, started_at: float) -> C
 
 
 def took_over(cluster_state: ClusterState, term: Term, wall: float, name: str = "") -> ClusterState:
-    """The first thing a new leader writes. `name`: its own, if there is no other coordinator; see `log_recovery`."""
+    """Return the first cluster state that a new leader commits, which records its term.
+
+    If the leader is the only coordinator, `name` is a unique name for this start; see `log_recovery`.
+    """
     if name:
         before = log_recovery.mark(cluster_state) if cluster_state.revision else ()
         cluster_state = replace(cluster_state, lineage=(*before, (name, 0))[-STARTS_KEPT:])
@@ -102,7 +106,10 @@ def took_over(cluster_state: ClusterState, term: Term, wall: float, name: str = 
 
 
 def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wall: float) -> ClusterState:
-    """Carry out what a person asked for. Idempotent. Raises ConfigurationError for what makes no sense."""
+    """Apply a user's command and return the new cluster state. Raises ConfigurationError for an invalid command.
+
+    Repeating a command changes nothing, except for "checkpoint".
+    """
     match name:
         case "stop":
             how = args.get("how", "stopped")
@@ -117,7 +124,10 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
 
 
 def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextDocument:
-    """The next document, if there is a reason for one. `now`: the judge's clock, `wall`: Unix time; seconds."""
+    """Compute the next cluster state, if anything has to change, from the current one and the received statuses.
+
+    `now` is the time on the judge's clock and `wall` is Unix time, both in seconds.
+    """
     if cluster_state.status.final:
         return NextDocument(None)
     new = checkpoint_schedule.take_in(
@@ -151,14 +161,14 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
 
 
 def _saves_until(cluster_state: ClusterState, failure: Failure, observed: Observed) -> float:
-    """A worker whose script has failed saves the state before the job ends. Unix time; 0: nobody does."""
+    """Return the Unix time until which a failed job waits for a worker to save the state, or 0 if none is saving."""
     statuses = [heard.status for worker, heard in observed.workers.items() if worker not in cluster_state.dead]
     saving = any(status.is_saving and status.failure is not None for status in statuses)
     return failure.at + SAVING_S if saving else 0.0
 
 
 def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Progress:
-    """What is shown to people but not worth a commit. `now`: seconds of the judge's clock."""
+    """Summarize the statuses as the uncommitted progress shown to users. `now` is on the judge's clock."""
     statuses = [h.status for w, h in observed.workers.items() if w not in cluster_state.dead]
     members = cluster_state.view.workers if cluster_state.view else ()
     ahead = max(
@@ -193,7 +203,7 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
 
 
 def _all_done(cluster_state: ClusterState, observed: Observed) -> bool:
-    """Every member of the present view has finished its loops, after the same number of steps."""
+    """Return whether every member of the current view has finished its loops after the same number of steps."""
     view = cluster_state.view
     if view is None or any(w in cluster_state.dead for w in view.workers):
         return False
@@ -203,8 +213,10 @@ def _all_done(cluster_state: ClusterState, observed: Observed) -> bool:
 
 
 def _main_is_to_come(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
-    """The main worker is not a member yet, but will be. The end of training waits for it, because code after the loops
-    may run on it only."""
+    """Return whether the main worker is not a member yet but is expected to join.
+
+    The end of training waits for it, because the code after the loops may run only on the main worker.
+    """
     view = cluster_state.view
     if cluster_state.stop or view is None or MAIN not in cluster_state.seats:
         return False
@@ -246,7 +258,10 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
 
 
 def _end_is_lost(cluster_state: ClusterState) -> bool:
-    """The final state is gone with the last member: workers that still run have started too late to have it."""
+    """Return whether all members died, and the final state with them, before any completed the script.
+
+    Workers that are still running started too late to hold that state.
+    """
     return (
         cluster_state.view is not None
         and not cluster_state.ended
@@ -271,15 +286,16 @@ def _drifted(
 
 
 def _disagreement(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
-    """Handle two members whose scripts are at different places, or of which one has left its loops while the other is
-    in the next step.
+    """Handle members whose scripts have diverged, by evicting a recent joiner or failing the job.
 
-    That is normal for a member that has joined in the middle of the epoch, because its script's own counters lack the
-    steps before. So that member is removed and the others continue; if both have joined like that, the later one is
-    removed. Otherwise the scripts differ, and the members themselves end the job when this has happened several times.
+    Scripts have diverged if they are at different cursors, or if one has left its loops while another is in the next
+    step. That is expected of a member that joined in the middle of an epoch, because its script's own counters missed
+    the earlier steps. So that member is removed, or the later one if both joined that way. Otherwise the script is at
+    fault: leaving the loops early fails the job here, and the members fail it themselves after several cursor
+    mismatches.
 
-    A member that exchanges state before the next step may leave its loop there, too. But it may also wait for ever for
-    what only the one that has left could send.
+    A member that exchanges state before the next step may still leave its loop, so it gets EXCHANGE_S. It may also be
+    waiting forever for state that only the member that left could send.
     """
     view = cluster_state.view
     if view is None or cluster_state.failure is not None:
@@ -309,11 +325,14 @@ def _disagreement(cluster_state: ClusterState, observed: Observed, now: float, w
 
 
 def _stop(cluster_state: ClusterState, observed: Observed) -> ClusterState:
-    """``run.stop()`` after a step ends training with that step if all members call it there; else one of them is in the
-    next step already, and training ends with that.
+    """Set the step at which training ends after a member has called ``run.stop()``.
 
-    Only what members say in this view counts. A follower asks where the members were before: they have gone on since,
-    and so will its own script."""
+    If all members called it after the same step, training ends with that step. Otherwise a member is already in the
+    next step, and training ends with that one.
+
+    Only calls reported in the current view count. A joiner that is catching up calls it at a step that the members have
+    already passed, and its script will continue too.
+    """
     view = cluster_state.view
     if view is None or cluster_state.end_at is not None:
         return cluster_state
@@ -329,7 +348,7 @@ def _stop(cluster_state: ClusterState, observed: Observed) -> ClusterState:
 
 
 def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> WorkerId | None:
-    """The last of these members that came in the middle of an epoch, if any did."""
+    """Return the most junior of the given members that joined in the middle of an epoch, or None."""
     return max((s.worker for s in statuses if s.newcomer), key=members.index, default=None)
 
 

@@ -1,16 +1,16 @@
-"""What the leader has heard, and what that proves: which workers are dead or silent, and which cannot reach each other.
+"""The statuses that the leader has received, and the failures that it infers from them.
 
-Three facts put a member out of the view:
+A member is removed from the view for one of three reasons:
 
-* *dead*: its agent has reaped it, or a later life of its place was heard;
-* *silent*: no status for SILENCE_S. While its agent answers and reports the process as running, a C call may simply
-  hold the GIL: then STALL_S. A new leader has heard nobody yet and waits a full period first;
-* *unreachable*: a pair of members that failed to exchange hellos, or whose link has been quiet for seconds. The latter
-  counts at once, without another hello, so a cut network costs one view and not two. For the same reason a worker that
-  closes its links first asks the kernel which of them are quiet.
+* *dead*: its agent has reaped it, or a later incarnation of its slot has reported.
+* *silent*: it has sent no status for SILENCE_S. While its agent reports the process as running, a C call may just be
+  holding the GIL, so the limit is STALL_S. A new leader first waits a full period.
+* *unreachable*: a pair of members failed to exchange hellos, or their link has been quiet for seconds. A quiet link
+  counts at once, without another hello, so a network partition costs one view change instead of two. For the same
+  reason, a worker asks the kernel which links are quiet before it closes them.
 
-All times are seconds of the judge's clock, which advances at most 100 ms per wake-up: so a leader that was stalled
-itself does not take others for silent.
+All times are seconds on the judge's clock, which advances by at most 100 ms per wake-up. So a leader that was itself
+stalled does not mistake others for silent.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -27,31 +27,31 @@ from orch_core.protocol.worker.member import EVICTED
 HEARTBEAT_S = 0.5  # how often every worker and agent sends a status; the limits below follow from it
 MISSED_S = 1.2 * HEARTBEAT_S
 STALE_S = 2 * HEARTBEAT_S
-GREET_S = HEARTBEAT_S  # within this time a worker that is back has exchanged hellos: peers dial again all the time
+GREET_S = HEARTBEAT_S  # a worker that is back exchanges hellos within this time, because peers keep redialing
 SILENCE_S = 2.0
 STALL_S = 30.0
-TICK_S = 0.001  # what is older than a limit is looked at this much later than the limit
+TICK_S = 0.001  # a deadline is checked this long after it expires
 
 S = TypeVar("S", bound=WorkerStatus | AgentStatus)
 
 
 @dataclass(frozen=True, slots=True)
 class Heard(Generic[S]):
-    """The newest status of one process, and since when some things in it have been so."""
+    """The newest status of one process, with its arrival time and the times at which parts of it last changed."""
 
     status: S
     at: float
-    phase_since: float  # a worker's phase
-    broken_since: float | None = None  # a worker's `broken` view
-    leaving_since: float | None = None  # a worker's wish
-    back_at: float | None = None  # when it was last heard again after it had missed a heartbeat
+    phase_since: float  # when the worker entered its current phase
+    broken_since: float | None = None  # when it first reported its `broken` view
+    leaving_since: float | None = None  # when it first asked to leave
+    back_at: float | None = None  # when it last resumed reporting after a missed heartbeat
     shrunk_at: float | None = None  # when a waiting worker last lost contact with one that it had reached
     moved_at: float = 0.0  # when a worker's script was last seen to make progress
     longest_s: float = 0.0  # the longest time without progress since the newest step was applied
 
 
 def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
-    """Take a status in; None if it is older than what is known."""
+    """Return the record of a process updated with a new status, or None if the status is not newer."""
     broken = status.broken if isinstance(status, WorkerStatus) else None
     phase = status.phase if isinstance(status, WorkerStatus) else None
     leaving = isinstance(status, WorkerStatus) and status.leaving
@@ -92,8 +92,10 @@ def _progress(previous: Heard[S], status: S, now: float) -> tuple[float, float]:
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """All statuses that the leader has received since it leads. They are lost with the leader, but all processes send
-    theirs to the next one."""
+    """The newest status of each process that the leader has received during its term.
+
+    Statuses are not replicated; every process sends its status to the next leader.
+    """
 
     workers: Mapping[WorkerId, Heard[WorkerStatus]] = field(default_factory=dict)
     agents: Mapping[AgentId, Heard[AgentStatus]] = field(default_factory=dict)
@@ -115,7 +117,7 @@ class Observed:
 
 
 def silent_at(worker: WorkerId, observed: Observed) -> float:
-    """When `worker` counts as silent, if nothing more is heard of it."""
+    """Return the time at which `worker` counts as silent if no further status arrives."""
     last = _last_word(worker, observed)
     found = observed.report(worker)
     if found is not None:
@@ -127,15 +129,15 @@ def silent_at(worker: WorkerId, observed: Observed) -> float:
 
 
 def is_stale(worker: WorkerId, observed: Observed, now: float) -> bool:
-    """Its agent reports it as stopped, or its status is older than two heartbeats."""
+    """Return whether the worker is reported as stopped or its status is older than two heartbeats."""
     return is_stopped(worker, observed) or now - _last_word(worker, observed) > STALE_S
 
 
 def doubtful_until(worker: WorkerId, observed: Observed, now: float) -> float | None:
-    """Until when its links cannot be judged; None: they can be now.
+    """Return the time until which reports about the worker's links cannot be judged, or None if they can be now.
 
-    If it has missed a heartbeat, or a new leader has not heard it yet: until it is stale. If it was away and is back:
-    until the others have had the time to exchange hellos with it.
+    A worker that has missed a heartbeat, or has not reported to a new leader, is in doubt until it becomes stale. One
+    that has just resumed reporting is in doubt until its peers have had time to exchange hellos with it.
     """
     if is_stale(worker, observed, now):
         return None
@@ -149,7 +151,7 @@ def doubtful_until(worker: WorkerId, observed: Observed, now: float) -> float | 
 
 
 def steady_since(worker: WorkerId, observed: Observed) -> float:
-    """Since when it has been in this phase without missing a heartbeat or losing contact with a worker."""
+    """Return the last time the worker changed phase, came back from a missed heartbeat or lost a peer."""
     heard = observed.workers[worker]
     return max(t for t in (heard.phase_since, heard.back_at, heard.shrunk_at) if t is not None)
 
@@ -160,13 +162,14 @@ def _last_word(worker: WorkerId, observed: Observed) -> float:
 
 
 def is_stopped(worker: WorkerId, observed: Observed) -> bool:
-    """Its agent says so: SIGSTOP, a debugger, a frozen cgroup."""
+    """Return whether the worker's agent reports it as stopped, by SIGSTOP, a debugger or a frozen cgroup."""
     found = observed.report(worker)
     return found is not None and found[0].state is ProcessState.STOPPED
 
 
 def broken_pairs(view: View, observed: Observed, gone: Iterable[WorkerId]) -> frozenset[frozenset[WorkerId]]:
-    """Pairs of living members of `view` of which at least one reports, in this view, that it cannot reach the other."""
+    """Return the pairs of members, excluding `gone`, in which one reports in this view that it cannot reach the other.
+    """
     living = set(view.workers) - set(gone)
     pairs: set[frozenset[WorkerId]] = set()
     for worker in living:
@@ -177,15 +180,18 @@ def broken_pairs(view: View, observed: Observed, gone: Iterable[WorkerId]) -> fr
 
 
 def holds_state(worker: WorkerId, observed: Observed) -> bool:
-    """It reports that it holds a state of the training."""
+    """Return whether the worker reports that it holds training state as a member."""
     status = observed.status(worker)
     return status is not None and status.applied is not None and status.phase in (Phase.TRAINING, Phase.DONE)
 
 
 def can_be_spared(worker: WorkerId, members: Collection[WorkerId], view: View, observed: Observed) -> bool:
-    """Whether the other `members` have all optimizer state that it has, and as many copies as there should be: then
-    another one may die next. That is known once nothing moves any more in a view that says that it leaves. While nobody
-    trains nothing moves, and one copy has to do."""
+    """Return whether `worker` can leave because the other `members` hold all of its optimizer state.
+
+    They must have the full number of copies, so that the job survives another death. That is known once transfers have
+    settled in a view that lists the worker as leaving. While no member is training nothing is transferred, and one copy
+    has to suffice.
+    """
     statuses = {member: observed.status(member) for member in members}
     mine = statuses.pop(worker, None)
     if mine is None or not mine.owned:
@@ -195,11 +201,11 @@ def can_be_spared(worker: WorkerId, members: Collection[WorkerId], view: View, o
     known = settled and (worker in view.leaving or mine.owned == nothing(mine.owned))
     trains = any(status.phase is Phase.TRAINING and not status.paused for status in (mine, *others))
     theirs = [status.owned for status in others if status.applied is not None]
-    return (known or not trains) and not lost((nothing(mine.owned), *theirs))  # a new leader may not have heard any
+    return (known or not trains) and not lost((nothing(mine.owned), *theirs))  # a new leader may have no statuses yet
 
 
 def ownerless(members: Iterable[WorkerId], observed: Observed) -> int:
-    """Of how many parameters none of these has the optimizer state; 0 if that is not certain."""
+    """Count the parameters whose optimizer state none of `members` holds. Returns 0 if that is not certain yet."""
     statuses = [status for member in members if (status := observed.status(member)) and status.applied is not None]
     begun = any(status.applied != BEFORE_FIRST_STEP for status in statuses)  # before that there is no such state
     return lost(status.owned for status in statuses) if begun and all(status.settled for status in statuses) else 0
@@ -221,14 +227,14 @@ def leaves(worker: WorkerId, cluster_state: ClusterState, observed: Observed) ->
 
 
 class Stand(NamedTuple):
-    """How far training is: the next step, and how many of those before it were evaluations."""
+    """A point in training: the next protocol step, and how many of the steps before it were evaluations."""
 
     step: Step
     evaluations: int
 
     @property
     def made(self) -> GlobalStep:
-        """Steps of the script."""
+        """The number of global steps, which excludes evaluations."""
         return GlobalStep(self.step - self.evaluations)
 
 
@@ -238,10 +244,10 @@ def stand_of(status: WorkerStatus) -> Stand:
 
 
 def reached(cluster_state: ClusterState, observed: Observed) -> Stand:
-    """How far training has come, by the document and the statuses: a new leader may not have heard the newest ones.
+    """Return the furthest point of training, according to the cluster state and the members' statuses.
 
-    Steps that are computed again do not count before a view is formed: those lost are the difference to what was
-    reached before.
+    Both are used because a new leader may lack recent statuses. After a possible loss of steps, statuses are ignored
+    until a view is formed, so that the lost steps can be counted from the point reached before.
     """
     known = Stand(cluster_state.reached, cluster_state.reached_evaluations)
     if cluster_state.loses_steps:

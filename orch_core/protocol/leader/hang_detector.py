@@ -1,21 +1,22 @@
-"""Finds workers that are stuck in the user's code: in a deadlock, an endless loop, or a call that never returns.
+"""Detection of workers that hang in user code: in a deadlock, an endless loop or a call that never returns.
 
-The process of such a worker runs and its keeper answers, so it is neither dead nor silent. It is found because *others
-wait for it*: they have finished the open step's passes, and it makes no progress, in a pass or between two steps. Slow
-is not stuck: user code may be slow on all members. So a member's clock starts when the first of the others begins to
-wait, and by default it runs for the longest of
+Such a worker's process runs and its control thread responds, so it is neither dead nor silent. It is detected because
+*others wait for it*: they have finished their passes of the open step, while it makes no progress in a pass or between
+two steps. User code may be slow on all members, so a member's timer starts only when the first other member begins to
+wait. By default the timeout is the longest of
 
-* 10 s, and 20 of the job's usual steps, and
-* the longest time that any of the waiting members itself has made no progress since the step before.
+* 10 s,
+* 20 typical steps of the job, and
+* the longest time that any waiting member has itself spent without progress since the previous step.
 
-So if an evaluation between two epochs takes minutes on all members, it may take one of them twice as long. With
-``--step-timeout`` the user sets the time, and the member is replaced: its agent takes its stacks and kills it. The
-waiting members hold the state, so the last holder is never killed. A life that was killed on a shard in this way counts
-as any other that a signal has ended there (`lives._poison`). If the only member that is left is stuck on such a shard,
-too, the job ends, because nobody else could go on.
+So if an evaluation between epochs takes minutes on all members, one member may take twice as long. With
+``--step-timeout`` the user sets the timeout, and the member is replaced: its agent collects its stacks and kills it.
+The waiting members hold the state, so its last holder is never killed. A worker killed this way counts like any other
+death in that shard (`incarnations._poison`). If the last remaining member hangs in such a shard too, the job fails,
+because no other worker could continue.
 
-If *all* members hang, none of them waits for another one, and none is called stuck: `orch run` then shows for how long
-there was no step, and where each worker is.
+If *all* members hang, none waits for another and none counts as stuck. `orch run` then shows how long ago the last step
+was, and where each worker is.
 """
 
 from collections.abc import Iterable, Iterator
@@ -34,7 +35,7 @@ Where = tuple[Step, Shard | None]  # None: between two steps, `Step` is the next
 
 
 def tell(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
-    """Publish an event for each newly stuck worker, as soon as its agent has sent its stacks or has nothing to send."""
+    """Add an event for each newly stuck worker, once its stacks have arrived, it has exited or STACKS_S has passed."""
     entries = []
     for entry in cluster_state.stuck:
         stacks, is_over = _stacks(entry, observed)
@@ -47,7 +48,7 @@ def tell(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
 
 
 def find(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> tuple[ClusterState, float | None]:
-    """The document with the workers that are stuck now, and when to look again."""
+    """Update the list of stuck workers. Return the cluster state and the time at which to check again."""
     view = cluster_state.view
     entries = [e for e in cluster_state.stuck if _is_still(e, cluster_state, observed, now)]
     looks = [now + e.at + STACKS_S - wall for e in entries if not e.told]
@@ -65,9 +66,10 @@ def find(cluster_state: ClusterState, observed: Observed, now: float, wall: floa
 
 
 def where(heard: Heard[WorkerStatus], observed: Observed, now: float) -> Where | None:
-    """Where its script is in the user's code; None if it waits for others, or has finished training.
+    """Return the step and shard in which a worker is running user code, or None if it waits or is not training.
 
-    A running process that sends no status is blocked in a call that holds the GIL, whatever its last status says.
+    A running process that sends no status is assumed to be in a call that holds the GIL, whatever its last status
+    shows.
     """
     status = heard.status
     if status.phase is not Phase.TRAINING or status.applied is None or status.left is not None:
@@ -85,7 +87,7 @@ def _is_mute(worker: WorkerId, observed: Observed, now: float) -> bool:
 def _waited_for(
     cluster_state: ClusterState, view: View, observed: Observed, now: float
 ) -> Iterator[tuple[WorkerId, float]]:
-    """Members in the user's code for which others wait, and when each of them counts as stuck."""
+    """Yield each member that is in user code while others wait for it, with the time at which it counts as stuck."""
     living = [h for w in view.workers if w not in cluster_state.dead and (h := observed.workers.get(w)) is not None]
     for heard in living:
         place = where(heard, observed, now)
@@ -98,7 +100,7 @@ def _waited_for(
 
 
 def _waits_in(heard: Heard[WorkerStatus], view: View, observed: Observed, now: float, step: Step) -> bool:
-    """It has done its part of that step, and waits for the others."""
+    """Return whether a member has finished its passes of `step` and is waiting for the other members."""
     status = heard.status
     is_in = status.phase is Phase.TRAINING and status.view == view.number and status.broken != view.number
     is_there = status.entered is not None and status.entered >= step and status.computing is None
@@ -131,14 +133,17 @@ def _is_still(entry: Stuck, cluster_state: ClusterState, observed: Observed, now
     view = cluster_state.view
     if view is None or entry.worker not in view.workers or entry.worker in cluster_state.dead:
         return False
-    heard = observed.workers.get(entry.worker)  # None: a new leader has not heard it yet
+    heard = observed.workers.get(entry.worker)  # None: it has not reported to a new leader yet
     return heard is None or where(heard, observed, now) == (entry.step, entry.shard)
 
 
 def _judge_the_last(
     cluster_state: ClusterState, view: View, observed: Observed, now: float
 ) -> tuple[ClusterState, float | None]:
-    """Fail the job if the only member that is left is stuck on a shard that has held up another one before."""
+    """Fail the job if its last member exceeds the step timeout in a shard in which another worker hung before.
+
+    Returns the cluster state and the time at which to check again.
+    """
     living = [w for w in view.workers if w not in cluster_state.dead]
     heard = observed.workers.get(living[0]) if len(living) == 1 else None
     place = where(heard, observed, now) if heard is not None else None
@@ -159,7 +164,7 @@ def _judge_the_last(
 
 
 def _stacks(entry: Stuck, observed: Observed) -> tuple[Stacks, bool]:
-    """What its agent has sent, and whether that is all."""
+    """Return the stacks of a stuck worker, empty if its agent has sent none, and whether that result is final."""
     nothing = Stacks(entry.step, entry.shard)
     found = observed.report(entry.worker)
     if found is None:

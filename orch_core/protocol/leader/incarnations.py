@@ -1,8 +1,8 @@
-"""Lives and deaths: what processes say about themselves, and what the document keeps of it.
+"""The leader's bookkeeping of worker starts and deaths, based on the statuses of workers and agents.
 
-Each place of a job is filled by one life after another. A worker is known to be dead when a later life of its place is
-heard, or when its agent reports that it has reaped the process. The document remembers which shard a dead worker was
-computing: a shard on which three workers have died ends the job as *poison*.
+Each slot is filled by one incarnation after another. A worker is known to be dead when a later incarnation of its slot
+reports, or when its agent has reaped the process. The cluster state records which shard a dead worker was computing; a
+shard in which three workers have died fails the job as *poison*.
 """
 
 from collections.abc import Iterable
@@ -31,10 +31,10 @@ REACHED_EVERY_S = 1.0  # progress is committed this often: a new leader may coun
 
 
 def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
-    """The document with what the statuses say: lives, deaths, the first failure, a stop, progress and recoveries."""
+    """Update the cluster state from statuses: incarnations, deaths, first failure, stop, progress and recoveries."""
     cluster_state = _bury(
         cluster_state, observed, wall
-    )  # before a later life takes the place, which would only prove a death
+    )  # first, because a later incarnation would prove the death but lose its details
     cluster_state = _lives(cluster_state, observed)
     cluster_state = _bury(cluster_state, observed, wall)
     cluster_state = _asked_to_stop(cluster_state, observed, wall)
@@ -55,7 +55,7 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
 
 
 def _lives(cluster_state: ClusterState, observed: Observed) -> ClusterState:
-    """The newest life of each place; it proves the earlier ones dead."""
+    """Record the newest incarnation of each slot, and mark the one that it replaces as dead where that is certain."""
     newest = {p.id: p for p in cluster_state.places}
     dead, restarts = list(cluster_state.dead), cluster_state.restarts
     seen = [h.status.worker for h in observed.workers.values()] + [r.worker for r, _ in observed.reports()]
@@ -69,7 +69,7 @@ def _lives(cluster_state: ClusterState, observed: Observed) -> ClusterState:
         if known is not None:
             if cluster_state.forgotten is not None and known.worker in _members(cluster_state) - {*dead}:
                 continue  # whether it has really left the job is not known yet
-            # Where a place went from one agent to another, the earlier life may just be cut off.
+            # If the slot moved to another agent, the earlier incarnation may only be partitioned.
             proves = known.state is not IncarnationState.GONE or not cluster_state.assignments
             if proves and known.worker not in dead and known.worker in _relevant(cluster_state):
                 dead.append(known.worker)
@@ -80,20 +80,20 @@ def _lives(cluster_state: ClusterState, observed: Observed) -> ClusterState:
 
 
 def _was_failure(place: Slot, observed: Observed) -> bool:
-    """Whether the next life of the place is a restart that counts."""
+    """Return whether replacing the slot's current incarnation counts as a restart."""
     found = observed.report(place.worker)
     code = found[0].exit_code if found else None
     return is_failure(code) and (place.ended is None or place.ended.is_failure)
 
 
 def _relevant(cluster_state: ClusterState) -> set[WorkerId]:
-    """The workers whose death still matters: members of the formed and of the present view, and present lives."""
+    """Return the workers whose death still matters: members of the formed or current view, and each slot's newest."""
     view = cluster_state.view
     return {*cluster_state.formed_members, *(view.workers if view else ()), *(p.worker for p in cluster_state.places)}
 
 
 def _bury(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
-    """The deaths that agents report."""
+    """Record in the cluster state the worker exits that agents report."""
     dead, deaths, ended = list(cluster_state.dead), list(cluster_state.deaths), list(cluster_state.ended)
     members = _members(cluster_state)
     for report, _ in observed.reports():
@@ -126,7 +126,7 @@ def _members(cluster_state: ClusterState) -> set[WorkerId]:
 
 
 def _may_have_gone_over(report: ProcessReport, cluster_state: ClusterState) -> bool:
-    """Before it died: to a view that the only coordinator has forgotten."""
+    """Return whether a dead worker may have joined a view that the only coordinator lost with its log."""
     if cluster_state.forgotten is None:
         return False
     last_known, unused = cluster_state.forgotten
@@ -134,7 +134,7 @@ def _may_have_gone_over(report: ProcessReport, cluster_state: ClusterState) -> b
 
 
 def was_sent_away(worker: WorkerId, cluster_state: ClusterState) -> bool:
-    """It was asked to leave before it was a member. Then its end is no failure, whatever the exit code."""
+    """Return whether the worker was asked to leave before becoming a member, so that its exit is not a failure."""
     waits = (IncarnationState.STARTING, IncarnationState.READY)
     return cluster_state.sends_away(worker) and any(
         p.worker == worker and p.state in waits for p in cluster_state.places
@@ -204,7 +204,7 @@ def _place(
     found = observed.report(place.worker)
     host, address = (status.host, status.address) if status else (place.host, place.address)
     if found and cluster_state.assignments:
-        host = found[1].status.host  # the name that a person has given to the agent's host
+        host = found[1].status.host  # the name that the user gave the agent's host
     pid = status.pid if status else found[0].pid if found else place.pid
     if place.state is IncarnationState.GONE:
         return place
@@ -221,7 +221,7 @@ def _place(
                 place, state=IncarnationState.GONE, why="removed, because it could not be reached", ended=Ending.EVICTED
             )
         if cluster_state.view is not None and cluster_state.formed != cluster_state.view.number:
-            return amended(place, state=IncarnationState.LEAVING)  # until it is sure that the others have the state
+            return amended(place, state=IncarnationState.LEAVING)  # until the others are known to hold the state
         return amended(place, state=IncarnationState.GONE, why=HAS_LEFT, ended=Ending.LEFT)
     if place.worker in members:
         goes = place.state is IncarnationState.LEAVING or leaves(place.worker, cluster_state, observed)

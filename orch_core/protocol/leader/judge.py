@@ -1,13 +1,14 @@
-"""What a leader has heard, and which document follows from that; without I/O.
+"""The leader's in-memory state machine, which collects statuses and proposes the next cluster state, without I/O.
 
-Its driver (`coordinator/leader_loop.py`, and the simulator) posts what arrives, calls :meth:`Judge.hear` whenever it wakes up,
-and then asks for the next document: first :meth:`Judge.recall`, and if the judge does not only listen, commands and
-:meth:`Judge.decide`. One commit is in flight at a time. After it the driver calls :meth:`Judge.committed`.
+Its driver (`coordinator/leader_loop.py` or the simulator) posts statuses as they arrive and calls :meth:`Judge.hear` on
+each wake-up. It then asks for the next cluster state: first from :meth:`Judge.recall`, and then, unless
+:meth:`Judge.listens` is true, from user commands and :meth:`Judge.decide`. One commit is in flight at a time, and the
+driver calls :meth:`Judge.committed` after each.
 
 The judge's clock
-    A leader that was stalled itself (SIGSTOP, a starved host) must not take the others for silent. So the clock by
-    which `decide` judges advances at most 100 ms each time the driver wakes up. After a stall of any length, the
-    statuses of all processes wait in the sockets, and are read long before the clock has caught up.
+    A leader that was itself stalled (SIGSTOP, a starved host) must not mistake others for silent. So the clock that
+    `decide` uses advances by at most 100 ms per wake-up. After a stall of any length, the statuses waiting in the
+    sockets are read long before any timeout expires.
 """
 
 from collections.abc import Callable, Collection
@@ -32,7 +33,7 @@ Decide: TypeAlias = Callable[[ClusterState, Observed, float, float], NextDocumen
 
 
 class JudgeClock:
-    """Seconds for which this process was running, and so able to receive statuses."""
+    """A clock that counts only the seconds in which this process was running and able to receive statuses."""
 
     def __init__(self, clock: Clock) -> None:
         self.now = 0.0
@@ -47,16 +48,19 @@ class JudgeClock:
 
 
 class Judge:
-    """Of one leadership: everything that was heard ends with it. `wall` is Unix time."""
+    """The state of one leader term: the statuses received, from which it computes the next cluster state.
+
+    In all methods, `wall` is Unix time.
+    """
 
     def __init__(self, clock: Clock, decide: Decide, *, alone: bool) -> None:
-        """`alone`: there is no other coordinator."""
+        """Create the state for a new term. `alone` is true if the job has no other coordinator."""
         self.alone = alone
-        self.cluster_state: ClusterState | None = None  # the newest one that is committed
+        self.cluster_state: ClusterState | None = None  # the newest committed one
         self.workers: dict[WorkerId, Heard[WorkerStatus]] = {}
         self.agents: dict[AgentId, Heard[AgentStatus]] = {}
         self.observed = Observed(self.workers, self.agents)
-        self.heard_at = 0.0  # anybody, by the judge's clock
+        self.heard_at = 0.0  # when any status last arrived, on the judge's clock
         self._clock = JudgeClock(clock)
         self._decide = decide
         self._memory = Memory(alone=alone)
@@ -65,22 +69,24 @@ class Judge:
 
     @property
     def now(self) -> float:
-        """The judge's clock."""
+        """The current time on the judge's clock, which excludes stalls of this process."""
         return self._clock.now
 
     @property
     def is_due(self) -> bool:
-        """The time has come at which `decide` wanted to look again. Unless something is heard, it has nothing to say
-        before that."""
+        """Whether the time has come at which `decide` asked to run again. Before then, only a new status matters."""
         return self._again is not None and self.now >= self._again
 
     @property
     def wait_s(self) -> float:
-        """After this time the driver wakes up even if nothing arrives."""
+        """The number of seconds after which the driver must wake up even if nothing arrives."""
         return IDLE_S if self._again is None else max(SHORTEST_S, min(PENDING_S, self._again - self.now))
 
     def post(self, status: Status) -> bool:
-        """A status has arrived. Only the newest one of each process counts. False: too many processes report."""
+        """Queue a status, replacing any queued one of the same process.
+
+        Return False if too many processes are queued.
+        """
         sender = status.worker if isinstance(status, WorkerStatus) else status.agent
         if sender not in self._posted and len(self._posted) >= HEARD_LIMIT:
             return False
@@ -88,12 +94,15 @@ class Judge:
         return True
 
     def remind(self, client: str, cluster_state: ClusterState) -> None:
-        """A client has a document that this leader does not know."""
+        """Record a cluster state that a client holds and this leader does not know, for recovery from a lost log."""
         assert self.cluster_state is not None
         self._memory.hear(client, cluster_state, self.cluster_state, self.now)
 
     def hear(self, unheard: Collection[CoordinatorId] = (), refused: Collection[CoordinatorId] = ()) -> bool:
-        """Wake up, and take in what was posted. Whether it says anything new. The arguments: see `Observed`."""
+        """Advance the clock, process the queued statuses, and return whether any of them was new.
+
+        `unheard` and `refused` become the fields of `Observed` with those names.
+        """
         now, posted, news = self._clock.wake(), self._posted, False
         self._posted = {}
         if posted:
@@ -108,25 +117,25 @@ class Judge:
         return news
 
     def recall(self, wall: float, name: str) -> ClusterState | None:
-        """The next document if the log of the only coordinator was lost: from what the clients know."""
+        """Return a cluster state rebuilt from the clients' copies if the only coordinator lost its log, or None."""
         assert self.cluster_state is not None
         return self._memory.recall(self.cluster_state, self.observed, self.now, wall, name)
 
     def listens(self) -> bool:
-        """Nothing may be decided yet, and no command carried out."""
+        """Return whether decisions and commands must wait, because clients may still send a newer cluster state."""
         assert self.cluster_state is not None
         self._again = self.now
         return self._memory.listens(self.cluster_state, self.observed, self.now)
 
     def decide(self, wall: float) -> ClusterState | None:
-        """The next document, if there is a reason for one."""
+        """Return the next cluster state to commit, or None if nothing has to change."""
         assert self.cluster_state is not None
         decision = self._decide(self.cluster_state, self.observed, self.now, wall)
         self._again = decision.look_again_at
         return decision.cluster_state
 
     def committed(self, cluster_state: ClusterState) -> None:
-        """Drop the statuses of processes that are gone for good."""
+        """Adopt a committed cluster state, and drop the statuses of processes that are gone for good."""
         self.cluster_state = cluster_state
         view = cluster_state.view
         present = {p.worker for p in cluster_state.places} | {

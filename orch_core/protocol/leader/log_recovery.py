@@ -1,31 +1,30 @@
-"""What a job's only coordinator does that has lost its log: it goes on from what the workers and agents know.
+"""Recovery of a job's only coordinator after it has lost its log, from what the workers and agents know.
 
-Where there are several coordinators the others remember, and one without its log has no vote. A single one has nobody
-to ask but its clients. They all have the newest document that was published, and send it to a leader that does not know
-it. A document that was committed and never published has had no effect. But one that was published may have reached
-somebody who is silent now, and it may even be in force: a coordinator that is cut off may live elsewhere, with some of
-the workers.
+With several coordinators the others keep the log, and one that lost it may not vote. A single coordinator can only ask
+its clients. Each holds the newest cluster state that it received, and sends it to a leader that does not know it. A
+state that was committed but never published has had no effect. But a published one may have reached only clients that
+are silent now, and may even be in force: a partitioned coordinator may be running elsewhere with some of the workers.
 
-So the newest document that anybody has sent may be outdated. What must not happen is that training goes on in two
-places. Each view keeps a member of the one before it, as long as one lives (`views`). So if training goes on in a view
-that is not in this document, a member of the view that is has gone over to it. Therefore:
+So the newest state that clients send may be outdated, and training must never continue in two groups at once. Each view
+keeps a member of its predecessor as long as one is alive (`views`). So if training continues in a view that the
+recovered state lacks, a member of the recovered view has moved to it. Therefore:
 
-1. The same workers get a new view, with a number above all that may have been used, and none is put out of it for its
-   silence. When all of them have gone over to it, none can open an earlier one any more, and the usual rules count
-   again.
-2. Whoever dies meanwhile is left out only if its agent knows the newest view that it had seen, and the document has
-   that. Else others may train on where this worker was last, and only an operator can know that they do not.
-3. If all of them are dead, another coordinator may have begun anew with workers elsewhere. Only in a job with one agent
-   there is no elsewhere, and the usual rules count.
+1. The same workers get a new view, numbered above any that may have been used, and none is removed for silence. Once
+   all have adopted it, none can open an earlier view, and the usual rules apply again.
+2. A member that dies meanwhile is removed only if its agent knows the newest view that it saw, and the recovered state
+   includes that view. Otherwise others may still be training in its last view, which only an operator can rule out.
+3. If all members are dead, another coordinator may have restarted training with other workers. Only a job with one
+   agent rules that out, and there the usual rules apply.
 
-**Lineage.** Whenever a single coordinator starts, it adds a name of its own to the document, and writes down how far it
-knows the start before. So a document knows what another one says if it names that one's last start with its revision,
-or a later one. A log that was lost, or put back from a backup, lacks what the clients know: they ignore its documents,
-and send theirs. So they do if an old coordinator comes back when the others have gone on without it.
+**Lineage.** Each time a single coordinator starts, it adds a unique name to the cluster state, and records the last
+revision that it knows of the previous start. One state therefore supersedes another if it lists the other's last start
+with the same or a later revision. A log that was lost or restored from a backup does not supersede what the clients
+hold, so they ignore its states and send their own. They do the same if an old coordinator returns after the job has
+continued without it.
 
-Numbers of views and lives go on far above the last known ones, so that none is used twice.
+View and incarnation numbers continue far above the last known ones, so that none is used twice.
 
-One case cannot be told from a new job: nobody who is heard has ever seen a document with a view.
+One case is indistinguishable from a new job: no reachable client has ever seen a cluster state with a view.
 """
 
 import zlib
@@ -39,25 +38,31 @@ from orch_core.contracts.job import JobStatus
 from orch_core.protocol.leader.failure_detector import Observed, silent_at
 from orch_core.protocol.leader.views import install
 
-VIEWS, LIVES = 1_000, 100  # how many of them may have been forgotten
-LATE_S = 5.0  # after this time whoever is missing is named
+VIEWS, LIVES = 1_000, 100  # how many view and incarnation numbers may have been forgotten
+LATE_S = 5.0  # after this time an event names a missing member
 LISTEN_S = 0.7  # clients that know a coordinator's address find it again within this time
-COLLECT_S = 1.0  # from the first document that a client has sent
+COLLECT_S = 1.0  # how long to collect cluster states after the first one arrives
 
 
 class Memory:
-    """What clients have sent to a leader that does not know it. Times are the judge's clock."""
+    """The cluster states that clients have sent to a leader that may have lost its log.
+
+    Times are on the judge's clock.
+    """
 
     def __init__(self, *, alone: bool) -> None:
-        """`alone`: there is no other coordinator. With others nothing is ever recalled."""
+        """Create an empty collection. Recovery happens only if the coordinator is `alone`, the job's only one."""
         self.alone = alone
         self._known: dict[str, ClusterState] = {}
         self._since = 0.0
-        self._sent: set[str] = set()  # who has sent any
+        self._sent: set[str] = set()  # the clients that have sent a cluster state
 
     def hear(self, client: str, cluster_state: ClusterState, own: ClusterState, now: float) -> None:
-        """`own`: the leader's. Clients of an earlier run of the job are none of this: that run had ended, or has no
-        start in common with this one."""
+        """Keep a client's cluster state for recovery, unless the leader's `own` state supersedes it.
+
+        States from an earlier run of the job are ignored: that run has ended, or shares no coordinator start with this
+        one.
+        """
         self._sent.add(client)
         if not self.alone or knows(mark(own), mark(cluster_state)) or cluster_state.had_ended(own.started_at):
             return
@@ -66,7 +71,7 @@ class Memory:
             self._known[client] = cluster_state
 
     def listens(self, own: ClusterState, observed: Observed, now: float) -> bool:
-        """Nothing may be decided yet: somebody has sent a document, or may do so."""
+        """Return whether the leader must not decide yet, because a client has sent a cluster state or still may."""
         if not self.alone:
             return False
         if self._known or now < LISTEN_S:
@@ -78,19 +83,21 @@ class Memory:
         )
 
     def recall(self, own: ClusterState, observed: Observed, now: float, wall: float, name: str) -> ClusterState | None:
-        """The document to go on with, if there is another one, when everybody had the time to send theirs. `name`:
-        nobody else's."""
+        """Return the recovered cluster state once clients have had time to send theirs, or None if there is none.
+
+        `name` is a unique name for the new entry in the lineage.
+        """
         if self._known and now >= self._since + COLLECT_S:
             known, self._known = tuple(self._known.values()), {}
             return recall(own, known, observed, wall, name)
         return None
 
 
-Mark: TypeAlias = tuple[tuple[str, int], ...]  # a lineage, and the document's own revision in its last place
+Mark: TypeAlias = tuple[tuple[str, int], ...]  # a lineage whose last entry has the state's own revision
 
 
 class Said(Protocol):
-    """A document, or an update that carries one."""
+    """A cluster state, or an update that carries one: anything with a lineage and a revision."""
 
     @property
     def lineage(self) -> Mark: ...
@@ -100,18 +107,19 @@ class Said(Protocol):
 
 
 def mark(said: Said) -> Mark:
+    """Return the version mark of a cluster state: its lineage, with its own revision in the last entry."""
     *before, (name, _) = said.lineage or (("", 0),)
     return (*before, (name, said.revision))
 
 
 def knows(mine: Mark, other: Mark) -> bool:
-    """Whether a document says all that the other one does, or has taken its place."""
+    """Return whether the cluster state with the mark `mine` includes or supersedes the one with the mark `other`."""
     name, revision = other[-1]
     return dict(mine).get(name, -1) >= revision
 
 
 def _together(marks: Iterable[Mark]) -> dict[str, int]:
-    """All starts that are known, and the newest revision of each."""
+    """Merge version marks into a map from each coordinator start to its highest known revision."""
     starts: dict[str, int] = {}
     for name, revision in (start for known in marks for start in known):
         starts[name] = max(revision, starts.get(name, 0))
@@ -121,7 +129,7 @@ def _together(marks: Iterable[Mark]) -> dict[str, int]:
 def recall(
     own: ClusterState, known: Collection[ClusterState], observed: Observed, wall: float, name: str
 ) -> ClusterState:
-    """The newest of the known documents, as the next one after `own`."""
+    """Build the cluster state that succeeds the leader's `own` from the newest of the clients' `known` states."""
     newest = _newest([*known, own] if own.view is not None else known)
     text = "the only coordinator had lost its log, and goes on from what the workers and agents know"
     cluster_state = replace(
@@ -136,7 +144,8 @@ def recall(
     if view is None:
         return cluster_state
     last = max(d.view.number for d in (*known, own) if d.view is not None)
-    unused = ViewNumber(last + VIEWS + zlib.crc32(name.encode()) % VIEWS)  # others may do the same
+    # differs between coordinators that recover concurrently
+    unused = ViewNumber(last + VIEWS + zlib.crc32(name.encode()) % VIEWS)
     cluster_state = replace(cluster_state, forgotten=(view.number, unused))
     if cluster_state.finished is not None or cluster_state.status.final:
         return cluster_state
@@ -147,14 +156,21 @@ def recall(
 
 
 def _newest(known: Collection[ClusterState]) -> ClusterState:
-    """Two of them may have gone different ways. Then all workers were together in one that does not wait for any."""
+    """Return the most recent of several cluster states.
+
+    If their histories have diverged, prefer one that is not waiting for members after a recovery, because all workers
+    were together in it.
+    """
     marks = [mark(cluster_state) for cluster_state in known]
     last = [d for d in known if not any(knows(other, mark(d)) and not knows(mark(d), other) for other in marks)]
     return max(last, key=lambda d: (d.view is not None, d.forgotten is None, d.revision, len(d.events)))
 
 
 def gather(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple[ClusterState, float | None]:
-    """Until all living members are in the view that followed, and when to look again (Unix time)."""
+    """Wait until all live members have adopted the view installed after a log recovery, then end the recovery.
+
+    Returns the cluster state and the Unix time at which to check again.
+    """
     view = cluster_state.view
     assert view is not None
     living = cluster_state.living_members

@@ -1,10 +1,10 @@
-"""What the leader can see of a partition, as events with durations.
+"""Detection of network partitions by the leader, which reports their start and end as events.
 
-A partition is known from its effects: no status of a member arrives, two living members cannot exchange hellos, or a
-coordinator does not answer the leader. It is *healed* when the place is in a formed view again, or both places are, or
-when the coordinator answers. Dead and stopped processes do not count, because their agents report them.
+A partition is inferred from its effects: a member sends no status, two live members cannot exchange hellos, or a
+coordinator does not respond to the leader. It has *healed* when the affected slots are in a formed view again, or when
+the coordinator responds. Dead and stopped workers do not count, because their agents report them.
 
-Processes on the other side can commit nothing, and report the loss of the leader themselves: see `rpc.absence`.
+Processes on the other side cannot commit anything, so they report the loss of the leader themselves.
 """
 
 from collections.abc import Iterable, Sequence
@@ -26,9 +26,9 @@ OPEN_LIMIT = 64
 
 @dataclass(frozen=True, slots=True)
 class _Seen:
-    """A partition as it is seen now."""
+    """A network partition that the leader currently observes."""
 
-    ends: tuple[str, ...]  # a place, two places, or a coordinator
+    ends: tuple[str, ...]  # one slot, two slots, or a coordinator
     text: str
     worker: WorkerId | None = None
 
@@ -36,7 +36,10 @@ class _Seen:
 def watch(
     before: ClusterState, cluster_state: ClusterState, observed: Observed, now: float, wall: float
 ) -> ClusterState:
-    """The document with the partitions that have begun or healed. `before`: the document when `observed` was heard."""
+    """Record the network partitions that have begun or healed, each with an event.
+
+    `before` is the cluster state that was current when `observed` was received.
+    """
     known, present = {p.ends for p in cluster_state.partitions}, list(_seen(before, observed, now))
     for seen in present:
         if seen.ends in known or len(cluster_state.partitions) >= OPEN_LIMIT:
@@ -63,7 +66,7 @@ def watch(
 
 
 def unheard_members(cluster_state: ClusterState, observed: Observed, now: float) -> Sequence[WorkerId]:
-    """Those of which nothing arrives, and no agent knows why."""
+    """Return the members that are silent although no agent reports them as dead or stopped."""
     members = cluster_state.view.workers if cluster_state.view is not None else ()
     return [
         w
@@ -73,7 +76,7 @@ def unheard_members(cluster_state: ClusterState, observed: Observed, now: float)
 
 
 def way_out(worker: WorkerId) -> str:
-    """If the job waits for a member that is not heard."""
+    """Return the advice shown to the user while the job waits for a silent member."""
     return f"if you know that it is dead, type orch evict {worker} --dead"
 
 
@@ -100,7 +103,10 @@ def _speaks(worker: WorkerId, observed: Observed, now: float) -> bool:
 
 
 def _healed(partition: Partition, cluster_state: ClusterState, observed: Observed) -> str | None:
-    """What has healed, or None while it has not. A partition also ends when its place is not wanted any more."""
+    """Return a description of how a partition ended, or None if it persists.
+
+    A partition also ends when one of its slots is no longer wanted.
+    """
     places = [SlotId(end) for end in partition.ends if end in {p.id for p in cluster_state.places}]
     if not places:
         return None if set(partition.ends) & observed.unheard else f"coordinator {partition.ends[0]} answers again"

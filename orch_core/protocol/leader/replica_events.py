@@ -1,16 +1,15 @@
-"""Events for coordinators that have lost their log. Such a coordinator has no vote until its folder is back, or it is
-replaced."""
+"""Events about coordinators that have lost their log, and may not vote until it is restored or they are replaced."""
 
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.protocol.leader.failure_detector import Observed
 
-SETTLED_S = 2.0  # by then a new leader has heard from all coordinators that live
+SETTLED_S = 2.0  # by then all live coordinators have responded to a new leader
 
 
 def watch(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
-    """The document with the coordinators that are refused now, and with those that count again."""
+    """Record the coordinators that have lost or regained their vote, each with an event."""
     for replica in sorted(observed.refused.difference(cluster_state.refused)):
         text = (
             f"coordinator {replica} has started without its log, so it has no vote: restore its folder, or, if that is "

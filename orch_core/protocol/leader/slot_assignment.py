@@ -1,24 +1,24 @@
-"""Assignments: which agent of several fills which place, and with which life.
+"""The assignment of worker slots to agents in a job with several hosts.
 
-Agents offer to run some workers, in places that they name or in any. The leader assigns each wanted place to one of
-them, together with the number of the one life that it may start there. So no life is ever started twice, even by an
-agent that was cut off. This costs one commit between a death and the next life:
+Each agent offers to run a number of workers, in specific slots or in any. The leader assigns each wanted slot to one
+agent, together with the one incarnation number that it may start there. So no incarnation is started twice, even by a
+partitioned agent. This costs one commit between a death and the restart:
 
-* the life after that is allowed when the document shows the assigned one as gone;
-* a *lost* agent, one that has been silent for LOST_S, keeps a place as long as a member may live there. When that
-  member is gone, or if there was none, the place goes to another agent, and its life number skips the one that the lost
-  agent may have started. A worker that reports under a skipped number is not part of the job: its agent kills it.
+* The next incarnation is allowed once the cluster state shows the assigned one as gone.
+* A *lost* agent, one that has been silent for LOST_S, keeps a slot as long as a member may be alive in it. After that
+  the slot moves to another agent, skipping the incarnation number that the lost agent may have started. A worker with a
+  skipped number is not part of the job, and its agent kills it.
 
-Places are shared out host by host, so that workers that follow each other in a view share one: then fewer partial sums
-cross the network. That changes no bits, which depend on the shards alone.
+Slots are assigned host by host, so that consecutive members of a view share a host and fewer partial sums cross the
+network. Results are unaffected, because they depend only on the shards.
 
-The main worker's script may do more than the others', so its place should not stay empty. But whoever makes room for it
-has to start again. So it waits for another host: as long as one is on its way, and MAIN_S in any case. After that the
-highest place makes room, and also when training is over, because then nobody is held up.
+The main worker's script may do more than the others', so its slot should not stay empty. But a worker that makes room
+for it has to restart. So the slot waits for another host, as long as one is expected and for at least MAIN_S. After
+that, or as soon as training is over, the worker in the highest slot makes room.
 
-`lives` and `views` decide whether a member is gone. The last one that holds the state never counts as gone because it
-is silent: it may be training where nobody hears it, and a new life elsewhere would prove it dead. So its place stays
-where it is until its agent, or an operator, says that it is dead.
+`incarnations` and `views` decide whether a member is gone. The last holder of the state is never gone merely because it
+is silent: it may be training behind a partition, and a new incarnation elsewhere would wrongly prove it dead. So its
+slot stays with its agent until that agent or an operator declares it dead.
 """
 
 import math
@@ -34,14 +34,16 @@ from orch_core.protocol.leader.failure_detector import STALL_S, TICK_S, Observed
 LOST_S = 3.0
 MAIN_S = 60.0  # from the loss of the main worker's host: many platforms have replaced one by then
 NOBODY = AgentId("")
-CLAIM_S = 2 * LOST_S  # a place that has been another agent's for this long stays with that agent
+CLAIM_S = 2 * LOST_S  # a slot that another agent has held for this long stays with that agent
 
 
 def assign(
     cluster_state: ClusterState, observed: Observed, now: float, wall: float, *, trained: bool = False
 ) -> tuple[ClusterState, float | None]:
-    """The document with its places assigned to agents, and when to look again. `now`: seconds of the judge's clock;
-    `wall`: Unix time. `trained`: all members have left their loops."""
+    """Assign slots to agents. Return the cluster state and the time at which to check again.
+
+    `now` is on the judge's clock and `wall` is Unix time. `trained` is true once all members have left their loops.
+    """
     offers = _offers(observed, now)
     if (
         not (offers or cluster_state.assignments)
@@ -74,20 +76,19 @@ def assign(
 
 
 def has_agent(place: SlotId, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
-    """Whether a worker can be started in this place: its agent is not lost, or there is only one agent, which fills all
-    places."""
+    """Return whether a worker can start in this slot, because its agent is not lost or the job has only one agent."""
     return not cluster_state.assignments or any(
         a.place == place and now <= _lost_at(a.agent, observed) for a in cluster_state.assignments
     )
 
 
 def can_make_room(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
-    """For the main worker, if its host is lost and no other one comes."""
+    """Return whether some agent could give up a slot to run the main worker, whose own host is lost."""
     return _giving(cluster_state, {a.place: a for a in cluster_state.assignments}, _offers(observed, now)) is not None
 
 
 def unhosted(cluster_state: ClusterState, observed: Observed, now: float) -> int:
-    """How many workers wait for a host. An agent that is the only one fills all places."""
+    """Count the slots that are waiting for an agent. This is always 0 in a job with a single agent."""
     if any(heard.status.offer is None for heard in observed.agents.values()):
         return 0
     return len(_waiting(cluster_state, _offers(observed, now), observed, now)[0])
@@ -96,7 +97,7 @@ def unhosted(cluster_state: ClusterState, observed: Observed, now: float) -> int
 def _waiting(
     cluster_state: ClusterState, offers: Mapping[AgentId, Offer], observed: Observed, now: float
 ) -> tuple[Sequence[SlotId], Counter[AgentId]]:
-    """The places that need an agent, and how many of the others each one has."""
+    """Return the slots that need an agent, and the number of other slots that each agent holds."""
     held, lives = {a.place: a for a in cluster_state.assignments}, {p.id: p for p in cluster_state.places}
     load: Counter[AgentId] = Counter()
     waiting = []
@@ -116,9 +117,10 @@ def _share_out(
     offers: Mapping[AgentId, Offer],
     load: Counter[AgentId],
 ) -> dict[SlotId, AgentId]:
-    """An agent for each place that one has named, and for as many of the others as there is room for.
+    """Choose an agent for each waiting slot that an agent asked for, and for as many others as there is room for.
 
-    All agents are used to the same extent. Each gets places that follow each other, after one that it has if possible.
+    Agents are filled in proportion to their capacity. Each gets consecutive slots, next to one that it already holds if
+    possible.
     """
     chosen = {
         place: min(by) for place in waiting if (by := [a for a, offer in offers.items() if place in offer.places])
@@ -139,7 +141,7 @@ def _share_out(
 
 
 def _main_waits_until(held: Mapping[SlotId, Assignment], observed: Observed, now: float) -> float:
-    """Until then another host may come for it."""
+    """Return the time until which the main worker's slot waits for a new host."""
     if any(heard.status.coming and now <= _lost_at(agent, observed) for agent, heard in observed.agents.items()):
         return math.inf
     return _lost_at(held[MAIN].agent, observed) + MAIN_S if MAIN in held else now
@@ -148,7 +150,10 @@ def _main_waits_until(held: Mapping[SlotId, Assignment], observed: Observed, now
 def _make_room(
     cluster_state: ClusterState, held: dict[SlotId, Assignment], offers: Mapping[AgentId, Offer], wall: float
 ) -> tuple[ClusterState, AgentId | None]:
-    """The agent of the highest place, once that is empty. Before that, the worker there is asked to leave."""
+    """Free the highest suitable slot so that its agent can run the main worker.
+
+    Returns the cluster state and that agent. While the slot is occupied, its worker is drained and the agent is None.
+    """
     giving = _giving(cluster_state, held, offers)
     if giving is None:
         return cluster_state, None
@@ -167,8 +172,10 @@ def _make_room(
 def _giving(
     cluster_state: ClusterState, held: Mapping[SlotId, Assignment], offers: Mapping[AgentId, Offer]
 ) -> Assignment | None:
-    """The highest place whose agent could run the main worker instead. The last member cannot leave before that has
-    started, and so does not count."""
+    """Return the assignment of the highest slot whose agent could run the main worker instead, or None.
+
+    The last live member is not eligible, because it cannot leave before the main worker has started.
+    """
     for place in reversed(cluster_state.worker_seats):
         mine, newest = held.get(place), _newest(place, cluster_state)
         if place == MAIN or mine is None or mine.agent not in offers or offers[mine.agent].places:
@@ -180,7 +187,7 @@ def _giving(
 
 
 def heard_agents(cluster_state: ClusterState, observed: Observed, now: float) -> tuple[AgentProgress, ...]:
-    """Those that are not lost, and do not leave."""
+    """Return the capacity and load of each agent that offers workers and is neither lost nor leaving."""
     seats = cluster_state.seats
     held = Counter(a.agent for a in cluster_state.assignments if a.place in seats)
     offers = _offers(observed, now)
@@ -192,20 +199,23 @@ def heard_agents(cluster_state: ClusterState, observed: Observed, now: float) ->
 
 
 def conflict(cluster_state: ClusterState, agent: AgentId, places: Collection[SlotId]) -> Assignment | None:
-    """A place that `agent` names and another one fills."""
+    """Return an assignment that gives one of the slots that `agent` asks for to another agent, or None."""
     return next((a for a in cluster_state.assignments if a.place in places and a.agent != agent), None)
 
 
 def forgotten(cluster_state: ClusterState, observed: Observed, now: float) -> Collection[AgentId]:
-    """Agents that have been lost for long and have no place. A job may run for months, and each start of `orch worker`
-    may be a new agent."""
+    """Return the agents whose statuses can be dropped, because they hold no slot and have been lost for long.
+
+    A job may run for months, and each start of `orch worker` may be a new agent.
+    """
     held = {a.agent for a in cluster_state.assignments}
     offering = [agent for agent, heard in observed.agents.items() if heard.status.offer is not None]
     return [agent for agent in offering if agent not in held and now > _lost_at(agent, observed) + STALL_S]
 
 
 def is_superseded(worker: WorkerId, cluster_state: ClusterState) -> bool:
-    """Its number was skipped, and the document does not know it: nobody had heard it when its place was reassigned."""
+    """Return whether the worker's incarnation number was skipped, because its slot was reassigned before it reported.
+    """
     place, life = slot_and_incarnation(worker)
     assigned = next((a.life for a in cluster_state.assignments if a.place == place), 0)
     return life < assigned and all(p.worker != worker for p in cluster_state.places)
@@ -219,7 +229,7 @@ def _is_free(
     observed: Observed,
     now: float,
 ) -> bool:
-    """Whether the place may go to another agent."""
+    """Return whether an assigned slot may move to another agent."""
     lost = now > _lost_at(current.agent, observed)
     if newest is None or newest.state is IncarnationState.GONE:
         offer = offers.get(current.agent)
@@ -229,14 +239,16 @@ def _is_free(
 
 
 def _lost_at(agent: AgentId, observed: Observed) -> float:
-    """When it counts as lost, if nothing more is heard of it. A new leader has heard nobody yet."""
+    """Return the time at which an agent counts as lost if it sends no further status.
+
+    The period starts no earlier than the leader's term.
+    """
     heard = observed.agents.get(agent)
     return max(heard.at if heard is not None else observed.leading_since, observed.leading_since) + LOST_S
 
 
 def _forsaken(cluster_state: ClusterState, newest: Slot | None) -> ClusterState:
-    """A life that was not a member yet is lost with its agent. If it is heard again, it no longer belongs to the
-    job."""
+    """Mark a worker that was not a member yet as lost with its agent, so that it is rejected if it reports again."""
     if newest is None or newest.state is IncarnationState.GONE:
         return cluster_state
     gone = replace(newest, state=IncarnationState.GONE, why="lost with its host", ended=Ending.DIED)
@@ -256,12 +268,12 @@ def _life(newest: Slot | None) -> int:
 
 
 def _next_life(newest: Slot | None) -> int:
-    """The life that an agent may start in a place that it has already."""
+    """Return the incarnation number that an agent may run in a slot that it already holds."""
     return _life(newest) + (newest is None or newest.state is IncarnationState.GONE)
 
 
 def _offers(observed: Observed, now: float) -> Mapping[AgentId, Offer]:
-    """The offers of the agents that are not lost."""
+    """Return the offers of the agents that are not lost."""
     found = {agent: heard for agent, heard in observed.agents.items() if now <= _lost_at(agent, observed)}
     return {agent: heard.status.offer for agent, heard in found.items() if heard.status.offer is not None}
 

@@ -1,36 +1,36 @@
-"""The next view: which members stay, which go and why, which workers join; and when a view is formed.
+"""The leader's membership rules: who stays in, leaves or joins the next view, and when a view is formed.
 
-The keep rule, which ensures that no step is lost:
+The keep rule ensures that no step is lost:
 
-* while a formed member of the present view lives, the next view keeps one;
-* if all of them are certainly dead, it keeps one that says it holds the state, if any does;
-* if none does, it keeps every member that is not certainly dead (of a pair that cannot reach each other, one that was
-  heard in this view may go), and is *fresh*: it starts from State(0), a counted restart, unless a hello has a state. If
-  there are checkpoints, it does not start without one: its members give way to lives that read them (`View.rereads`),
-  unless the view before it began without one, because all its members had looked and none could read any.
+* While a member of the current view that was in the formed view is alive, the next view keeps one such member.
+* If all of those are certainly dead, it keeps a member that reports holding the state, if there is one.
+* Otherwise it keeps every member that is not certainly dead (of a pair that cannot reach each other, one that has
+  reported in this view may be removed). Such a view is *fresh*: unless a hello shows a state, it starts from State(0),
+  as a counted restart. If checkpoints exist, its members instead exit so that their replacements read one
+  (`View.rereads`), unless the previous view already found that none is readable.
 
-Silence and unreachability evict only as far as that rule allows. ``admission`` decides which workers join.
+Silent and unreachable members are removed only as far as this rule allows. ``admission`` decides which workers join.
 
-A view is *formed* when each member was in the last formed view or has reported, in this view, that it holds the state,
-and at least one has reported so. That all of them were in the last formed view is not enough: the only one that has not
-left may just have died, and a worker that was leaving would exit with the last state.
+A view is *formed* when each member was in the last formed view or has reported in this view that it holds the state,
+and at least one has reported so. Membership in the last formed view alone is not enough: the only remaining member may
+have just died, and a leaving worker would then exit with the last copy of the state.
 
-A member *leaves* because the document says so (`ClusterState.sends_away`, after `orch scale` or `orch drain`) or because
-it has got SIGTERM. In the latter case its place stays wanted, and a new life follows. The worker confirms in its status
-that it leaves.
+A member *leaves* because the cluster state requires it (`ClusterState.sends_away`, after `orch scale` or `orch drain`)
+or because it received SIGTERM. After SIGTERM its slot is still wanted, and a new incarnation follows. The worker
+confirms in its status that it is leaving.
 
-1. The next view leaves it out if another member of the formed view lives, and the others go on at once. But if it has
-   state that the others lack, of a strategy or of an optimizer, there is a view before that in which it hands this over
-   (`View.leaving`): it gets no shards any more, and strategy state moves with them.
-2. It keeps its state until the view without it is formed. Then it is *gone* and exits with code 0: no failure, no
-   restart.
-3. If everybody in that view dies before that, it is taken back, in a view that begins where it stands. It gives way if
-   another worker turns out to be further, or if the dead have saved a newer state than its own (`stepper.LookBack`).
-4. If all holders of the state leave, one stays until a new life has it. `orch drain` gives it the time that this takes;
-   after SIGTERM `last_holder` decides.
+1. The next view omits it if another member of the formed view is alive, and the others continue at once. If it holds
+   strategy or optimizer state that the others lack, it first hands that over in an intermediate view (`View.leaving`),
+   in which it gets no shards; strategy state moves with the shards.
+2. It keeps its state until the view without it is formed. Then it is *gone* and exits with code 0, which is neither a
+   failure nor a restart.
+3. If all members of that view die first, it is taken back into a view that starts from its state. It exits if another
+   worker turns out to be further ahead, or if the dead members saved a newer state (`stepper.LookBack`).
+4. If all holders of the state leave, one stays until a new incarnation has the state. `orch drain` waits as long as
+   that takes; after SIGTERM, `last_holder` decides.
 
-Only view 1 names holders of State(0) (`View.origin`), and is formed at once. A later fresh view is formed when its
-members report, like any other; and so is the first one of a resumed job, in which some may have read no checkpoint.
+Only view 1 names holders of State(0) (`View.origin`), and it is formed at once. Any later fresh view is formed when its
+members report. So is the first view of a resumed job, in which some members may not have read a checkpoint.
 """
 
 from collections.abc import Iterable, Mapping
@@ -76,16 +76,18 @@ from orch_core.protocol.leader.failure_detector import (
 from orch_core.protocol.sharding.optimizer_holdings import lost
 
 START_PATIENCE_S = 10.0  # view 1 begins without the rest, this long after the last worker became ready
-NEWEST_PATIENCE_S = 60.0  # ... and so much later if one of them may have a newer checkpoint: its host may boot
-HAND_OVER_S = 30.0  # for a worker that a person sends away: its strategy state may have to wait for a slow step
+# additional wait if a missing worker's host, which may be booting, could have a newer checkpoint
+NEWEST_PATIENCE_S = 60.0
+HAND_OVER_S = 30.0  # for a drained worker, whose strategy state may have to wait for a slow step
 BLAMELESS_S = 0.02  # a broken view for which no member is responsible is replaced after this long
 BLAMELESS_MAX_S = 1.0  # ... doubled each time in a row up to this, in case a link breaks at once each time
-BLAME_S = STALE_S  # ... and after this long if a member may be to blame: by then all were heard, or are stale
+BLAME_S = STALE_S  # the wait if a member may be at fault: by then all have reported or are stale
 
 
 def next_view(
     cluster_state: ClusterState, observed: Observed, now: float, wall: float
 ) -> tuple[ClusterState, float | None]:
+    """Install a new view if the membership must change. Return the cluster state and when to check again."""
     view = cluster_state.view
     waiting = ready(cluster_state, observed)
     if view is None:
@@ -100,7 +102,7 @@ def next_view(
         return replace(cluster_state, status=how), None
     lacking = change.out and lost(s.owned for m in stay if (s := observed.status(m.worker)) and s.applied is not None)
     if (change.restart or lacking) and (back := _on_their_way(cluster_state, view, observed)):
-        stay = [*back, *stay]  # if another member turns out to be further, these give way: see `_removals`
+        stay = [*back, *stay]  # they exit if another member is further ahead: see `_removals`
         change = replace(change, out={**change.out, **{m.worker: f"{m.worker} has not left yet" for m in back}})
     if not stay:
         return _start(cluster_state, waiting, observed, now, wall, "all workers had died")
@@ -122,7 +124,7 @@ def next_view(
     nobody_found_one = view.fresh and not view.rereads and cluster_state.formed != view.number
     may_be_saved = bool(
         cluster_state.checkpoints or (cluster_state.job.checkpoint and cluster_state.formed)
-    )  # by the last member
+    )  # the last member may have saved a checkpoint
     rereads = change.restart and may_be_saved and not nobody_found_one
     cluster_state = install(
         *(cluster_state, members, cause, reason, observed, wall),
@@ -145,7 +147,7 @@ def next_view(
 def _begin(
     cluster_state: ClusterState, ready: list[ViewMember], observed: Observed, now: float, wall: float
 ) -> tuple[ClusterState, float | None]:
-    """The first view. Its members may have read a checkpoint."""
+    """Install the job's first view once enough workers are ready, starting from any checkpoint that they have read."""
     begins = max((stand_of(observed.workers[m.worker].status) for m in ready), default=Stand(Step(0), 0))
     if not begins.step:
         return _start(cluster_state, ready, observed, now, wall, "the first view")
@@ -158,17 +160,17 @@ def _begin(
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """The members that go and why, and the most serious cause."""
+    """A pending membership change: the members to remove with a reason for each, and the most serious cause."""
 
     out: Mapping[WorkerId, str]
     cause: Cause | None
-    restart: bool = False  # nobody is known to hold a state
+    restart: bool = False  # no member is known to hold training state
     again: float | None = None
-    leaving: tuple[WorkerId, ...] = ()  # they stay until the others have taken over what only they have
+    leaving: tuple[WorkerId, ...] = ()  # members that stay until they have handed over state that only they hold
 
 
 def _on_their_way(cluster_state: ClusterState, view: View, observed: Observed) -> list[ViewMember]:
-    """Workers that were left out and have not gone: the view without them is not formed, so they still hold a state."""
+    """Return the leaving workers that the current view omits but that still hold state, because it is not formed."""
     return [
         ViewMember(p.worker, s.address if (s := observed.status(p.worker)) else p.address)
         for p in cluster_state.places
@@ -179,8 +181,11 @@ def _on_their_way(cluster_state: ClusterState, view: View, observed: Observed) -
 def _start(
     cluster_state: ClusterState, ready: list[ViewMember], observed: Observed, now: float, wall: float, reason: str
 ) -> tuple[ClusterState, float | None]:
-    """A view without a predecessor: when all workers are ready, or when enough are and no other has come for a
-    while. If there are checkpoints and none of these workers has read the newest one, another one may."""
+    """Install a fresh view of ready workers: the job's first, or a restart after all members have died.
+
+    The view starts when all workers are ready, or when enough are and no other has arrived for a while. It waits longer
+    if none of them has read the newest checkpoint, because a missing worker may be able to.
+    """
     if not ready:
         return cluster_state, None
     if cluster_state.checkpoints not in ((), (UNHEARD,)) and all(
@@ -209,7 +214,7 @@ def _start(
 
 
 def _waiting_for_all(cluster_state: ClusterState, wall: float) -> ClusterState:
-    """Say it once."""
+    """Add the event that the job is waiting for all workers, unless it is already present."""
     text = f"waiting for all {len(cluster_state.seats)} workers: the host of one that is missing may have a checkpoint"
     return (
         cluster_state
@@ -219,7 +224,10 @@ def _waiting_for_all(cluster_state: ClusterState, wall: float) -> ClusterState:
 
 
 def _nothing_to_resume(worker: WorkerId, unread: str, wall: float) -> Failure:
-    """`unread`: why one that may be there could not be read. Then beginning anew would throw away what was trained."""
+    """Return the failure for a job that should resume but has no readable checkpoint.
+
+    `unread` explains why a checkpoint that may exist could not be read; starting over would then discard training.
+    """
     if unread:
         message = f"no worker can read a checkpoint ({unread}): mend that, and start the job again with --resume"
         return Failure(worker, "exit", message, at=wall)
@@ -228,14 +236,16 @@ def _nothing_to_resume(worker: WorkerId, unread: str, wall: float) -> Failure:
 
 
 def _has_successor(worker: WorkerId, cluster_state: ClusterState) -> bool:
-    """Whether a new life of its place follows. If all holders of the state leave, one of them stays until a new life
-    has taken the state over. That must not be one whose own place the new life would fill: a place has one life at a
-    time."""
+    """Return whether a new incarnation will fill the worker's slot after it exits.
+
+    If all holders of the state leave, one stays until a new incarnation has taken over the state. That must not be a
+    worker whose own slot the new incarnation needs, because a slot has one process at a time.
+    """
     return slot_and_incarnation(worker)[0] in cluster_state.seats
 
 
 def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: float) -> _Change:
-    """Which members must leave the present view, and why: the keep rule at the top of this file."""
+    """Determine which members to remove from the current view and why, subject to the module's keep rule."""
     out: dict[WorkerId, str] = {w: death_of(w, observed) for w in view.workers if w in cluster_state.dead}
     cause = Cause.DEATH if out else None
     living = [w for w in view.workers if w not in out]
@@ -250,7 +260,7 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
         if not keepers:
             restart, keepers = True, set(living)
     silent = [w for w in living if now >= silent_at(w, observed)]
-    # A member that was heard in this view without a state has none. Others may hold the last or newest one, and stay.
+    # A member that reported in this view without state has none. The others may hold the last copy, so they stay.
     heard_in = {w for w in living if (s := observed.status(w)) and s.view == view.number}
     unheard = set(living) - heard_in if anew else set()
     kept_silent = set(silent) if restart or not keepers - set(silent) else set()
@@ -284,7 +294,7 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
             keepers.discard(worker)
             cause = cause or Cause.LEAVE
     if not {*held_up} <= {*view.leaving}:
-        cause = cause or Cause.LEAVE  # by the next view the others learn what to take over
+        cause = cause or Cause.LEAVE  # the next view tells the others what to take over
     again = min((silent_at(w, observed) for w in living if w not in out and w not in silent), default=None)
     again = min((t for t in (again, judged_at, *hand_over_until) if t is not None), default=None)
     if cause is None:
@@ -296,9 +306,11 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
 def _hands_over_until(
     worker: WorkerId, present: set[WorkerId], cluster_state: ClusterState, observed: Observed, now: float
 ) -> float | None:
-    """Until when a leaving member stays for the strategy state of its shards, which goes to other members with them.
-    None: it has none, nobody else stays, or nobody trains. The state is not worth being killed for, so after SIGTERM
-    there is little time."""
+    """Return the time until which a leaving member stays to hand over its shards' strategy state.
+
+    Returns None if it has no such state, no other member stays, no member is training, or the time is up. The state is
+    not worth being killed for, so the limit after SIGTERM is short.
+    """
     heard = observed.workers[worker]
     statuses = [status for member in present if (status := observed.status(member))]
     trains = any(status.phase is Phase.TRAINING and not status.paused for status in statuses)
@@ -311,7 +323,7 @@ def _hands_over_until(
 
 
 def _furthest(holders: set[WorkerId], observed: Observed) -> set[WorkerId]:
-    """The holders that are at most one step behind the most advanced one."""
+    """Return the holders of state that are at most one step behind the most advanced one."""
     applied = {w: s.applied for w in holders if (s := observed.status(w)) and s.applied is not None}
     return {w for w, step in applied.items() if step >= max(applied.values()) - 1}
 
@@ -319,11 +331,11 @@ def _furthest(holders: set[WorkerId], observed: Observed) -> set[WorkerId]:
 def _ripe(
     pairs: set[frozenset[WorkerId]], observed: Observed, now: float
 ) -> tuple[set[frozenset[WorkerId]], float | None]:
-    """The pairs that can be judged now, and when to look at the others.
+    """Return the broken pairs that can be judged now, and the time at which to check the others.
 
-    A member that has just missed a heartbeat gets the time to become stale or to be heard: a leader that was stalled
-    itself may read the accuser's newest status first, and would put the healthy member out. A member that was away and
-    is back gets the time to exchange hellos: the reports about it are from when it was away.
+    A member that has just missed a heartbeat gets time to report or become stale: a leader that was itself stalled may
+    read the accuser's status first, and would remove the healthy member. A member that has just come back gets time to
+    exchange hellos, because the reports about it date from its absence.
     """
     waits = {w: t for pair in pairs for w in pair if (t := doubtful_until(w, observed, now)) is not None}
     return {p for p in pairs if not p & waits.keys()}, min(waits.values(), default=None)
@@ -337,10 +349,12 @@ def _pair_losers(
     observed: Observed,
     now: float,
 ) -> Iterable[tuple[WorkerId, str]]:
-    """One of each pair that cannot reach each other: the stopped or stale one, then the one in most broken pairs,
-    then the one with the shortest membership. One whose loss leaves no keeper stays, and the next in order goes; unless
-    the one that stays is stale: then its pairs wait until it is heard or silent, because removing the other would not
-    help while it does not answer."""
+    """Yield one member to remove, with the reason, from each pair that cannot reach each other.
+
+    A stopped or stale member goes first, then the one in the most broken pairs, then the most junior. The last of the
+    `keepers` always stays, and the next candidate goes instead. But if that last keeper is stale, its pairs wait until
+    it reports or becomes silent, because removing its peer would not help.
+    """
     seniority = {w: i for i, w in enumerate(view.workers)}
     keepers = set(keepers)
     pairs = {p for p in pairs if not any(is_stale(w, observed, now) and not keepers - {w} for w in p)}
@@ -362,11 +376,13 @@ def _pair_losers(
 def _blameless(
     cluster_state: ClusterState, view: View, observed: Observed, now: float, *, accused: bool
 ) -> tuple[Cause | None, float | None]:
-    """If a view broke and no member is responsible, it is replaced by one with the same members, after a longer wait
-    each time.
+    """Decide whether to replace a broken view for which no member is at fault with one that has the same members.
 
-    That waits until it is clear that no member is responsible: an `accused` one may not be judged yet. And where one
-    direction of a link is cut, one end sees only a reset and reports first, and only the other end knows why.
+    Returns (Cause.BROKEN, None) if so, and otherwise (None, the time at which to check again, if any). The wait doubles
+    with each such view in a row.
+
+    The wait is longer while a member may still be at fault. An `accused` member may not have been judged yet. And if a
+    link fails in one direction, one end sees only a reset and reports first, while only the other end knows the cause.
     """
     since = [
         heard.broken_since
@@ -388,7 +404,7 @@ def _blameless(
 
 
 def _unheard_ends(view: View, observed: Observed) -> set[WorkerId]:
-    """Members of this view at the other end of a broken link that have not reported it yet."""
+    """Return the members at the other end of a broken link that have not yet reported this view as broken."""
     statuses = {w: s for w in view.workers if (s := observed.status(w)) and s.view == view.number}
     named = {peer for s in statuses.values() if s.broken == view.number for peer in s.broken_peers}
     return {w for w in named & statuses.keys() if statuses[w].broken != view.number}
@@ -407,10 +423,11 @@ def install(
     rereads: bool = False,
     leaving: tuple[WorkerId, ...] = (),
 ) -> ClusterState:
+    """Return the cluster state with a new view of `members` appended, along with its event."""
     number = _next_number(cluster_state)
     stands = reached(cluster_state, observed)
     workers = tuple(m.worker for m in members)
-    begins = workers if number == 1 and not stands.step else ()  # else the job is resumed
+    begins = workers if number == 1 and not stands.step else ()  # otherwise the job is resuming
     origin = begins if fresh else cluster_state.view.origin if cluster_state.view else ()
     view = View(
         number=number,
@@ -443,6 +460,7 @@ def _next_number(cluster_state: ClusterState) -> ViewNumber:
 
 
 def form(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Mark the current view as formed if its members are known to hold the state, and count any lost steps."""
     view = cluster_state.view
     if view is None or cluster_state.formed == view.number:
         return cluster_state
@@ -474,6 +492,9 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
 
 
 def _begins(status: WorkerStatus) -> Stand:
-    """With what a member has begun its view. It may have gone on since, and then has evaluated as often at most."""
+    """Return the point in training at which a member began its view.
+
+    The member may have advanced since, so the number of evaluations is an upper bound.
+    """
     now = stand_of(status)
     return now if status.opened_step is None else Stand(status.opened_step, min(status.opened_step, now.evaluations))

@@ -1,27 +1,26 @@
-"""Which members have the optimizer state of which parameters. All members must agree on this.
+"""The record, identical on all members, of which members hold the optimizer state of which parameters.
 
-A strategy may give parameters to *owners* (:meth:`orch_core.contracts.sync.GradientSync.owners`). The rules:
+A strategy may assign parameters to *owners* (:meth:`orch_core.contracts.sync.GradientSync.owners`). The rules are:
 
-* A hello says of which parameters its sender has the state (:func:`pack`). So every member of a view knows who *holds*
-  what when it begins, whatever happened before.
-* A holder updates the parameter in every step. So its state is always as of the step that it is in.
-* Within a view, state moves to new owners while later steps begin, some of it each time (:class:`Holdings`): all
-  members begin these steps in the same view. Once all owners have what they should have, the others drop it.
-* A leaving member waits until then and keeps all of its state. If another member dies before the leaving one has gone,
-  and the others lack state because of that, the leaving one becomes a member again.
-* In step 0 no parameter has a state yet: owners begin at once.
-* If nobody holds the state of some parameter any more, the members end, and new lives in their places read a
-  checkpoint.
+* A hello lists the parameters whose state its sender holds (:func:`pack`). So every member knows who *holds* what when
+  a view begins, whatever happened before.
+* A holder updates the parameter in every step, so its state is always current.
+* Within a view, state moves to new owners in portions, one before each later step (:class:`Holdings`); all members
+  begin those steps in the same view. Once all owners have their state, the other members drop theirs.
+* A leaving member waits until then and keeps all of its state. If another member dies first and the rest lack state as
+  a result, the leaving worker becomes a member again.
+* In step 0 no parameter has optimizer state yet, so ownership applies at once.
+* If no member holds the state of some parameter, all members exit and their replacements read a checkpoint.
 """
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
-STEP_BYTES = 32 << 20  # of parameters whose state one member receives in one step
+STEP_BYTES = 32 << 20  # the total size of the parameters whose state one member receives per step
 
 
 def pack(held: Collection[int], count: int) -> str:
-    """Of `count` parameters: hexadecimal, with one more bit above the last one."""
+    """Encode a set of parameter indices as a hexadecimal bit mask, with a marker bit at position `count`."""
     return f"{(1 << count) | sum(1 << index for index in held):x}"
 
 
@@ -31,12 +30,15 @@ def unpack(text: str) -> frozenset[int]:
 
 
 def nothing(text: str) -> str:
-    """The text that says: no state of any of these parameters."""
+    """Return the packed empty set for the same number of parameters as the packed set `text`, or "" for ""."""
     return f"{1 << (int(text, 16).bit_length() - 1):x}" if text else ""
 
 
 def lost(texts: Iterable[str]) -> int:
-    """Of how many parameters nobody has the state. `texts`: of all members with a state; "" where nothing is owned."""
+    """Count the parameters whose optimizer state is in none of the packed sets `texts`.
+
+    Pass the sets of all members that hold training state. Empty strings, used in jobs without owners, are ignored.
+    """
     held = [int(text, 16) for text in texts if text]
     if not held:
         return 0
@@ -48,7 +50,7 @@ def lost(texts: Iterable[str]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """A parameter's state goes from one member to another one: their indices in the view."""
+    """A transfer of one parameter's optimizer state between two members, given by their indices in the view."""
 
     parameter: int
     source: int
@@ -56,12 +58,18 @@ class Transfer:
 
 
 class Holdings:
-    """Who holds what in one view, step by step. All members drive it in the same way."""
+    """The holders of each parameter's optimizer state during one view, as that state moves to the wanted owners.
+
+    Every member makes the same calls, so all copies stay identical.
+    """
 
     def __init__(
         self, held: Sequence[Collection[int]], wanted: Sequence[Collection[int]], sizes: Sequence[int], *, at_once: bool
     ) -> None:
-        """By parameter: the members that hold its state, and those that should. `at_once`: no state exists yet."""
+        """Plan the transfers from the members in `held` to those in `wanted`, both listed by parameter.
+
+        `at_once` means that no optimizer state exists yet, so nothing has to move.
+        """
         self.holders = [frozenset(members) for members in (wanted if at_once else held)]
         assert all(self.holders), "nobody has the optimizer state of some parameter: the members should have given way"
         self._wanted = [frozenset(members) for members in wanted]
@@ -69,16 +77,19 @@ class Holdings:
 
     @property
     def settled(self) -> bool:
-        """Every member has the state that it should have, and nothing else."""
+        """Whether every member holds exactly the optimizer state that it should."""
         return self.holders == self._wanted
 
     def begin_step(self) -> tuple[Transfer, ...]:
-        """A step begins on all members: what moves before it, if anything does. Then call :meth:`moved`."""
+        """Return the transfers to perform before the step that is beginning. Call :meth:`moved` after them."""
         return self._to_come[0] if self._to_come else ()
 
     def moved(self) -> None:
-        """What :meth:`begin_step` has said is done. If nothing was left to move, the others drop their copies: the step
-        before has shown that all owners have theirs."""
+        """Record that the transfers from :meth:`begin_step` are complete.
+
+        If none were left, non-owners now drop their copies, because the previous step proved that all owners have
+        theirs.
+        """
         if not self._to_come:
             self.holders = list(self._wanted)
             return
@@ -92,9 +103,9 @@ class Holdings:
 def _portions(
     held: Sequence[frozenset[int]], wanted: Sequence[frozenset[int]], sizes: Sequence[int]
 ) -> list[tuple[Transfer, ...]]:
-    """What moves before each of the next steps: at most STEP_BYTES to each member, or one parameter."""
+    """Split the required transfers into one portion per step, of at most STEP_BYTES or one parameter per receiver."""
     portions: list[list[Transfer]] = []
-    received: dict[int, tuple[int, int]] = {}  # by target: in which portion it is, and how much of that it has
+    received: dict[int, tuple[int, int]] = {}  # by target: its current portion, and its bytes in that portion
     sent: dict[int, int] = {}
     for index, size in enumerate(sizes):
         for target in sorted(wanted[index] - held[index]):
@@ -110,8 +121,10 @@ def _portions(
 
 
 def speakers(holders: Sequence[frozenset[int]], sizes: Sequence[int], which: Iterable[int]) -> dict[int, int]:
-    """For each of these parameters the member that sends its new value to those that do not hold its state. None has to
-    if all members hold it; `holders` has all members."""
+    """Choose, for each parameter in `which`, the holder that sends its updated value to the non-holders.
+
+    The choice balances the bytes that each member sends.
+    """
     sent: dict[int, int] = {}
     found = {}
     for index in which:

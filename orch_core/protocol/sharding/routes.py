@@ -1,11 +1,12 @@
-"""The way of partials to their sum, and of the sum back to all members. No way changes the order of additions.
+"""The routes along which partial sums travel to be added, and along which the total returns to all members.
 
-A value is cut into chunks. The members of one host send their partials of a chunk to one of them, its *adder*. So one
-partial leaves each host whose shards are a subtree. One of the adders makes the chunk's sum and sends it to the others,
-which hand it on. Adders take turns, chunk by chunk.
+No route changes the order of additions. A tensor is split into chunks. The members on one host send their partial sums
+of a chunk to one of them, the host's *adder*, so a host whose shards form a subtree sends only one partial sum. One
+adder computes the chunk's total and sends it to the other adders, which forward it. The roles rotate from chunk to
+chunk.
 
-An *island* is a set of members that add among themselves by a collective. Each has a slice of the island's partials
-then, and exchanges it with those that have the same slice on other islands.
+An *island* is a set of members that add among themselves with a collective operation. Each then holds one slice of the
+island's partial sums, and exchanges it with the holders of that slice on other islands.
 """
 
 import functools
@@ -15,52 +16,58 @@ from typing import NamedTuple
 
 from orch_core.protocol.sharding.summation_tree import Addition, Subtree, joined
 
-ALIGNED = 32  # numbers: where slices begin
+ALIGNED = 32  # slices start at multiples of this many elements
 
-Held = tuple[tuple[Subtree, ...], ...]  # by member its partials
-Sets = tuple[tuple[int, ...], ...]  # of members: hosts, or islands
+Held = tuple[tuple[Subtree, ...], ...]  # each member's partial sums
+Sets = tuple[tuple[int, ...], ...]  # groups of members: hosts or islands
 
 
 class Route(NamedTuple):
-    """What one member does for one chunk."""
+    """One member's part in summing one chunk: what it receives, adds and sends."""
 
-    inputs: tuple[tuple[int, tuple[Subtree, ...]], ...]  # who sends which partials here
-    additions: tuple[Addition, ...]  # of these and its own
-    sums: tuple[Subtree, ...]  # that it has then
-    up: int | None = None  # who gets them, and returns the chunk's sum. None: that is made here
-    down: tuple[int, ...] = ()  # who gets the sum from here
-    beside: tuple[int, ...] = ()  # who gets its own partials, and adds for itself
+    inputs: tuple[tuple[int, tuple[Subtree, ...]], ...]  # each sender, with the partial sums that it sends here
+    additions: tuple[Addition, ...]  # the additions of the inputs and this member's own partial sums
+    sums: tuple[Subtree, ...]  # the partial sums that result
+    up: int | None = None  # the member that receives `sums` and returns the total; None: the total is computed here
+    down: tuple[int, ...] = ()  # the members to which this one sends the total
+    beside: tuple[int, ...] = ()  # members that receive this one's partial sums and compute the total themselves
 
 
 class Chunk(NamedTuple):
     number: int
-    start: int  # in what this member has of the value
+    start: int  # an offset into this member's part of the tensor
     stop: int
     route: Route
 
 
 def together(hosts: Sequence[str]) -> Sets:
-    """The members of each host. `hosts`: by member."""
+    """Group member indices by host, given the host of each member."""
     return tuple(tuple(member for member, its in enumerate(hosts) if its == host) for host in dict.fromkeys(hosts))
 
 
 @functools.lru_cache(maxsize=1024)
 def at_once(size: int, held: Held, me: int, shards: int) -> tuple[Chunk, ...]:
-    """For a small value one trip is faster than two: all partials go to all members."""
+    """Return a single chunk in which every member sends its partial sums to all others.
+
+    For a small tensor, one network hop is faster than two.
+    """
     others = tuple(member for member in range(len(held)) if member != me)
     return (Chunk(0, 0, size, _adding(held[me], [(one, held[one]) for one in others], shards)._replace(beside=others)),)
 
 
 @functools.lru_cache(maxsize=1024)
 def by_hosts(size: int, most: int, held: Held, hosts: Sets, me: int, shards: int) -> tuple[Chunk, ...]:
-    """`most`: numbers in a chunk."""
+    """Split a tensor into chunks of at most `most` elements, each routed through one adder per host."""
     edges = pairwise(_edges(0, size, most))
     return tuple(Chunk(number, *edge, _route(held, hosts, me, shards, number)) for number, edge in enumerate(edges))
 
 
 @functools.lru_cache(maxsize=1024)
 def by_islands(size: int, most: int, held: Held, islands: Sets, me: int, shards: int) -> tuple[Chunk, ...]:
-    """The chunks of this member's slice. Islands of different size have their slices cut at each other's edges."""
+    """Return the chunks of this member's slice, routed between the holders of that slice on all islands.
+
+    If islands differ in size, chunks are split at the slice boundaries of all of them.
+    """
     of_islands = {member: _sums(held, island, shards) for island in islands for member in island}
     sums = tuple(of_islands[member] for member in range(len(held)))
     cuts = sorted({edge for island in islands for edge in slices(size, len(island))})
@@ -75,12 +82,12 @@ def by_islands(size: int, most: int, held: Held, islands: Sets, me: int, shards:
 
 
 def width(size: int, members: int) -> int:
-    """Of a slice on an island of so many members. The last ones may be shorter, or empty."""
+    """Return the number of elements per slice on an island of `members`. The last slices may be shorter or empty."""
     return -(-size // (members * ALIGNED)) * ALIGNED
 
 
 def slices(size: int, members: int) -> list[int]:
-    """Where each begins, and where the last one ends."""
+    """Return the start offset of each member's slice, followed by the end of the last slice."""
     return [min(size, member * width(size, members)) for member in range(members + 1)]
 
 

@@ -1,9 +1,9 @@
-"""Which samples a shard reads: a pure function of seed, epoch, batch and shard, so a reader has no state to recover.
+"""The samples that each shard reads, as a pure function of seed, epoch, batch and shard.
 
-Epoch e's order is the stable argsort of N raw 64-bit words of the Philox bit generator keyed (seed, e). numpy
-guarantees the streams of its bit generators, not those of ``Generator``'s methods. A batch reads the next B positions
-of its epoch's order (:func:`batch_from`), and each shard a slice of them (:func:`cut`). So an epoch can go on from any
-position, also with another batch size than before.
+A reader therefore has no state to recover. The order of epoch e is the stable argsort of N raw 64-bit words from the
+Philox bit generator with key (seed, e); numpy guarantees the streams of its bit generators, but not those of
+``Generator``'s methods. A batch reads the next B positions of that order (:func:`batch_from`), and each shard a slice
+of them (:func:`cut`). So an epoch can resume from any position, even with a different batch size.
 """
 
 import functools
@@ -19,7 +19,7 @@ _WORD = 2**64
 
 
 def epoch_order(seed: int, epoch: int, samples: int, *, shuffle: bool = True) -> Indices:
-    """The order of epoch `epoch`: int64 of shape (samples,)."""
+    """Return the sample indices in the order in which an epoch reads them, as int64 of shape (samples,)."""
     if not shuffle:
         return np.arange(samples, dtype=np.int64)
     key = np.array([seed % _WORD, epoch], dtype=np.uint64)
@@ -28,22 +28,23 @@ def epoch_order(seed: int, epoch: int, samples: int, *, shuffle: bool = True) ->
 
 
 def batches_in(samples: int, batch_size: int, *, drop_last: bool = False) -> int:
-    """How many batches an epoch has, as a DataLoader counts them."""
+    """Return the number of batches in an epoch, counted as a DataLoader does."""
     return samples // batch_size if drop_last else -(-samples // batch_size)
 
 
 def batch_from(start: int, samples: int, batch_size: int, *, drop_last: bool = False) -> range:
-    """The positions that the next batch reads when `start` positions of the order are done. Empty: there is none."""
+    """Return the positions in the epoch's order of the batch that begins at `start`; empty if there is no batch."""
     stop = min(start + batch_size, samples)
     return range(start, start if drop_last and stop < start + batch_size else stop)
 
 
 @functools.lru_cache(maxsize=256)
 def cut(size: int, shards: int, batch_size: int) -> tuple[int, ...]:
-    """Where the shards of a batch of `size` samples begin, and where the last one ends: shards + 1 offsets.
+    """Split a batch of `size` samples into shards, and return the `shards + 1` boundary offsets.
 
-    Sizes differ by one sample at most among the shards that have any. A short last batch is cut into fewer, empty ones
-    at the end, if otherwise a shard got a single sample although the usual ones get more: BatchNorm cannot work on one.
+    Non-empty shards differ in size by at most one sample. A short last batch uses fewer shards, leaving the last ones
+    empty, if a shard would otherwise get a single sample while regular shards get more. BatchNorm cannot handle a
+    single sample.
     """
     filled = min(shards, size)
     if size < batch_size and batch_size >= 2 * shards:
@@ -52,7 +53,7 @@ def cut(size: int, shards: int, batch_size: int) -> tuple[int, ...]:
 
 
 def check_batch(samples: int, batch_size: int, *, drop_last: bool = False) -> None:
-    """Raise ConfigurationError for sizes that make no batch."""
+    """Raise ConfigurationError if the data set's length and the batch size yield no batch."""
     if samples < 1:
         raise ConfigurationError("the data set is empty: give batches() one with at least one sample")
     if type(batch_size) is not int or batch_size < 1:

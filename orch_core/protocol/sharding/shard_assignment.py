@@ -1,8 +1,8 @@
-"""Which member carries which shard. Pure, and equal on all members, because they all know the same view, hellos and
-barriers.
+"""The assignment of shards to members.
 
-A slow member carries fewer shards. Hellos and barriers say what a pass costs each member, and that changes only who
-computes what: the sum has the same bits.
+All members compute the same assignment, because they know the same view, hellos and barriers. Hellos and barriers
+report each member's time per pass (its *cost*), and slow members get fewer shards. That changes only who computes what;
+the sum stays bitwise identical.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -12,37 +12,38 @@ from itertools import pairwise
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, is_server
 
 ShardAssignment = tuple[tuple[Shard, ...], ...]  # by member, in the view's order
-MARGIN_PERCENT = 15  # the member that takes longest must save at least this much, or the deal stays
-IN_A_ROW = 3  # this many barriers in a row must call for the change: noise does not
+MARGIN_PERCENT = 15  # a new assignment must save the slowest member at least this much time
+IN_A_ROW = 3  # consecutive barriers that must favour a change, to filter out noise
 SETTLED, SETTLED_MAX = 8, 64  # steps between two changes, doubled each time; a member's first known cost ends the wait
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """How far a worker is when it sends its hello. Never amended after that."""
+    """A worker's progress through training when it sends its hello. It is never amended afterwards."""
 
     applied: Step | None = None  # the last applied step; BEFORE_FIRST_STEP with State(0); None without a state
-    partials: tuple[tuple[Shard, ...], ...] = ()  # of step applied + 1: shards whose sum it holds, indivisible
+    # for step applied + 1: groups of shards of which it holds only the sum
+    partials: tuple[tuple[Shard, ...], ...] = ()
     computing: Shard | None = None  # the pass that is under way and may still end
     shard_state: tuple[Shard, ...] = ()  # shards whose strategy state it holds, as of State(applied + 1)
-    cost: int = 0  # of one of its passes, microseconds; 0: not known
+    cost: int = 0  # the duration of one of its passes in microseconds; 0: unknown
     promised: tuple[Shard, ...] = ()  # the passes after that one, which it runs while the view forms
-    shards: int = 0  # into which the batch of step applied + 1 is cut; 0: as the view or the job says
+    shards: int = 0  # the shard count of step applied + 1; 0: that of the view or the job
     ended_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended step `applied`
     summed_in: ViewNumber = ViewNumber(0)  # the view in whose barrier of step applied + 1 it has taken part
-    keeps: bool = False  # the sums of step `applied`, although the script has them: it feeds a follower
+    keeps: bool = False  # it keeps the sums of step `applied` to send them to a joiner
     learns: bool = True  # step applied + 1 has gradients; one without them leaves strategy state as it is
-    owned: str = ""  # the parameters whose optimizer state it holds (`holdings.pack`); "": every member has all of them
+    owned: str = ""  # the parameters whose optimizer state it holds (`pack`); "": all members hold all of it
 
     @property
     def has_begun(self) -> bool:
-        """It has computed something of step applied + 1, or will."""
+        """Whether the worker has computed, is computing or has promised a pass of step `applied + 1`."""
         return bool(self.partials or self.promised) or self.computing is not None
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A shard's strategy state goes to its new carrier, from the lowest member that has it; None: it is lost."""
+    """A transfer of a shard's strategy state to the shard's new member. `source` is None if that state is lost."""
 
     shard: Shard
     source: WorkerId | None
@@ -50,8 +51,11 @@ class Move:
 
 
 def carriers(workers: Sequence[WorkerId], leaving: Collection[WorkerId] = (), hosts: Sequence[str] = ()) -> list[int]:
-    """The members that carry shards: neither servers nor those that hand over what they have before they leave, unless
-    nobody else is left. They come host by host, so that the shards of a host add up to few partials."""
+    """Return the indices of the members that get shards, grouped by host.
+
+    Servers and leaving members are excluded unless no other member remains. Grouping by host lets each host's shards
+    add up to few partial sums.
+    """
     able = [member for member, worker in enumerate(workers) if not is_server(worker)] or list(range(len(workers)))
     if hosts:
         able.sort(key=lambda member: hosts.index(hosts[member]))
@@ -59,7 +63,7 @@ def carriers(workers: Sequence[WorkerId], leaving: Collection[WorkerId] = (), ho
 
 
 def among(able: Sequence[int], dealt: ShardAssignment, members: int) -> ShardAssignment:
-    """A deal among some of the members, as one of all."""
+    """Expand a shard assignment for the members at the indices `able` to one for all members."""
     spread: list[tuple[Shard, ...]] = [()] * members
     for member, carried in zip(able, dealt, strict=True):
         spread[member] = carried
@@ -67,9 +71,9 @@ def among(able: Sequence[int], dealt: ShardAssignment, members: int) -> ShardAss
 
 
 def deal(members: int, shards: int) -> ShardAssignment:
-    """Contiguous ranges, as even as can be. Members beyond the number of shards carry none: they are hot spares.
+    """Assign contiguous shard ranges to members as evenly as possible. Surplus members get none and are hot spares.
 
-    The sum of a contiguous range takes at most 2 log2 V partials, V being the number of shards.
+    The sum of a contiguous range needs at most 2 log2(shards) partial sums.
     """
     carriers = min(members, shards)
     cuts = [shards * i // carriers for i in range(carriers + 1)]
@@ -77,11 +81,11 @@ def deal(members: int, shards: int) -> ShardAssignment:
 
 
 def weighted(costs: Sequence[int], shards: int) -> ShardAssignment:
-    """The deal in which the slowest member is through as early as possible. `costs`: of a pass of each member, in
-    microseconds; 0: not known yet.
+    """Return the shard assignment that lets the slowest member finish as early as possible.
 
-    Every member carries at least one shard: without one its cost would never be measured again. A member whose cost is
-    not known yet carries just one: a process's first pass takes several times as long as its later ones.
+    `costs` holds each member's time per pass in microseconds, or 0 if unknown. Given enough shards, every member gets
+    at least one, or its cost would never be measured again. If some costs are known, a member with an unknown cost gets
+    just one, because a process's first pass takes several times as long as later ones.
     """
     known = [i for i, cost in enumerate(costs) if cost]
     if len(costs) >= shards or not known:
@@ -93,13 +97,13 @@ def weighted(costs: Sequence[int], shards: int) -> ShardAssignment:
 
 
 def fluid(present: ShardAssignment, costs: Sequence[int], shards: int) -> ShardAssignment:
-    """The present deal, or the weighted one if the slowest member is clearly faster with that."""
+    """Return the cost-weighted shard assignment if it is at least MARGIN_PERCENT faster, and otherwise `present`."""
     other = weighted(costs, shards)
     return other if 100 * _longest(other, costs) <= (100 - MARGIN_PERCENT) * _longest(present, costs) else present
 
 
 def begun(costs: Sequence[int], shards: int) -> ShardAssignment:
-    """A view's first deal for whole steps: it holds from the step after the open one."""
+    """Return a view's initial shard assignment for whole steps, which applies from the step after the open one."""
     return fluid(weighted([1 if cost else 0 for cost in costs], shards), costs, shards)
 
 
@@ -116,11 +120,11 @@ def _ranges(counts: Sequence[int]) -> ShardAssignment:
 
 
 def redeal(positions: Sequence[Position], open_step: Step, shards: int) -> ShardAssignment:
-    """The deal of the step that is open when a view starts.
+    """Return the shard assignment for the step that is open when a view starts, preserving work already begun.
 
-    Partials stay with the members that hold them, and shards that are being computed or promised with their workers
-    (ties: the lowest member). The others go one by one to the member that will be the first to finish what it has to
-    compute. Members whose cost is not known get nothing if others have begun: all would wait for their first pass.
+    Partial sums stay with their holders, and shards being computed or promised stay with their workers; ties go to the
+    lowest member. Each remaining shard goes to the member that would finish it first. If work has begun, members with
+    an unknown cost get no further shards, because all would wait for their slow first pass.
     """
     owner: dict[Shard, int] = {}
     costs = [p.cost for p in positions]
@@ -150,7 +154,7 @@ def redeal(positions: Sequence[Position], open_step: Step, shards: int) -> Shard
 def moves_at_start(
     workers: Sequence[WorkerId], positions: Sequence[Position], dealt: ShardAssignment, open_step: Step
 ) -> tuple[Move, ...]:
-    """Which shards' state must travel before the open step of a new view."""
+    """Return the transfers of strategy state that are needed before the open step of a new view."""
     if open_step == 0:
         return ()
     held = {w: _state_at(p, open_step) for w, p in zip(workers, positions, strict=True)}
@@ -167,10 +171,10 @@ def moves_at_start(
 
 
 def _state_at(position: Position, open_step: Step) -> tuple[Shard, ...]:
-    """The shards whose state a member holds when `open_step` begins.
+    """Return the shards whose strategy state a member holds when `open_step` begins.
 
-    A member that is one step behind has prepared the state of the shards that it computed there. It holds that state
-    once it has been fed the step's results.
+    A member that is one step behind has staged the state of the shards that it computed in that step, and holds it once
+    it has received the step's results.
     """
     if position.applied is None or position.applied < open_step - 2:
         return ()
@@ -180,7 +184,7 @@ def _state_at(position: Position, open_step: Step) -> tuple[Shard, ...]:
 
 
 def moves_between(workers: Sequence[WorkerId], before: ShardAssignment, after: ShardAssignment) -> tuple[Move, ...]:
-    """Which shards' state must travel between two steps of one view."""
+    """Return the transfers of strategy state that are needed when the shard assignment changes within a view."""
     source = {shard: worker for worker, carried in zip(workers, before, strict=True) for shard in carried}
     return tuple(
         Move(shard, source[shard], worker)
@@ -191,19 +195,22 @@ def moves_between(workers: Sequence[WorkerId], before: ShardAssignment, after: S
 
 
 def most_advanced(positions: Mapping[WorkerId, Position]) -> Step | None:
-    """The highest applied step; None if nobody holds a state."""
+    """Return the highest applied step among the positions, or None if no worker holds training state."""
     applied = [p.applied for p in positions.values() if p.applied is not None]
     return max(applied) if applied else None
 
 
 def start_of(positions: Mapping[WorkerId, Position], *, fresh: bool) -> Step | None:
-    """The last applied step from which a view goes on; in a fresh view without any state that is State(0)."""
+    """Return the last applied step from which a view continues.
+
+    If no member holds state, that is BEFORE_FIRST_STEP for a fresh view and None for any other.
+    """
     best = most_advanced(positions)
     return BEFORE_FIRST_STEP if best is None and fresh else best
 
 
 class ShardAssignments:
-    """The deals of one view, step by step, as its members go through it together."""
+    """The shard assignment of each step in one view, which adapts to the members' measured speeds."""
 
     def __init__(
         self,
@@ -224,34 +231,34 @@ class ShardAssignments:
         self._one_each = among(self._able, deal(len(self._able), len(self._able)), len(self._workers))
         self._known: frozenset[int] = frozenset()
         self._met_anew = False  # a member's cost has become known since the last change
-        self._in_a_row = 0  # barriers that would have changed it, for the sake of one and the same member
+        self._in_a_row = 0  # consecutive barriers that favoured a change because of the same slowest member
         self._longest = -1
         self._age, self._rest = 0, SETTLED
 
     def dealt(self, step: Step) -> ShardAssignment:
-        """The deal of a step that is open or to come, as far as is known."""
+        """Return the shard assignment of the open step, or the one currently planned for a later step."""
         return self._deals.get(step, self._later)
 
     def moves(self, step: Step) -> tuple[Move, ...]:
-        """Which shards' state travels before `step`, the open one."""
+        """Return the transfers of strategy state that are needed before the open step, `step`."""
         if step == self._first:
             return self._moves
         return moves_between(self._workers, self._deals.get(Step(step - 1), self._later), self.dealt(step))
 
     def cut(self, step: Step, shards: int) -> None:
-        """All members have applied `step`, and cut the next batches anew. What passes cost is not known any more."""
+        """Switch to an even assignment of a new shard count after `step`, and forget the measured costs."""
         if step < self._first:
-            return  # this view began with the new cut
+            return  # this view already began with the new shard count
         self._later, self._shards = among(self._able, deal(len(self._able), shards), len(self._workers)), shards
         self._known, self._in_a_row, self._age, self._rest = frozenset(), 0, 0, SETTLED
 
     def applied(self, step: Step, costs: Sequence[int]) -> bool:
-        """All members have applied `step` and know the `costs` of all of them. Returns whether the deal changes."""
+        """Record the members' pass `costs` from an applied step, and return whether the shard assignment changes."""
         if step < self._first:
-            return False  # of the view before: it was fed to this member, which was behind
+            return False  # a step of an earlier view, which this member has caught up on
         self._deals = {step: self.dealt(step)}
         if len(self._able) == 1 or self._later == self._one_each:
-            return False  # no other deal is faster
+            return False  # no other assignment is faster
         known = frozenset(i for i, cost in enumerate(costs) if cost)
         self._met_anew = self._met_anew or not known <= self._known
         self._known, before = known, self._later

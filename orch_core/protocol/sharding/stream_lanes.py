@@ -1,15 +1,16 @@
-"""Which samples of a stream each shard reads: a pure function of how far the stream has been read.
+"""The samples of a stream that each shard reads, as a pure function of how far the stream has been read.
 
-A stream is split into *lanes* when a loop over it begins. A lane is what one process of a DataLoader would read. Lanes
-stay until the loop ends, because a stream cannot be split anew in the middle, and are *spread* over the shards:
+When a loop over a stream begins, the stream is partitioned into *lanes*. A lane is what one DataLoader worker process
+would read. Lanes are fixed until the loop ends, because a stream cannot be repartitioned midway, and they are *spread*
+over the shards:
 
-* A shard with several lanes takes them in turn, a batch each, as a DataLoader does with its processes.
-* Shards that share a lane all read it, and each keeps its part. So a stream of one file fills every batch.
-* A shard whose lanes have ended brings empty passes, until it pays to find the place in a lane of another one.
+* A shard with several lanes reads them in turn, one batch each, as a DataLoader does with its workers.
+* Shards that share a lane all read it, and each keeps its part. So a stream with one file still fills every batch.
+* A shard whose lanes have ended contributes empty passes, until it is worth seeking into another shard's lane.
 
-Whoever reads a lane looks ahead, and reports with the step how many samples it has seen. So all members know a batch's
-size before its passes, and whether another batch follows. Where they do not, a *survey* comes first: an exchange in
-which lanes are only looked into. A batch never depends on how much more than that is known.
+The reader of a lane looks ahead, and reports with each step how many samples it has seen. So all members know a batch's
+size before its passes, and whether another batch follows. If they do not, they first run a *survey*: an exchange that
+only looks ahead in lanes. A batch never depends on how much more than that is known.
 """
 
 from collections import Counter
@@ -21,50 +22,50 @@ from typing import NamedTuple
 from orch_core.protocol.sharding.sample_order import cut
 
 PLENTY = 2**48  # samples: more than any stream has
-SOON_FOUND = 1000  # samples: a place this near to the beginning of a lane costs nothing to find
-PATIENCE = 8  # lanes are spread anew when one in so many of the loop's batches has lacked a shard
+SOON_FOUND = 1000  # samples: seeking this far into a lane is considered free
+PATIENCE = 8  # lanes are redistributed once one in this many of the loop's batches had an idle shard
 
-Spread = tuple[tuple[int, ...], ...]  # by shard its lanes, the next one first
+Spread = tuple[tuple[int, ...], ...]  # each shard's lanes, the next one to read first
 
 
 class Mark(NamedTuple):
-    """Where a reader can begin without reading what comes before."""
+    """A resume point in a lane, from which a reader can start without reading the earlier samples."""
 
     at: int = 0  # samples before it
     checksum: int = 0  # of these
-    state: str = ""  # of the data set there
+    state: str = ""  # the data set's own state at this point
 
 
 class Lane(NamedTuple):
-    """How far it has been read, in samples."""
+    """The read progress of one lane (a partition of a stream), counted in samples."""
 
-    read: int = 0  # by applied steps
-    seen: int = 0  # it has at least so many
-    ended: bool = False  # and no more
-    checked: int = 0  # `checksum` is of so many. Fewer than `read` if the script has skipped batches
+    read: int = 0  # consumed by applied steps
+    seen: int = 0  # the lane has at least this many
+    ended: bool = False  # the lane has exactly `seen` samples
+    checked: int = 0  # the samples that `checksum` covers; fewer than `read` if the script skipped batches
     checksum: int = 0
     mark: Mark = Mark()
 
     @property
     def left(self) -> int:
-        """As far as anybody knows."""
+        """The number of unread samples, or PLENTY if the end of the lane has not been seen yet."""
         return self.seen - self.read if self.ended else PLENTY
 
 
 class Report(NamedTuple):
-    """What a reader has found in a lane."""
+    """A reader's look-ahead result for one lane: how many samples it saw, whether the lane ended, and checksums."""
 
     lane: int
     seen: int
     ended: bool
     checked: int
     checksum: int
-    mark: Mark | None = None  # a newer one
+    mark: Mark | None = None  # a newer resume point
     opening: int = 0  # a checksum of its first samples; 0: the data set has not asked which lane it is
 
 
 class Take(NamedTuple):
-    """Samples that follow each other in a lane."""
+    """A range of consecutive samples in one lane."""
 
     lane: int
     start: int
@@ -73,14 +74,14 @@ class Take(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Of one loop over a stream. It is a part of State(s)."""
+    """The read progress of one loop over a stream. It is part of the training state."""
 
     epoch: int
-    turn: int  # among the epoch's loops
+    turn: int  # the index of this loop within the epoch
     lanes: tuple[Lane, ...]
     spread: Spread
-    batches: int = 0  # that are done
-    lacking: int = 0  # of these: a shard had no lane, since lanes were last spread
+    batches: int = 0  # the number of completed batches
+    lacking: int = 0  # batches in which a shard had no lane, since lanes were last redistributed
 
     @property
     def read(self) -> int:
@@ -89,42 +90,48 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Batching:
-    """How the script wants its batches, and into how many shards they are cut."""
+    """The batch size, shard count and batching options of a loop over a stream."""
 
     size: int
     shards: int
     drop_last: bool = False  # the end of a lane is left out if it does not fill its part of a batch
-    steady: bool = False  # each shard has the same number of samples in every batch, for what it carries over
+    steady: bool = False  # each shard's size is the same in every batch, for state carried between batches
     pairs: bool = False  # no single sample is left for the last pass over a lane: BatchNorm cannot work on one
 
     @property
     def filled(self) -> int:
-        """How many shards get samples."""
+        """The number of shards that get samples."""
         return min(self.shards, self.size)
 
     def share(self, shard: int, batch: int) -> int:
-        """Samples are dealt like cards, on through all batches. So lanes of equal length end together, and a stream
-        that gives every n-th sample to each lane has the batches that it has in one process."""
+        """Return the number of samples that `shard` gets in batch number `batch`.
+
+        Samples are distributed round-robin, continuing across batches unless `steady` is set. So lanes of equal length
+        end together, and a stream that gives every n-th sample to each lane yields the same batches as in one process.
+        """
         each, rest = divmod(self.size, self.filled)
         first = 0 if self.steady else batch * self.size
         return each + ((shard - first) % self.filled < rest)
 
     def sight(self, sharers: int) -> int:
-        """How far to look into a lane that so many shards read: enough for a batch, and to see if it is the last."""
+        """Return how many samples to look ahead in a lane that `sharers` shards read.
+
+        That is enough to fill a batch and to see whether it is the last.
+        """
         return (2 + self.drop_last) * sharers * -(-self.size // self.filled) + 2
 
 
 @dataclass(frozen=True, slots=True)
 class Draw:
-    """One batch. It holds only if `unseen` is empty."""
+    """The plan of one batch: which samples of which lane each shard reads. It is valid only if `unseen` is empty."""
 
     start: int  # samples that the loop has read before it
     before: Progress
-    after: Progress  # but for what readers report
+    after: Progress  # not including the readers' reports
     spread: Spread
     takes: tuple[Take, ...]  # by shard; empty ones, too
     cuts: tuple[int, ...]  # where the shards begin in the batch, and where the last one ends
-    sights: dict[int, int]  # by lane
+    sights: dict[int, int]  # the look-ahead distance for each lane
     unseen: tuple[int, ...]  # lanes of which too little is known
 
     @property
@@ -132,7 +139,7 @@ class Draw:
         return self.cuts[-1]
 
     def within(self, start: int, stop: int) -> list[Take]:
-        """These samples of the batch."""
+        """Return the lane ranges that make up the samples from `start` to `stop` of this batch."""
         return [
             Take(take.lane, take.start + max(0, start - first), take.start + min(stop, last) - first)
             for take, first, last in zip(self.takes, self.cuts, self.cuts[1:], strict=False)
@@ -145,7 +152,7 @@ def beginning(epoch: int, turn: int, lanes: int, batching: Batching) -> Progress
 
 
 def draw(progress: Progress, batching: Batching) -> Draw:
-    """The next batch. It is empty when all lanes have ended."""
+    """Plan the next batch of a stream. The batch is empty once all lanes have ended."""
     spread, lacking = _spread_now(progress, batching)
     lanes, takes = list(progress.lanes), [Take(0, 0, 0)] * batching.shards
     readers: dict[int, list[int]] = {}
@@ -167,7 +174,10 @@ def draw(progress: Progress, batching: Batching) -> Draw:
 
 
 def next_take(batch: Draw, shard: int, batching: Batching) -> tuple[int, int, int]:
-    """If nothing changes: from where to where the shard reads next in this lane, and where that stands then."""
+    """Predict the shard's next read from its current lane, assuming that the spread of lanes does not change.
+
+    Returns the start and stop of that read, and the lane's read position after that batch.
+    """
     own = batch.spread[shard]
     number, at = batch.before.batches + len(own), batch.after.lanes[own[0]].read
     shares = {one: batching.share(one, number) for one, theirs in enumerate(batch.spread) if theirs == own}
@@ -180,7 +190,7 @@ def is_last(batch: Draw, batching: Batching) -> bool:
 
 
 def informed(progress: Progress, reports: Iterable[Report]) -> Progress:
-    """With what readers have found, in whatever order that comes."""
+    """Return the progress updated with the readers' reports. The order of the reports does not matter."""
     lanes = list(progress.lanes)
     for report in reports:
         lane = lanes[report.lane]
@@ -191,13 +201,13 @@ def informed(progress: Progress, reports: Iterable[Report]) -> Progress:
 
 
 def disagree(reports: Sequence[Report]) -> bool:
-    """Whether shards that share a lane have found different samples in it."""
+    """Return whether shards that share a lane have read different samples from it, judging by their checksums."""
     found = {(report.lane, report.checked, report.checksum) for report in reports}
     return len(found) > len({(lane, checked) for lane, checked, _ in found})
 
 
 def is_split(reports: Iterable[Report]) -> bool:
-    """Whether the stream gives each lane samples of its own, by the first survey."""
+    """Return whether the reports of the first survey show that the stream gives each lane distinct samples."""
     openings = {report.lane: report.opening for report in reports if report.seen}.values()
     return all(openings) and len(set(openings)) == len(openings)
 
@@ -207,7 +217,7 @@ def _is_seen(lane: Lane, sight: int) -> bool:
 
 
 def _cuts(left: int, shares: Sequence[int], batching: Batching) -> Sequence[int]:
-    """Where the passes of the shards that read one lane begin, and where the last one ends."""
+    """Return the boundary offsets of the shards' reads from a shared lane that has `left` samples remaining."""
     wanted = sum(shares)
     if batching.pairs and batching.shards > 1 and not batching.drop_last and left == wanted + 1 > 2:
         return cut(wanted - 1 if wanted > 2 else left, len(shares), wanted)
@@ -220,7 +230,7 @@ def _spread_out(lanes: Sequence[int], batching: Batching) -> Spread:
 
 
 def _spread_now(progress: Progress, batching: Batching) -> tuple[Spread, int]:
-    """For the next batch, and :attr:`Progress.lacking` after it."""
+    """Return the lanes of each shard for the next batch, and the value of :attr:`Progress.lacking` after it."""
     spread = progress.spread
     if len(spread) != batching.filled:
         spread = _spread_out(sorted({number for own in spread for number in own}), batching)
@@ -237,7 +247,10 @@ def _spread_now(progress: Progress, batching: Batching) -> tuple[Spread, int]:
 
 
 def _living(spread: Spread, progress: Progress, batching: Batching, times: int = 1) -> Spread:
-    """Without the lanes that have nothing more to give. With `drop_last`: not their whole part, so many `times`."""
+    """Return the spread without exhausted lanes.
+
+    With `drop_last`, a lane is exhausted if it cannot fill its share of a batch `times` times.
+    """
     wanted: Counter[int] = Counter()
     if batching.drop_last:
         for shard, own in enumerate(spread):
@@ -246,7 +259,7 @@ def _living(spread: Spread, progress: Progress, batching: Batching, times: int =
 
 
 def _evened(spread: Spread) -> Spread:
-    """Each shard without a lane gets one that another shard can spare, or else shares one. All others stay."""
+    """Give each shard without a lane a spare lane of another shard, or else one to share. Other lanes do not move."""
     lanes = [list(own) for own in spread]
     sharers = Counter(number for own in spread for number in own)
     for own in lanes:

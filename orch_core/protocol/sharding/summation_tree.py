@@ -1,10 +1,10 @@
-"""The canonical sum: where every shard's value goes in, and in which order values are added.
+"""The binary tree that fixes the order in which the shards' values are added.
 
-The leaves are the shards 0 .. V-1. A :class:`Subtree` has the shards [lo, hi). One
-with more than one leaf splits at lo + the largest power of two smaller than (hi - lo), and its sum is left + right. The
-order depends only on the number of leaves, so a sum has the same bits whichever member holds which leaf. A member sends
-one partial for each *maximal* subtree all of whose leaves it holds. (The tree is that of RFC 6962, section 2.1, which
-needs the same property for hashes.)
+The leaves are the shards 0 .. V-1, and a :class:`Subtree` covers the shards [lo, hi). A subtree with several leaves
+splits at lo plus the largest power of two smaller than (hi - lo), and its sum is left + right. The order depends only
+on the number of leaves, so the sum is bitwise identical whichever member holds which leaf. A member sends one partial
+sum for each *maximal* subtree whose leaves it all holds. (This is the tree of RFC 6962, section 2.1, which needs the
+same property for hashes.)
 """
 
 import functools
@@ -15,14 +15,14 @@ V = TypeVar("V")
 
 
 class Subtree(NamedTuple):
-    """The leaves lo, lo+1, .. hi-1."""
+    """A node of the summation tree, covering the shards from `lo` up to but excluding `hi`."""
 
     lo: int
     hi: int
 
 
 class Addition(NamedTuple):
-    """The sum at `subtree` is the one at `left` plus the one at `right`."""
+    """One addition in the summation tree: the sum of `subtree` is that of `left` plus that of `right`."""
 
     left: Subtree
     right: Subtree
@@ -38,7 +38,7 @@ def root(leaves: int) -> Subtree:
 
 
 def split(subtree: Subtree) -> tuple[Subtree, Subtree]:
-    """A subtree's two halves. Raises ValueError for a leaf, which has none."""
+    """Return the two children of a subtree. Raises ValueError for a leaf."""
     size = subtree.hi - subtree.lo
     if size < 2:
         raise ValueError(f"{subtree} cannot be split")
@@ -48,8 +48,10 @@ def split(subtree: Subtree) -> tuple[Subtree, Subtree]:
 
 @functools.cache
 def parent(subtree: Subtree, leaves: int) -> Addition | None:
-    """The addition in which `subtree` takes part; None for the root. Raises ValueError if the tree has no such
-    subtree."""
+    """Return the addition that has `subtree` as an operand, or None for the root.
+
+    Raises ValueError if the tree has no such subtree.
+    """
     above = root(leaves)
     if subtree == above:
         return None
@@ -62,18 +64,21 @@ def parent(subtree: Subtree, leaves: int) -> Addition | None:
 
 
 def maximal(held: Iterable[int], leaves: int) -> tuple[Subtree, ...]:
-    """The largest subtrees all of whose leaves are in `held`, from left to right."""
+    """Return the largest subtrees whose leaves are all in `held`, from left to right."""
     return _maximal(frozenset(held), leaves)
 
 
 def joined(held: Collection[Subtree], leaves: int) -> tuple[tuple[Addition, ...], tuple[Subtree, ...]]:
-    """What can be added of these subtrees, in order, and which ones are left then: the root, if no leaf is missing."""
+    """Return the additions possible among the `held` subtrees, in order, and the subtrees that remain after them.
+
+    If no leaf is missing, only the root remains.
+    """
     left = maximal((index for subtree in held for index in range(*subtree)), leaves)
     return tuple(addition for top in left for addition in _additions(frozenset(held), top)), left
 
 
 def combine(values: Mapping[Subtree, V], leaves: int, add: Callable[[V, V], V]) -> V | None:
-    """The canonical sum of `values`. Leaves without a value are left out; None if there is no value at all."""
+    """Add `values` in the order of the summation tree, skipping missing leaves. Return None if there are no values."""
     return _total(root(leaves), values, add)
 
 

@@ -1,22 +1,22 @@
-"""How a joining worker gets the state before it is a member (ARCHITECTURE.md, "The life of a join"): both ends' rules.
+"""The rules by which a joiner catches up with training before it becomes a member, for both ends of the link.
 
 ::
 
-    follower ── "I need a state" ─────────────────────► one member      captures State(s) when its next batch begins
-    member   ── State(s), results of s, s + 1, ... ───► follower        applies them, and soon catches up
+    joiner ── "I need a state" ─────────────────────► one member      captures State(s) when its next batch begins
+    member ── State(s), results of s, s + 1, ... ───► joiner          applies them, and soon catches up
                      (the link breaks)
-    follower ── "I have everything up to step h" ─────► another member  sends results from h + 1 on, if it has them
+    joiner ── "I have everything up to step h" ─────► another member  sends results from h + 1 on, if it has them
 
-A member that has a follower keeps the results of its last step, and nothing older. So a follower that had caught up can
-go on with another member, and one that was far behind gives way to a new life. Every follower does where the strategy
-keeps state for each shard: the feeder's part of that state may be lost with it, and then the others get other bits in
-the step that perhaps only the feeder and its follower have applied. Which member a follower asks depends on its place,
-so that several followers ask different members.
+The member that serves a joiner is its *feeder*. A member with a joiner keeps only the results of its last step. So a
+joiner that had caught up can switch to another member, while one that was far behind exits and is replaced. If the
+strategy keeps per-shard state, a joiner that loses its feeder always exits: the feeder's strategy state may be lost,
+and the others would then get different results for a step that only the feeder and its joiner may have applied. A
+joiner's slot determines which member it asks, so that concurrent joiners ask different members.
 
-A member never waits for a follower. The data that it has not sent yet is bounded; a follower that falls further behind
-is dropped. Some can never keep up: a member that trains alone may make results faster than the link carries them. So
-after :data:`TRIES` drops a place is told to join as it is, and the members wait while one of them copies the state to
-it.
+A member never waits for a joiner. Its unsent data is bounded, and a joiner that falls further behind is dropped. Some
+can never keep up, because a member that trains alone may produce results faster than the link carries them. So after
+:data:`TRIES` drops the slot's worker joins without catching up, and the members wait while one of them sends it the
+state.
 """
 
 from collections import Counter, deque
@@ -31,13 +31,13 @@ from orch_core.contracts.ids import SlotId, Step, ViewNumber, WorkerId, slot_and
 KEPT_RESULTS = 1024  # steps
 KEPT_BYTES = 1 << 30  # of results that are not sent yet; always at least KEPT_LEAST steps
 KEPT_LEAST = 4  # steps, however large their results
-TRIES = 2  # the first follower may have been frozen, or slow because a process's first steps take longer
+TRIES = 2  # the first joiner may have been frozen, or slow because a process's first steps take longer
 
 Payload: TypeAlias = Any  # opaque here
 
 
 class Need(Enum):
-    """What a follower lacks when its feeder begins a batch."""
+    """The data that a joiner lacks when the member that serves it begins a batch."""
 
     STATE = "the state"
     RESULTS = "the results of the step before"
@@ -46,8 +46,11 @@ class Need(Enum):
 
 
 def need(had: Step | None, step: Step, *, kept: bool = True) -> Need:
-    """`had`: the follower has everything up to this step; None: no state. `step`: the one whose batch begins. `kept`:
-    the results of the step before are here."""
+    """Determine what a member must send to a joiner when the batch of `step` begins.
+
+    `had` is the last step that the joiner has received, or None if it has no state. `kept` is true if the member still
+    has the results of the previous step.
+    """
     if had is None:
         return Need.STATE
     missing = step - 1 - had
@@ -55,14 +58,14 @@ def need(had: Step | None, step: Step, *, kept: bool = True) -> Need:
 
 
 def feeder_for(me: WorkerId, members: Sequence[WorkerId], refused: Collection[WorkerId]) -> WorkerId | None:
-    """The member that a follower asks. `refused`: those that have failed it."""
+    """Choose the member from which a joiner catches up, skipping those in `refused`. Return None if none is left."""
     candidates = [worker for worker in members if worker != me and worker not in refused]
     return candidates[worker_order(me)[0] % len(candidates)] if candidates else None
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """State(`step`) or the results of `step`, on its way to a follower."""
+    """A message queued for a joiner: either the state at `step` or the results of `step`."""
 
     step: Step
     payload: Payload
@@ -72,10 +75,10 @@ class Item:
 
 @dataclass(slots=True)
 class Backlog:
-    """What this member still has to send to one follower."""
+    """The bounded queue of state and step results that this member still has to send to one joiner."""
 
     had: Step | None = None
-    waits: bool = True  # for this member's next batch: until then the follower gets nothing
+    waits: bool = True  # nothing is queued until this member's next batch begins
     _items: deque[Item] = field(default_factory=deque)
     _bytes: int = 0
 
@@ -83,13 +86,13 @@ class Backlog:
         return len(self._items)
 
     def begin(self, first: Item | None) -> None:
-        """A batch begins; `first` is what the follower needs before the results of that step."""
+        """Start queueing at the beginning of a batch. `first` is what the joiner needs before that step's results."""
         self.waits = False
         if first is not None:
             self._add(first)
 
     def add(self, item: Item) -> bool:
-        """Results of a step that this member has applied. False: the follower is too slow, and is to be dropped."""
+        """Queue the results of an applied step. Return False if the joiner is too far behind and must be dropped."""
         if self.waits:
             return True
         self._add(item)
@@ -101,7 +104,7 @@ class Backlog:
         self._bytes += 0 if item.is_state else item.size
 
     def take(self) -> Item | None:
-        """The next one to send."""
+        """Remove and return the next item to send, or return None if the queue is empty."""
         if not self._items:
             return None
         item = self._items.popleft()
@@ -111,7 +114,7 @@ class Backlog:
 
 @dataclass(slots=True)
 class Drops:
-    """How often followers of each place were dropped since the place was last in a view."""
+    """A count, per slot, of the joiners dropped for being too slow since the slot was last in a view."""
 
     _times: Counter[SlotId] = field(default_factory=Counter)
 
@@ -119,30 +122,30 @@ class Drops:
         self._times[slot_and_incarnation(joiner)[0]] += 1
 
     def forget(self, members: Collection[WorkerId]) -> None:
-        """These workers have joined."""
+        """Reset the drop counts for the slots of workers that have become members."""
         for worker in members:
             self._times.pop(slot_and_incarnation(worker)[0], None)
 
     def outpaced(self, joiner: WorkerId) -> bool:
-        """It cannot keep up, and should join as it is."""
+        """Return whether joiners in this slot were dropped so often that this one should join without catching up."""
         return self._times[slot_and_incarnation(joiner)[0]] >= TRIES
 
 
 @dataclass(slots=True)
 class Joiner:
-    """The joining worker's end: which member it asks, and whether any can still feed it."""
+    """The joining worker's side of catching up: which member it asks for data, and whether any still can serve it."""
 
     me: WorkerId
     had: Step | None = None  # everything up to this step has arrived; None: not even a state
     feeder: WorkerId | None = None  # the member that was asked last
-    lost: bool = False  # it has a state, and nobody can feed it any more
-    outpaced: bool = False  # it was told to join as it is
+    lost: bool = False  # it has a state, but no member can send the following results
+    outpaced: bool = False  # it must join without catching up
     _refused: set[WorkerId] = field(default_factory=set)
 
     def ask(self, members: Sequence[WorkerId], *, stateful: bool) -> WorkerId | None:
-        """The next member to ask. None: no member is left to ask; try again later, unless it is `lost`.
+        """Choose the next member to catch up from. Return None if none is left; then retry later unless `lost` is set.
 
-        `stateful`: the strategy keeps state for each shard, or that is not known yet.
+        `stateful` is true if the strategy keeps per-shard state, or if that is not known yet.
         """
         stays = stateful and self.had is not None
         found = None if stays else feeder_for(self.me, members, self._refused)
@@ -155,20 +158,23 @@ class Joiner:
         return found
 
     def failed(self) -> None:
-        """The link to the feeder has ended."""
+        """Record that the link to the member serving this joiner has ended, so that another member is asked next."""
         if self.feeder is not None:
             self._refused.add(self.feeder)
 
     def needs_feeding(self, *, level: bool) -> bool:
-        """It should not join now, because members would wait for it. `level`: it has caught up with them."""
+        """Return whether the worker should not join yet, because the members would have to wait for it.
+
+        `level` is true if it has caught up with them.
+        """
         return not self.outpaced and (self.lost or not level)
 
     def is_forsaken(self, view: View | None, formed: ViewNumber | None, reached: Collection[WorkerId]) -> bool:
-        """Whether a `lost` follower should end, so that a new life can begin from a newer state.
+        """Return whether a `lost` joiner should exit, so that its replacement can start from a newer state.
 
-        It stays while its state may be the last one. That is not so if a formed view goes on without its feeder, or if
-        a member of that view answers: then the link broke, and not the member. `reached`: the workers that have
-        answered its probes.
+        It stays while its state may be the last copy. That is ruled out if a formed view continues without its feeder,
+        or if a member of that view responds, which shows that only the link failed. `reached` lists the workers that
+        have answered its probes.
         """
         if view is None or view.number != formed:
             return False

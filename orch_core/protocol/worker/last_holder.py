@@ -1,18 +1,17 @@
-"""When a worker that is told to end by SIGTERM writes the state to a checkpoint by itself, and goes.
+"""The rules for when a worker that has received SIGTERM writes a checkpoint by itself before it exits.
 
-Mostly it need not: the next view leaves it out, and the others have the state. But SIGTERM may come to all of them at
-once (`scancel`, a time limit, a drained node pool, `docker stop`), and to the coordinators, too. SIGKILL follows soon.
-Then whoever holds the state last saves it first:
+Usually it does not need to: the next view omits it, and the others hold the state. But SIGTERM may reach all workers
+and coordinators at once (`scancel`, a time limit, a drained node pool, `docker stop`), with SIGKILL soon after. The
+last holder of the state then saves it:
 
-* the only member of its view trains on for a moment, and for half of its time if a successor is on its way;
-* members without a leader cannot leave one after the other. The first one saves the state of all, and the others wait
-  for that. If the first one is gone, the second does it a little later, and so on, but none waits longer than half of
-  its time;
-* one that the newest view leaves out mostly goes at once. If it is still here after half of its time, the others do not
-  hold the state yet: the only one of them may be frozen, or in a long pass.
+* The only member of a view trains on briefly, or for half of the grace period if a successor is starting.
+* Without a leader, members cannot leave one by one. The first member saves the state while the others wait. If it is
+  gone, the second saves a little later, and so on, but none waits longer than half of the grace period.
+* A worker that the newest view omits usually exits at once. If it is still running after half of the grace period, the
+  others do not hold the state yet; the only one may be frozen or in a long pass.
 
-Perhaps no leader hears of such a checkpoint any more. So when all members are dead, workers that start look for all
-checkpoints of their run, and not only for those that the document names (`contracts.job.UNHEARD`).
+No leader may learn of such a checkpoint. So after all members have died, new workers search all checkpoints of their
+run, not only those that the cluster state lists (`contracts.job.UNHEARD`).
 """
 
 from collections.abc import Collection, Sequence
@@ -24,13 +23,13 @@ from orch_core.protocol.worker.member import Member
 
 LEADERLESS_S = 0.5  # elections are over by then
 STAGGER_S = 1.0
-SUCCESSOR_S = 2.0  # until then somebody starts, if an agent is there to start it
-TOLD_S = 1.0  # a leader that names a checkpoint within this time has heard of it
+SUCCESSOR_S = 2.0  # an agent, if there is one, starts a successor within this time
+TOLD_S = 1.0  # how long to wait for the leader to record the checkpoint
 AGAIN_S = 1.0  # between two attempts to save the state
 
 
 def has_successor(cluster_state: ClusterState, me: WorkerId) -> bool:
-    """Another worker is starting, which may take the state over."""
+    """Return whether another worker is starting that could take over the training state."""
     waits = (IncarnationState.STARTING, IncarnationState.READY)
     return any(place.worker != me and place.pid is not None and place.state in waits for place in cluster_state.places)
 
@@ -45,11 +44,17 @@ def saves_alone_at(
     has_successor: bool,
     left_out: bool = False,
 ) -> float | None:
-    """`told_at`: when SIGTERM came; `grace_s`: how long after that SIGKILL is expected. `members`: of the newest view
-    that has `me`. `leaderless_since`: None if there is a leader. `left_out`: there is a newer view, without `me`. All
-    times are of one monotonic clock.
+    """Return the time at which a terminating worker must save the state by itself, or None if it need not for now.
 
-    None: not as things are."""
+    Args:
+        told_at: When SIGTERM arrived. All times are on one monotonic clock.
+        grace_s: The expected time from SIGTERM to SIGKILL.
+        members: The members of the newest view that includes this worker.
+        me: This worker's id.
+        leaderless_since: Since when there has been no leader, or None if there is one.
+        has_successor: Whether another worker is starting.
+        left_out: Whether there is a newer view without this worker.
+    """
     turn_s, half = STAGGER_S * members.index(me), told_at + grace_s / 2
     if left_out:
         return half + min(turn_s, grace_s / 4)
@@ -63,22 +68,28 @@ def saves_alone_at(
 
 @dataclass(slots=True)
 class LastHours:
-    """Of one worker: whoever drives its :class:`Member` looks here again and again, and sets `told_at` when SIGTERM
-    comes. All times are of one monotonic clock."""
+    """The timers that decide when a worker that has received SIGTERM saves the state by itself and exits.
+
+    The driver of the worker's :class:`Member` polls this object, and sets `told_at` when SIGTERM arrives. All times are
+    on one monotonic clock.
+    """
 
     grace_s: float
     told_at: float | None = None
-    has_successor: bool = False  # as the newest document says
+    has_successor: bool = False  # according to the newest cluster state
     _leaderless_since: float | None = None
     _saved_at: float | None = None
     _next_try_at: float = 0.0
 
     def look(self, now: float, *, led: bool) -> None:
-        """`led`: there is a leader."""
+        """Record whether the job currently has a leader (`led`)."""
         self._leaderless_since = None if led else self._leaderless_since or now
 
     def has_to_save(self, member: Member, now: float) -> bool:
-        """The script must save the state now, because nobody else will have it. If that fails, it must try again."""
+        """Return whether the worker must save the state now, because no other worker will hold it.
+
+        After returning True, this does so again every AGAIN_S, so that a failed save is retried.
+        """
         if self.told_at is None or member.view is None:
             return False
         due = saves_alone_at(
@@ -96,6 +107,9 @@ class LastHours:
         return True
 
     def may_end(self, checkpoint: str, known: Collection[str], now: float) -> bool:
-        """The state is in this checkpoint. The leader should hear of it first. `known`: what it names."""
+        """Return whether the worker may exit after saving `checkpoint`.
+
+        It may once the leader lists the checkpoint (in `known`), or TOLD_S after the first call.
+        """
         self._saved_at = self._saved_at or now
         return checkpoint in known or now >= self._saved_at + TOLD_S

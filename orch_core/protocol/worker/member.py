@@ -1,4 +1,4 @@
-"""A worker's way through views (ARCHITECTURE.md, "The life of a failure") as a machine without I/O.
+"""The state machine that takes a worker from view to view. It performs no I/O.
 
 ::
 
@@ -8,19 +8,20 @@
      │                           └────────────────────────────────┴──── broken ◄───────────────────────┘
      └─ Exit when a view leaves this worker out
 
-Rules that keep positions within one step of each other:
+A *group* is the set of links between the members of one view. These rules keep the members within one step of each
+other:
 
-* a hello is the position at the moment the group was closed, and is never amended;
-* a group opens only when the hello of every other member is in and the own one is delivered to each of them;
-* when any link of the view breaks, the member leaves this view, reports it, and waits for a higher one;
-* views may be skipped; what belongs to a lower one is dropped;
-* a follower (:class:`Fed`) that is admitted goes on receiving results until it is as far as the others, whose hellos
-  say how far that is, or lacks only what one of them can send (:func:`stand`); only then does it freeze its position;
-* a leaving worker keeps its state until the view without it is formed, and comes back if nobody in there has a state;
-* one that has to end, and whose state nobody can take over, may finish alone what all members have begun together
-  (:class:`GoAlone`). It never comes back, because others may do the same.
+* A hello carries the worker's position at the moment the old group was closed, and is never amended.
+* A group opens only when every other member's hello has arrived and this member's has been delivered to each.
+* When any link of the view breaks, the member leaves the view, reports that, and waits for a higher one.
+* Views may be skipped, and messages for lower views are dropped.
+* An admitted joiner (:class:`Fed`) keeps receiving results until the others' hellos show that it has caught up, or
+  lacks only what one of them can send (:func:`stand`). Only then does it freeze its position.
+* A leaving worker keeps its state until the view without it is formed, and returns if no member of that view has one.
+* A worker that must exit, and whose state no other can take over, may finish alone what the members began together
+  (:class:`GoAlone`). It never rejoins, because others may do the same.
 
-All members compute the same :class:`Plan`, from the same view and the same hellos.
+All members compute the same :class:`Plan` from the same view and the same hellos.
 """
 
 from collections.abc import Mapping
@@ -45,31 +46,34 @@ from orch_core.protocol.sharding.shard_assignment import (
 )
 
 FORMING_DEADLINE_S = 1.0
-CATCHING_DEADLINE_S = 0.5  # shorter: the others must not report a follower as unreachable that was never fed any more
+CATCHING_DEADLINE_S = 0.5  # shorter, so that peers do not report a joiner whose feed has stalled as unreachable
 EVICTED = 75  # exit code: a restart that is not counted
 
 
 def is_failure(exit_code: int | None) -> bool:
-    """Whether the next life of the place is a restart that counts, as far as the exit code says."""
+    """Return whether a worker's exit code makes its restart count as a failure: any code but 0 and EVICTED."""
     return exit_code not in (0, EVICTED)
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """What one member tells another when a view starts."""
+    """The first message that each member sends to every other when a view starts, with its progress and setup."""
 
     view: View
     sender: WorkerId
     position: Position
-    fingerprint: str = ""  # what the bits of its kernels depend on
+    fingerprint: str = ""  # the versions and hardware that determine its numerical results
     model: tuple[str, ...] = ()  # "name dtype shape" per tensor, and the loops' numbers; equal on all members
-    store: int = 1  # where it writes checkpoints: the same number, the same place; 0: nowhere
+    store: int = 1  # identifies its checkpoint store; equal numbers mean a shared store, 0 means none
     version: Literal[1] = 1
 
 
-@dataclass(frozen=True)  # without slots, for what is remembered
+@dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
 class Plan:
-    """How a view goes on. `step` is the open one: a + 1, where a is the highest applied step in the hellos."""
+    """The plan for starting a view: the step to run, who sends missing state to whom, and the shard assignment.
+
+    `step` is the open step, one after the highest applied step in the hellos.
+    """
 
     view: View
     me: WorkerId
@@ -80,13 +84,13 @@ class Plan:
     feeder: WorkerId | None  # a holder that keeps the sums, or else the first of those `behind`
     without_state: tuple[WorkerId, ...]  # the donor sends them State(step)
     first_assignment: ShardAssignment  # of `step`
-    next_assignment: ShardAssignment  # of the steps after it, until costs say otherwise
+    next_assignment: ShardAssignment  # for later steps, until measured costs change it
     first_moves: tuple[Move, ...] = ()  # before `step`
     min_workers: int = 1
     stores: tuple[int, ...] = ()  # each member's, from its hello
     owned: tuple[str, ...] = ()  # of each member: `Position.owned`; "" for one without a state
-    alone: bool = False  # this member only finishes what is open, saves its state and ends
-    returns: bool = False  # those that went on without this member may have saved a newer state
+    alone: bool = False  # this member only finishes the open work, saves its state and exits
+    returns: bool = False  # members that continued without this one may have saved a newer state
 
     @cached_property
     def index(self) -> int:
@@ -95,21 +99,21 @@ class Plan:
 
     @property
     def shards(self) -> int:
-        """Into which the batch of `step` is cut."""
+        """The shard count of the open step."""
         return sum(len(carried) for carried in self.first_assignment)
 
     def index_of(self, worker: WorkerId | None) -> int:
-        """Its index in the view."""
+        """Return a member's index in the view."""
         assert worker is not None
         return self.view.workers.index(worker)
 
     @property
     def lost(self) -> tuple[Shard, ...]:
-        """Shards whose strategy state nobody holds any more."""
+        """The shards whose strategy state no member holds any more."""
         return tuple(move.shard for move in self.first_moves if move.source is None)
 
     def indices_of(self, workers: tuple[WorkerId, ...]) -> tuple[int, ...]:
-        """Their indices in the view."""
+        """Return the indices of the given members in the view."""
         return tuple(self.view.workers.index(worker) for worker in workers)
 
     def deals(self) -> ShardAssignments:
@@ -126,7 +130,7 @@ class Plan:
 
     @property
     def paused(self) -> bool:
-        """Too few members: finish the open step, keep the state and wait for another view."""
+        """Whether the view has fewer than `min_workers` workers, so that members finish the open step and then wait."""
         return workers_in(self.view.workers) < self.min_workers
 
 
@@ -135,8 +139,11 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStateSeen:
-    """The leader has published it. `is_outdated`: this worker has looked for a state among older checkpoints only.
-    `done`: its script has finished its loops."""
+    """The event that a cluster state has arrived from the leader.
+
+    `is_outdated` is true if there is a newer checkpoint than those this worker tried to restore. `done` is true if its
+    script has finished its loops.
+    """
 
     cluster_state: ClusterState
     is_outdated: bool = False
@@ -145,21 +152,21 @@ class ClusterStateSeen:
 
 @dataclass(frozen=True, slots=True)
 class ViewSeen:
-    """In the document, or in a peer's hello."""
+    """The event that the worker has learned of a view, from the cluster state or from a peer's hello."""
 
     view: View
 
 
 @dataclass(frozen=True, slots=True)
 class FormedSeen:
-    """The document's formed view."""
+    """The event that the cluster state shows view `number` as formed."""
 
     number: ViewNumber
 
 
 @dataclass(frozen=True, slots=True)
 class GroupClosed:
-    """The answer to CloseGroup: from now on the script can apply no step, and start only the promised passes."""
+    """The event that confirms CloseGroup: the script can now apply no step and start only the promised passes."""
 
     position: Position
 
@@ -171,7 +178,7 @@ class HelloReceived:
 
 @dataclass(frozen=True, slots=True)
 class HelloDelivered:
-    """This member's hello of `view` is written to the link to `peer`."""
+    """The event that this member's hello for `view` has been written to the link to `peer`."""
 
     view: ViewNumber
     peer: WorkerId
@@ -179,7 +186,7 @@ class HelloDelivered:
 
 @dataclass(frozen=True, slots=True)
 class LinkBroken:
-    """A link of `view`, to or from `peer`, was closed or reset; `silent`: or nothing came back on it any more."""
+    """The event that the link to or from `peer` in `view` was closed or reset, or, if `silent`, stopped responding."""
 
     view: ViewNumber
     peer: WorkerId
@@ -188,33 +195,38 @@ class LinkBroken:
 
 @dataclass(frozen=True, slots=True)
 class StateHeld:
-    """The script has taken the plan of `view` and holds its State(step)."""
+    """The event that the script has adopted the plan of `view` and holds the training state for its first step."""
 
     view: ViewNumber
 
 
 @dataclass(frozen=True, slots=True)
 class Fed:
-    """A follower holds State(s) and all results up to this step, which it can apply without help."""
+    """The event that a joiner has received a state and the results of all steps up to `applied`."""
 
     applied: Step
 
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """SIGTERM, a drain or a scale-down: this worker asks to be left out of the next view."""
+    """The event that this worker should leave the job, after SIGTERM, a drain or a scale-down."""
 
 
 @dataclass(frozen=True, slots=True)
 class GoAlone:
-    """This worker has to end, and its state cannot be saved where its script is: in an evaluation, say, for which it
-    lacks the other members."""
+    """The event that this worker must exit but cannot save its state until it finishes the current work alone.
+
+    An example is an evaluation for which the other members are missing.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The end of training is committed. `done`: this worker's script has finished its loops, too. `gone`: members have
-    exited by now, so nobody will need its state."""
+    """The event that the end of training has been committed.
+
+    `done` is true if this worker's script has also finished its loops. `gone` is true if a member has completed the
+    script, so this worker's state is no longer needed.
+    """
 
     done: bool = True
     gone: bool = False
@@ -222,7 +234,7 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """The deadline has passed."""
+    """The event that the member's `deadline` has passed."""
 
 
 Event: TypeAlias = (
@@ -246,12 +258,12 @@ Event: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class CloseGroup:
-    """Close the group and all links of lower views at once, freeze the position, answer with GroupClosed."""
+    """An instruction to close the group and all links of lower views, freeze the position and send GroupClosed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Greet:
-    """Dial each peer until it answers or a higher view comes, and write this hello first."""
+    """An instruction to dial each peer until it answers or a higher view arrives, and to send it `hello` first."""
 
     hello: Hello
     peers: tuple[WorkerId, ...]
@@ -264,12 +276,12 @@ class OpenGroup:
 
 @dataclass(frozen=True, slots=True)
 class SendStatus:
-    """Tell the leader now: one of Member's public attributes has changed."""
+    """An instruction to send a status to the leader now, because a public attribute of `Member` has changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rest:
-    """The script may run what follows its loops."""
+    """An instruction to let the script run the code after its training loops."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,7 +295,10 @@ Effect: TypeAlias = CloseGroup | Greet | OpenGroup | SendStatus | Rest | Exit
 
 @dataclass(slots=True)
 class Member:
-    """One worker's machine. Its public attributes go into the worker's status."""
+    """One worker's membership state machine, which turns events into effects for its driver to perform.
+
+    Its public attributes are reported in the worker's status.
+    """
 
     me: WorkerId
     shards: int
@@ -299,8 +314,8 @@ class Member:
     broken_peers: tuple[WorkerId, ...] = ()
     unreachable: tuple[WorkerId, ...] = ()
     leaving: bool = False
-    returns: bool = False  # it had left, and holds the state of no view since
-    has_followed: bool = False  # the same of one that has followed members
+    returns: bool = False  # it was taken back after leaving, and has held no view's state since
+    has_followed: bool = False  # it caught up as a joiner, and has held no view's state since
     deadline: float | None = None
 
     _state: str = "idle"  # idle | catching | closing | greeting | open | broken | parting | over
@@ -308,30 +323,31 @@ class Member:
     _hellos: dict[WorkerId, Hello] = field(default_factory=dict)
     _greeted: set[WorkerId] = field(default_factory=set)
     _early: dict[WorkerId, Hello] = field(default_factory=dict)  # hellos of the new view, while the old group closes
-    _fed: Step | None = None  # of a follower until it sends its hello: how far it is
-    _ahead: frozenset[WorkerId] = frozenset()  # of a follower that was admitted: the members before it
+    _fed: Step | None = None  # for a joiner, until it sends its hello: the last step received
+    _ahead: frozenset[WorkerId] = frozenset()  # for an admitted joiner: the members that were there before it
     _begins: Step | None = None  # the step with which the open group began
     _formed: ViewNumber = ViewNumber(0)
     _left_out: View | None = None
 
     @property
     def is_left_out(self) -> bool:
-        """There is a view without this worker, which it has not left yet."""
+        """Whether the newest known view omits this worker, which was a member before."""
         return self._left_out is not None
 
     @property
     def saw(self) -> ViewNumber:
-        """The newest view that it knows of."""
+        """The number of the newest view that this worker knows of, or 0."""
         newest = self._left_out or self.view
         return ViewNumber(0) if newest is None else newest.number
 
     @property
     def drops_below(self) -> ViewNumber:
-        """With the group, links of views below this one are closed."""
+        """The view number below which all links are closed when the group is closed."""
         number = ViewNumber(0) if self.view is None else self.view.number
         return ViewNumber(number + 1) if self.broken == number else number
 
     def handle(self, event: Event, now: float) -> list[Effect]:
+        """Process one event and return the effects that the driver must perform, in order."""
         if self._state == "over":
             return []
         match event:
@@ -372,7 +388,7 @@ class Member:
                 return [SendStatus()]
             case GoAlone():
                 trains = self._state == "open" and not self.is_left_out
-                if self.view is None or trains or not self.store:  # without a store others have to take its state over
+                if self.view is None or trains or not self.store:  # without a store, others must take over its state
                     return []
                 self._state, self.deadline = "parting", None
                 return [CloseGroup()]
@@ -381,7 +397,7 @@ class Member:
             case Tick():
                 return self._complain(now)
 
-    # a document comes
+    # cluster state updates
 
     def _read(self, seen: ClusterStateSeen, now: float) -> list[Effect]:
         cluster_state, effects = seen.cluster_state, list[Effect]()
@@ -391,7 +407,7 @@ class Member:
         if place is not None and state is IncarnationState.GONE and place.ended is not Ending.LEFT:
             return self._exit(EVICTED, out)  # even if it wanted to leave
         if state is IncarnationState.LEAVING and self.view is not None and not self.leaving:
-            effects += self.handle(Leave(), now)  # before a view without this worker, which is no eviction then
+            effects += self.handle(Leave(), now)  # first, so that a view without this worker is not an eviction
         if cluster_state.view is not None:
             effects += self.handle(ViewSeen(cluster_state.view), now)
         if self.view is None and seen.is_outdated:
@@ -412,7 +428,7 @@ class Member:
         self._state = "over"
         return [Exit(code, reason)]
 
-    # a view comes
+    # view changes
 
     def _see(self, view: View, now: float) -> list[Effect]:
         newest = self._left_out or self.view
@@ -439,7 +455,7 @@ class Member:
         return self._freeze_if_level()
 
     def _freeze_if_level(self) -> list[Effect]:
-        """A follower goes on receiving results while it is admitted, until the others' hellos show that it is level."""
+        """Freeze an admitted joiner's position once the other members' hellos show that it is close enough to them."""
         view = self.view
         if self._state != "catching" or view is None or self._fed is None:
             return []
@@ -454,7 +470,7 @@ class Member:
         return [CloseGroup()]
 
     def _leave_if_free(self) -> list[Effect]:
-        """It is out of the view. If it was asked to leave, it goes once the others hold the state; if evicted, now."""
+        """Exit if a view omits this worker: at once if it was evicted, or once that view is formed if it is leaving."""
         if self._left_out is None:
             return []
         if not self.leaving:
@@ -487,7 +503,10 @@ class Member:
         return effects + self._open_if_complete()
 
     def _go_alone(self, position: Position) -> list[Effect]:
-        """With the view's number, because no other one is this worker's to take."""
+        """Open a group with only this worker, so that it can finish its current work and save the state.
+
+        The group reuses the current view's number, because only the leader issues new ones.
+        """
         assert self.view is not None
         if position.applied is None or lost([position.owned]):
             self._state = "broken"  # another view may still come
@@ -529,8 +548,11 @@ class Member:
         return []
 
     def _end(self, *, done: bool, gone: bool) -> list[Effect]:
-        """A follower waits until a member has gone through the rest of the script: if all of them die before that, the
-        end is taken back, and the follower's state is the last one. It does not run the rest of the script itself."""
+        """Handle the committed end of training, by releasing the rest of the script or exiting.
+
+        A joiner waits until a member has completed the script: if all members die first, the end is revoked and the
+        joiner holds the last state. A joiner never runs the rest of the script itself.
+        """
         follows = self.view is None and self._fed is not None
         if follows and not gone:
             return []
@@ -539,7 +561,7 @@ class Member:
             return [CloseGroup(), Rest()]
         return [Exit(0 if done else EVICTED, "the job has ended without this worker")]
 
-    # all hellos are in
+    # opening the group
 
     def _missing(self) -> tuple[WorkerId, ...]:
         view = self.view
@@ -548,7 +570,7 @@ class Member:
         return tuple(w for w in view.workers if w != self.me and (w not in self._hellos or w not in self._greeted))
 
     def _reached(self) -> list[Effect]:
-        """Withdraw the report of a peer that has answered after all."""
+        """Remove peers whose hello exchange has since completed from `unreachable`, and report the change."""
         missing = self._missing()
         if not any(w not in missing for w in self.unreachable):
             return []
@@ -577,14 +599,18 @@ class Member:
             return self._give_way(why)
         plan = make_plan(view, self.me, positions, self.shards, self.min_workers)
         if plan is None:
-            return []  # nobody holds a state: only another view can help
+            return []  # no member holds state, so only another view can help
         plan = replace(plan, returns=self.returns or (self.has_followed and view.fresh))
         plan = replace(plan, stores=tuple(self.store if w == self.me else self._hellos[w].store for w in view.workers))
         self._state, self.deadline, self._begins = "open", None, plan.step
         return [OpenGroup(plan)]
 
     def _give_way(self, why: str) -> list[Effect]:
-        """Also one that leaves: without a leader that has heard so, its agent could not explain an exit code 0."""
+        """Close the group and exit with EVICTED, so that a new incarnation replaces this worker.
+
+        A leaving worker does the same: if no leader knows that it is leaving, its agent would treat exit code 0 as an
+        error.
+        """
         self._state, self.deadline = "over", None
         return [CloseGroup(), Exit(EVICTED, why)]
 
@@ -608,10 +634,10 @@ class Member:
         self._state, self.broken, self.deadline = "broken", number, None
         if peer not in self.broken_peers:
             self.broken_peers = (*self.broken_peers, peer)
-        if silent and peer not in self.unreachable:  # it has not answered for seconds: another hello is not worth a try
+        if silent and peer not in self.unreachable:  # silent for seconds, so another hello is not worth trying
             self.unreachable = (*self.unreachable, peer)
         if catching:
-            return [SendStatus()]  # nothing is frozen yet: it goes on receiving results
+            return [SendStatus()]  # its position is not frozen yet, so it keeps receiving results
         return [CloseGroup(), SendStatus()] if first else [SendStatus()]
 
     def _complain(self, now: float) -> list[Effect]:
@@ -627,9 +653,10 @@ class Member:
 def make_plan(
     view: View, me: WorkerId, positions: dict[WorkerId, Position], shards: int, min_workers: int = 1
 ) -> Plan | None:
-    """The same on every member. None if nobody holds a state and the view is not fresh.
+    """Compute the plan for a view from its members' positions. Every member arrives at the same decisions.
 
-    `shards`: the job's own number, where neither a hello nor the view says another.
+    Returns None if no member holds state and the view is not fresh. `shards` is the job's shard count, used if neither
+    a hello nor the view gives one.
     """
     applied = start_of(positions, fresh=view.fresh)
     if applied is None:
@@ -663,23 +690,26 @@ def make_plan(
 
 
 class Standing(NamedTuple):
-    """Who can finish the last step that any member has applied, and how."""
+    """A classification of the members that have not applied the newest step, by what they need to finish it.
+
+    Members in `behind` lack only the barrier's result, and those in `lagging` also need the sums from `feeder`.
+    """
 
     behind: tuple[WorkerId, ...] = ()
     lagging: tuple[WorkerId, ...] = ()
     feeder: WorkerId | None = None
-    overtaken: tuple[WorkerId, ...] = ()  # they cannot finish it: their processes end, and new ones take their places
+    overtaken: tuple[WorkerId, ...] = ()  # they cannot finish the step, so they exit and are replaced
 
 
 def stand(positions: Mapping[WorkerId, Position]) -> Standing:
-    """`positions`: in the view's order.
+    """Classify the members that are behind the most advanced one. `positions` must be in view order.
 
-    A barrier's part is sent after all rounds. So a member that has taken part in the barrier that ended the step has
-    its sums, and lacks only the barrier parts of others. A member that has not taken part needs the sums, too. Other
-    members drop these when their script has them, unless they feed a follower.
+    A member joins a step's barrier after all rounds. So one that took part in the barrier that ended the step has the
+    sums, and lacks only the others' barrier messages. One that did not also needs the sums, which members discard after
+    applying them unless they serve a joiner.
 
     Members that were in every view are never more than one step apart. A worker that is further behind was leaving, and
-    was taken back because no other seemed to have a state, although one had.
+    was taken back because no other seemed to hold state although one did.
     """
     furthest = max((p.applied for p in positions.values() if p.applied is not None), default=BEFORE_FIRST_STEP)
     holders = {w: p for w, p in positions.items() if p.applied == furthest}
@@ -693,7 +723,7 @@ def stand(positions: Mapping[WorkerId, Position]) -> Standing:
 
 
 def difference(me: WorkerId, ours: tuple[str, ...], other: WorkerId, theirs: tuple[str, ...]) -> str:
-    """One sentence that names the first thing in which two models differ."""
+    """Return an error message that names the first difference between the models of two workers."""
     for mine, its in zip(ours, theirs, strict=False):
         if mine != its:
             break

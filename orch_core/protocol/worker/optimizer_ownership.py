@@ -1,12 +1,12 @@
-"""One member's optimizer state: of which parameters it is here, from view to view (``holdings`` has the rules).
+"""One member's record of the optimizer state that it holds across views. `optimizer_holdings` has the rules.
 
-Tensors, links and the strategy belong to the driver: the worker, or the simulator. It calls, in this order::
+The driver (the worker or the simulator) owns the tensors, links and strategy, and calls, in this order::
 
-    enter(plan, choose), keep(machine)                                 a view begins
-    begin_step(step, machine), [optimizer state], moved(step), keep(machine)    a step of the script begins
-    routes(touched), [new values]                                      an optimizer was stepped
+    enter(plan, choose), keep(machine)                                          a view begins
+    begin_step(step, machine), [optimizer state], moved(step), keep(machine)    a training step begins
+    routes(touched), [new values]                                               an optimizer was stepped
 
-:meth:`keep` returns the parameters whose optimizer state the driver drops now.
+:meth:`keep` returns the parameters whose optimizer state the driver must drop.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -21,7 +21,10 @@ Routes: TypeAlias = dict[int, list[int]]  # by member: parameters
 
 
 class Ownership:
-    """`sizes`: bytes of each parameter that can have owners."""
+    """The parameters whose optimizer state this member holds, and the transfers that it takes part in.
+
+    `sizes` gives the size in bytes of each parameter that can have owners.
+    """
 
     def __init__(self, sizes: Sequence[int]) -> None:
         self._sizes = sizes
@@ -32,19 +35,22 @@ class Ownership:
 
     @property
     def all(self) -> str:
-        """As a hello says it."""
+        """The set of all parameters, in the packed form that hellos use."""
         return pack(range(len(self._sizes)), len(self._sizes)) if self._sizes else ""
 
     @property
     def holders(self) -> Sequence[Collection[int]]:
-        """The members that have each parameter's state, as all of them know it."""
+        """The indices of the members that hold each parameter's optimizer state, as agreed by all members."""
         return () if self._holdings is None else self._holdings.holders
 
     # ---------------------------------------------------------------- views
 
     def enter(self, plan: Plan, choose: Callable[[Sequence[Collection[int]]], Sequence[Collection[int]]]) -> None:
-        """A view begins. `choose`: who should have each parameter's state, given who has it. Who leaves keeps what it
-        has until it is gone, because another one may die before that."""
+        """Plan the ownership of parameters for a new view.
+
+        `choose` maps the current holders of each parameter to its wanted owners. A leaving member keeps its state until
+        it is gone, because another member may die first.
+        """
         said = [unpack(text) if text else frozenset[int]() for text in plan.owned]
         at_once = plan.step == 0
         everybody = range(len(said))
@@ -57,10 +63,13 @@ class Ownership:
         self._plan, self._holdings = plan, Holdings(held, wanted, self._sizes, at_once=at_once)
 
     def begin_step(self, step: Step, machine: Stepper) -> tuple[Routes, Routes] | None:
-        """What state this member sends before this step of the script, and what it receives. None: nothing changes."""
+        """Return the optimizer state that this member sends and receives before `step`, as parameters by peer.
+
+        Returns None if the holders do not change in this step.
+        """
         plan, holdings = self._plan, self._holdings
         if plan is None or holdings is None or holdings.settled or step <= max(plan.step, self._begun):
-            return None  # where the view began, some members had begun this step before
+            return None  # some members may have begun the view's first step in an earlier view
         sends: Routes = {}
         receives: Routes = {}
         for transfer in holdings.begin_step():
@@ -73,14 +82,20 @@ class Ownership:
         return sends, receives
 
     def moved(self, step: Step) -> None:
-        """All of that has been sent, and is here. Call it, and :meth:`keep`, before installing what has come: if the
-        view ends meanwhile, the next hello has to say that it is here."""
+        """Record that the transfers before `step` have been sent and received.
+
+        Call this and :meth:`keep` before installing the received state, so that the next hello lists it if the view
+        ends meanwhile.
+        """
         assert self._holdings is not None
         self._begun = step
         self._holdings.moved()
 
     def keep(self, machine: Stepper) -> Collection[int]:
-        """This member has what the view says, or will say so in its next hello. What it may drop, and no longer has."""
+        """Update the stepper with the optimizer state that this member holds, and return the parameters to drop.
+
+        Nothing is dropped after the view has ended, because a hello may already list that state.
+        """
         assert self._plan is not None
         assert self._holdings is not None
         held = self._holdings.held_by(self._plan.index)
@@ -94,15 +109,14 @@ class Ownership:
         return dropped
 
     def have(self, step: Step, *, everything: bool) -> None:
-        """State(`step`) has come, with the optimizer state of all parameters or of none."""
+        """Record that the state for `step` has arrived, with the optimizer state of all parameters or of none."""
         if step > 0:  # before the first step there is none
             self.held = frozenset(range(len(self._sizes)) if everything else ())
 
     # ---------------------------------------------------------------- what this member sends
 
     def routes(self, touched: Iterable[int]) -> tuple[Routes, Routes]:
-        """These parameters were updated by those that hold their state: which new values this member sends, and which
-        it receives."""
+        """Return the updated parameters among `touched` that this member sends and receives, each grouped by peer."""
         assert self._plan is not None
         assert self._holdings is not None
         me, holders = self._plan.index, self._holdings.holders
@@ -117,7 +131,10 @@ class Ownership:
         return sends, receives
 
     def to_write(self) -> list[int]:
-        """Whose state this member writes to a checkpoint. Those that see the same store write one together."""
+        """Return the parameters whose optimizer state this member writes to a checkpoint.
+
+        Among the members that share a store, the lowest holder of each parameter writes it.
+        """
         plan, holdings = self._plan, self._holdings
         if plan is None or holdings is None:
             return sorted(self.held)

@@ -1,4 +1,4 @@
-"""What a worker's status says of its two machines, :class:`Member` and :class:`Stepper`."""
+"""Construction of a worker's status from its two state machines, :class:`Member` and :class:`Stepper`."""
 
 from collections.abc import Collection
 from typing import Protocol
@@ -11,7 +11,7 @@ from orch_core.protocol.worker.member import Member
 
 
 class Script(Protocol):
-    """A `Stepper`, or what was read of one in one instant."""
+    """The attributes of a `Stepper`, or of a snapshot of one, that a worker's status needs."""
 
     @property
     def position(self) -> Position: ...
@@ -28,7 +28,11 @@ class Script(Protocol):
 
 
 def phase_of(member: Member, script: Script, joiner: Joiner | None, *, ready: bool, done: bool) -> Phase:
-    """`joiner`: if it follows, or has followed. `ready`, `done`: what the script has announced."""
+    """Return the phase that a worker reports to the leader.
+
+    `joiner` is set if the worker is or was catching up. `ready` and `done` are true once the script has reached and
+    left its loops, respectively.
+    """
     if done or not ready:
         return Phase.DONE if done else Phase.STARTING
     if member.view is not None:
@@ -48,8 +52,10 @@ def status_of(
     host: str,
     address: str,
 ) -> WorkerStatus:
-    """What the leader decides by, except for what the script itself reports. `reached`: the workers that have answered
-    a joining worker's probes."""
+    """Build the protocol fields of a worker's status, without those that the script itself reports.
+
+    `reached` lists the workers that have answered a joiner's probes.
+    """
     position = script.position
     return WorkerStatus(
         worker=member.me,

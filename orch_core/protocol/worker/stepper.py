@@ -1,33 +1,33 @@
-"""A worker's way through steps (ARCHITECTURE.md, "The life of a step"), as a machine without I/O.
+"""The state machine that takes a worker through training steps. It performs no I/O.
 
-The thread that runs the user's script asks :meth:`Stepper.next` what to do, does it, and reports the result. Tensors,
-links and the script itself belong to the *driver* of the machine: the worker, or the simulator.
+The thread that runs the user's script asks :meth:`Stepper.next` for a task, performs it, and reports the result.
+Tensors, links and the script belong to the machine's *driver*: the worker or the simulator. State(s) is the training
+state at the start of step s.
 
 ::
 
               Open(s)                  Pass, Pass, Reduce             apply(s)
-    between ───────────► the inner loop of s ───────────────────────────────────► the outer body
+    between ───────────► the inner loop of s ───────────────────────────────────► post-backward code
        ▲                                                                               │ begin()
        ├───────────────────────────────────────────────────────────────────────────────┘
        └── leave_loops() ──► done: serves State(s) until the end of training is committed ──► End
 
-A view can end at any of these tasks. The driver then calls :meth:`lose`, asks again, waits for the next view and
-repeats what is still missing. Contributions of shards are kept meanwhile, so a repeated reduction gives the same bits.
+A view can end during any task. The driver then calls :meth:`lose`, asks again, waits for the next view and repeats what
+is still missing. The shards' contributions are kept meanwhile, so a repeated reduction gives the same bits.
 
 Invariants:
 
-* **A hello stays true.** :meth:`close` reads the position and freezes it in the same instant. Until the next plan has
-  been taken, no step is applied, no state is taken, and no pass begins except those that the hello promises. A pass
-  that is under way may end: the hello names its shard.
-* **Handed to the outer body counts as applied**, because the script cannot be stopped there.
-* **A state moves only between two steps.**
+* **A hello stays true.** :meth:`close` reads and freezes the position atomically. Until the next plan is adopted, no
+  step is applied, no state is accepted, and only the passes that the hello promises may begin. A running pass may
+  finish, because the hello names its shard.
+* **A step handed to the post-backward code counts as applied**, because the script cannot be stopped there.
+* **State is transferred only between two steps.**
 * **A member that takes part in a barrier has all sums of the step** (:meth:`summed`). So a member that is one step
-  behind needs only what the barrier decided, and sums are not kept once the script has them.
-* **What arrived outside the view comes first.** A joining worker follows the members before it becomes one
-  (ARCHITECTURE.md, "The life of a join"). It applies everything that it has received before it takes its first plan,
-  and its position says what it has received, because it can apply that without help.
+  behind needs only the barrier's result, and sums are not kept once the script has them.
+* **Catch-up data comes first.** A joiner applies everything that it has received before it adopts its first plan. Its
+  position includes everything received, because it can apply that without help.
 
-In names here, *beside* means outside the view: what a follower gets before it is a member.
+In names here, *beside* refers to the data that a joiner receives outside any view, before it is a member.
 """
 
 from collections import deque
@@ -44,16 +44,16 @@ from orch_core.protocol.sharding.shard_assignment import Move, Position, ShardAs
 from orch_core.protocol.sharding.summation_tree import maximal
 from orch_core.protocol.worker.member import Plan
 
-PASSES_KEPT = 15  # of which the median is what a pass costs
+PASSES_KEPT = 15  # recent passes whose median duration is the cost of a pass
 FORMING_US = 20_000  # forming a view takes about this long: a hello promises passes for as much time
-APPROACH_S = 10.0  # after this long a follower counts as level although one step's results are on their way to it
+APPROACH_S = 10.0  # after this long a joiner counts as caught up even if one step's results are in transit
 REHEARSED = Shard(0)
 
 Payload: TypeAlias = Any  # opaque here: the driver's links, states and results
 
 
 class Stage(Enum):
-    """Where the script is."""
+    """The part of the training loop that the script is in."""
 
     BETWEEN = "between two steps"
     INNER = "in the inner loop"
@@ -66,10 +66,10 @@ class Stage(Enum):
 
 @dataclass(frozen=True, slots=True)
 class EnterView:
-    """A view begins: close the links of the last one and use these.
+    """The task of starting a view: close the previous view's links and use `links`.
 
-    `lost`: shards whose strategy state died with its holder. A sum that includes them has other bits from here on, so
-    every member begins the rounds of the open step again, from the gradients that it has.
+    `lost` lists the shards whose strategy state died with its holder. Sums that include them change as a result, so
+    every member restarts the open step's rounds from the gradients that it has.
     """
 
     plan: Plan
@@ -79,8 +79,11 @@ class EnterView:
 
 @dataclass(frozen=True, slots=True)
 class Give:
-    """Tell the members `behind` what the barrier of `step` - 1 decided. Send this and the step's sums to those that are
-    `lagging`, and State(`step`) to those `without` a state. All are indices in the view."""
+    """The task of sending other members what they lack to start `step`. Members are indices in the view.
+
+    Those `behind` get the barrier result of the previous step, those `lagging` also get its sums, and those `without`
+    state get State(`step`).
+    """
 
     step: Step
     behind: tuple[int, ...]
@@ -90,7 +93,7 @@ class Give:
 
 @dataclass(frozen=True, slots=True)
 class Take:
-    """Receive State(`step`) from the member `donor`, then call :meth:`Stepper.take`."""
+    """The task of receiving State(`step`) from the member `donor` and then calling :meth:`Stepper.take`."""
 
     step: Step
     donor: int
@@ -98,7 +101,7 @@ class Take:
 
 @dataclass(frozen=True, slots=True)
 class TakeBeside:
-    """State(`step`) has arrived outside the view: read it, then call :meth:`Stepper.go_on_from`."""
+    """The task of loading a state that arrived during catch-up and then calling :meth:`Stepper.go_on_from`."""
 
     step: Step
     state: Payload
@@ -106,32 +109,39 @@ class TakeBeside:
 
 @dataclass(frozen=True, slots=True)
 class Restore:
-    """Nobody has a state: read the last of these checkpoints that is good, then call :meth:`Stepper.restored`, or set
-    `restore` to ()."""
+    """The task of loading the last readable checkpoint in `names`, because no live worker holds the state.
+
+    Afterwards call :meth:`Stepper.restored`, or set `Stepper.restore` to () if none was readable.
+    """
 
     names: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class SaveAlone:
-    """This process has to end, and nobody can take its state over (:mod:`orch_core.protocol.worker.last_holder`): write
-    State(`step`) to a checkpoint, and end. If that fails, go on, and try again when `must_go` is set the next time."""
+    """The task of writing State(`step`) to a checkpoint and exiting, because no other worker can take it over.
+
+    If saving fails, continue, and retry the next time `must_go` is set. See
+    :mod:`orch_core.protocol.worker.last_holder`.
+    """
 
     step: Step
 
 
 @dataclass(frozen=True, slots=True)
 class LookBack:
-    """This worker had left, and was taken back, because those that went on without it are dead. They may have saved a
-    newer state than State(`step`): then the process ends, so that a new life begins from there. Else call
-    :meth:`Stepper.looked_back`."""
+    """The task of checking for a checkpoint newer than State(`step`), which members that have since died may have
+    saved.
+
+    If there is one, exit so that a new incarnation resumes from it. Otherwise call :meth:`Stepper.looked_back`.
+    """
 
     step: Step
 
 
 @dataclass(frozen=True, slots=True)
 class MoveState:
-    """Strategy state changes hands with its shards before `step`: send, receive, then :meth:`Stepper.exchanged`."""
+    """The task of exchanging the strategy state of reassigned shards and then calling :meth:`Stepper.exchanged`."""
 
     step: Step
     moves: tuple[Move, ...]  # those that concern this member
@@ -139,10 +149,10 @@ class MoveState:
 
 @dataclass(frozen=True, slots=True)
 class Open:
-    """State(`step`) is complete: the script's trip through a batch begins. Call :meth:`Stepper.enter` when its inner
-    loop does. The script may turn to another place first, and ask again.
+    """The task of starting the script's iteration for `step`, whose starting state is complete.
 
-    `results`: the step's, if they have arrived outside the view. They say where the members were.
+    Call :meth:`Stepper.enter` when the inner loop begins. The script may first move to another point in its loops and
+    ask again. `results` holds the step's results if they arrived during catch-up; they show where the members were.
     """
 
     step: Step
@@ -151,9 +161,12 @@ class Open:
 
 @dataclass(frozen=True, slots=True)
 class Pass:
-    """Run the script's pass over this shard, then call :meth:`Stepper.passed`. The gradient of a rehearsal is dropped.
-    A follower rehearses because a process's first pass takes several times as long as its later ones, and because a
-    worker that cannot run one (too little memory, say) should die before members wait for it."""
+    """The task of running the script's forward and backward pass over a shard, then calling :meth:`Stepper.passed`.
+
+    A rehearsal is a joiner's warm-up pass, whose gradient is discarded. A process's first pass takes several times as
+    long as later ones, and a worker that cannot run one (for lack of memory, say) should die before members wait for
+    it.
+    """
 
     shard: Shard
     rehearsal: bool = False
@@ -161,9 +174,10 @@ class Pass:
 
 @dataclass(frozen=True, slots=True)
 class Fetch:
-    """Others have applied the open step: receive what its barrier decided from the member `donor`, and apply it.
+    """The task of receiving from `donor`, and applying, the barrier result of a step that others have applied.
 
-    `whole`: the sums come with it. `on_to`: pass on both to these members first.
+    If `whole` is true, the step's sums are received too. The result and the sums must first be forwarded to the members
+    in `on_to`.
     """
 
     step: Step
@@ -174,7 +188,7 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class ApplyBeside:
-    """Results of the open step have arrived outside the view: apply them, and call :meth:`Stepper.apply_beside`."""
+    """The task of applying step results that arrived during catch-up, then calling :meth:`Stepper.apply_beside`."""
 
     step: Step
     results: Payload
@@ -182,31 +196,31 @@ class ApplyBeside:
 
 @dataclass(frozen=True, slots=True)
 class Reduce:
-    """All shards of this member have contributed: run the rounds and the barrier, and apply the results."""
+    """The task of running the step's sync rounds and barrier and applying the results, after this member's passes."""
 
     step: Step
     deal: ShardAssignment
-    index: int  # of this member in the deal
+    index: int  # this member's index in `deal`, the shard assignment
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Nothing to do until something changes. `paused`: there are fewer members than the job wants."""
+    """The task of waiting until something changes. `paused` is true if the view has fewer than `min_workers`."""
 
     paused: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Over:
-    """There are no more steps."""
+    """The task of leaving the training loops, because there are no more steps."""
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """The end of training is committed: the worker need not serve its state any more."""
+    """The final task: the end of training is committed, so the worker no longer needs to serve its state."""
 
 
-Received: TypeAlias = Take | TakeBeside | Restore  # a state comes
+Received: TypeAlias = Take | TakeBeside | Restore  # tasks that load a state
 Task: TypeAlias = (
     EnterView
     | Give
@@ -227,7 +241,10 @@ Task: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class Instructions:
-    """What a document says to scripts. `restore`: checkpoints from which to go on, if nobody who lives has a state."""
+    """The parts of the cluster state that control a worker's script: stop, reshard, save and restore requests.
+
+    `restore` lists the checkpoints to resume from, and is empty while any member is alive.
+    """
 
     stop: bool = False
     end_at: int | None = None
@@ -243,7 +260,7 @@ class Instructions:
 
 @dataclass(frozen=True, slots=True)
 class _Arrived:
-    """Received outside the view: State(`step`), or the results of `step`."""
+    """Data received during catch-up: either State(`step`) or the results of `step`."""
 
     step: Step
     state: Payload = None
@@ -252,52 +269,55 @@ class _Arrived:
 
 @dataclass(slots=True)
 class Stepper:
-    """One worker's machine. The public attributes may be read at any time; methods are called under one lock."""
+    """One worker's step state machine, which tells the script's thread what to do next.
 
-    shards: int  # into which the batch of the open or the next step is cut
-    costs_count: bool = True  # False: all members carry the same number of shards, whatever a pass costs them
+    The public attributes may be read at any time. Methods must be called under one lock.
+    """
+
+    shards: int  # the shard count of the open or next step
+    costs_count: bool = True  # False: assign shards evenly, regardless of pass durations
 
     stage: Stage = Stage.BETWEEN
     applied: Step | None = None  # by the script; BEFORE_FIRST_STEP with State(0), None without a state
     over: str = ""  # "" | "steps" | "stop" | "left": why there are no more steps
-    plan: Plan | None = None  # the newest one taken
+    plan: Plan | None = None  # the newest plan adopted
     holds: ViewNumber | None = None  # the newest view whose State(step) it holds
     ended_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended the step that was applied last
-    keeps: bool = False  # that step's sums, for a follower
+    keeps: bool = False  # the driver keeps that step's sums for a joiner
     stateful: bool = False  # the strategy keeps state for each shard
-    reassigned: bool = False  # the step that was applied last has changed the deal
-    level: bool = False  # it follows, and has caught up with the members once
-    held_back: bool = False  # it follows, and is not to join yet
+    reassigned: bool = False  # the last applied step changed the shard assignment
+    level: bool = False  # as a joiner, it has caught up with the members at least once
+    held_back: bool = False  # as a joiner, it must not join yet
     stop_asked: bool = False  # the members are to end at one step
-    ordered: Resharding = NO_CUT  # the newest order to cut batches anew that it has heard
-    save: int = 0  # the newest order to write a checkpoint that it has heard
-    restore: tuple[str, ...] = ()  # checkpoints to go on from
-    looked: str = ""  # the newest one that there was when it looked for one that is good
-    cut: int = 0  # the number of the order that the members follow
+    ordered: Resharding = NO_CUT  # the newest resharding request received
+    save: int = 0  # the newest checkpoint request received
+    restore: tuple[str, ...] = ()  # checkpoints to resume from
+    looked: str = ""  # the newest checkpoint at the time it tried to restore one
+    cut: int = 0  # the number of the resharding request in effect
     owned: str = ""  # of which parameters the optimizer state is here: see `Position`
     settled: bool = True  # the present view's members have the optimizer state that they should have
-    end_at: int | None = None  # training ends after this many steps: all want that, or it had ended there before
+    end_at: int | None = None  # the step count at which to end: agreed by all, or to redo a lost end
     must_go: bool = False  # this process ends soon, and nobody can take its state over
     ended: bool = False
 
     _held: set[Shard] = field(default_factory=set)  # shards whose contributions to the open step are here
     _summed_in: ViewNumber = ViewNumber(0)  # the newest view in which it has all sums of the open step
     _computing: Shard | None = None
-    _ahead: tuple[Shard, ...] = ()  # dealt to it in the open step, after the pass that began last
+    _ahead: tuple[Shard, ...] = ()  # its shards in the open step that come after the most recently started pass
     _shard_state: tuple[Shard, ...] = ()  # shards whose strategy state is here, as of State(applied + 1)
     _took: deque[int] = field(default_factory=lambda: deque(maxlen=PASSES_KEPT))  # microseconds
     _deals: ShardAssignments | None = None
     _offered: tuple[Plan, Payload] | None = None
-    _open: bool = False  # a group is: the newest plan's, taken or only offered
-    _given: bool = False  # to everybody who needs something from this member in the present view
+    _open: bool = False  # the newest plan's group is open, whether adopted or only offered
+    _given: bool = False  # it has sent all that other members need from it in the current view
     _exchanged: tuple[ViewNumber, Step] | None = None
     _exchanges: Step | None = None
     _arrived: deque[_Arrived] = field(default_factory=deque)
-    _received: Step | None = None  # outside the view: the newest step whose results are here
+    _received: Step | None = None  # during catch-up: the newest step whose results have arrived
     _received_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended that step
     _expected: Step = BEFORE_FIRST_STEP  # the newest one whose results are on their way
-    _frozen: bool = False  # a hello says what was received: nothing more is accepted outside the view
-    _followed_since: float | None = None  # when it applied its first step as a follower
+    _frozen: bool = False  # a hello has reported the position, so no more catch-up data is accepted
+    _followed_since: float | None = None  # when it applied its first step as a joiner
     _rehearsed: bool = False
     _learns: bool = True  # the open step has gradients: else it is an evaluation or an update
     _may_pause: bool = True
@@ -313,55 +333,60 @@ class Stepper:
 
     @property
     def entered(self) -> Step | None:
-        """The step whose inner loop the script is in."""
+        """The step whose inner loop the script is in, or None."""
         return self.next_step if self.stage is Stage.INNER else None
 
     @property
     def begun(self) -> Step | None:
-        """The same, or the step before which it already exchanges state with others: it wants that step. A member that
-        has called run.stop() takes part in the exchange only when the leader has told it so."""
+        """The step that the worker has entered, or for which it is already exchanging state with others; else None.
+
+        A member that has called run.stop() takes part in such an exchange only once the leader has set the final step.
+        """
         return self._exchanges if self.entered is None else self.entered
 
     @property
     def exchanges(self) -> bool:
-        """It is not in that step yet. The script may still leave its loop instead."""
+        """Whether the worker is exchanging state for a step that its script has not entered, and may never enter."""
         return self.entered is None and self._exchanges is not None
 
     @property
     def follows(self) -> bool:
-        """It is or was a follower: its state came outside the view."""
+        """Whether the worker received its state by catching up as a joiner."""
         return self._received is not None
 
     @property
     def takes_more(self) -> bool:
-        """It still accepts what arrives outside the view."""
+        """Whether the worker still accepts catch-up data from outside a view."""
         return not (self._frozen or self.ended)
 
     def is_outdated(self, checkpoints: Sequence[str]) -> bool:
-        """Of a worker outside the view. There is a newer checkpoint than those among which it has looked for a state,
-        and no member has sent it one: if all members die, its next life begins from a newer state than it would."""
+        """Return whether a worker that is not a member has tried to restore from checkpoints that are now outdated.
+
+        That is so if a newer checkpoint exists and no member has sent it a state. If all members then died, a new
+        incarnation would resume from a newer state than this worker.
+        """
         return bool(self.looked) and not self.follows and self.looked not in checkpoints[-1:]
 
     @property
     def has_to_catch_up(self) -> bool:
-        """Something that has arrived outside the view is not applied yet."""
+        """Whether any catch-up data has arrived that is not applied yet."""
         return bool(self._arrived)
 
     @property
     def has_offer(self) -> bool:
-        """A plan waits to be taken."""
+        """Whether the plan of a new view is waiting to be adopted."""
         return self._offered is not None
 
     @property
     def pass_us(self) -> int:
-        """Microseconds that one of its passes takes: the lower median of the newest ones. 0: not known."""
+        """The lower median duration of recent passes in microseconds, or 0 before the second pass."""
         if len(self._took) < 2:
             return 0
         return sorted(self._took)[(len(self._took) - 1) // 2]
 
     @property
     def cost(self) -> int:
-        """The same for making deals, in which it may not count."""
+        """The pass duration in microseconds that is used to assign shards, or 0 if unknown or not to be used."""
         return self.pass_us if self.costs_count else 0
 
     @property
@@ -388,35 +413,40 @@ class Stepper:
 
     @property
     def has_shard_state(self) -> bool:
-        """Strategy state of some shards is here, and perhaps nowhere else. Not any more if a step was applied in which
-        this member has carried no shard: then all others have got theirs before that."""
+        """Whether this member holds strategy state for some shards, possibly the only copy.
+
+        This becomes false after a step in which the member had no shards, because their new members received the state
+        before that step.
+        """
         return self.stateful and self.applied not in (None, BEFORE_FIRST_STEP) and bool(self._shard_state)
 
     def dealt(self, step: Step) -> tuple[Shard, ...]:
-        """What this member carries in a step that is open or to come, as far as the present plan goes."""
+        """Return this member's shards in the open step or a later one, according to the current plan."""
         if self.plan is None or self._deals is None or step < max(self.plan.step, self.next_step):
             return ()
         return self._deals.dealt(step)[self.plan.index]
 
     def reduce_after(self, shard: Shard) -> Reduce | None:
-        """What follows the pass over this shard if it is this member's last one, and the view lasts."""
+        """Return the Reduce task that will follow the pass over `shard` if the view lasts; None unless it is the last.
+        """
         step = self.next_step
         if self.plan is None or self._deals is None or self.missing(step) != (shard,):
             return None
         return Reduce(step, self._deals.dealt(step), self.plan.index)
 
     def missing(self, step: Step) -> tuple[Shard, ...]:
-        """What of that it has not computed yet."""
+        """Return this member's shards in `step` that it has not computed yet."""
         mine = self.dealt(step)
         if not self._held or step != self.next_step:
             return mine
         return tuple(shard for shard in mine if shard not in self._held)
 
     def ends(self, *, wanted: bool) -> bool:
-        """What this member reports in the open step's barrier: whether training ends with it. `wanted`: by the script.
+        """Return this member's vote, for the open step's barrier, on whether training ends with that step.
 
-        If training has ended before, it ends at the same step again, whatever the script wants this time. Some members
-        may not have heard which step that was: so the barrier says it, like everything that a step decides.
+        `wanted` is the script's preference. If training has ended before, it ends at the same step again regardless.
+        Some members may not know that step yet, so the barrier carries the decision, like everything that a step
+        decides.
         """
         last = wanted if self.end_at is None else self.next_step + 1 >= self.end_at
         return last or self.stop_asked
@@ -428,6 +458,7 @@ class Stepper:
     # ---------------------------------------------------------------- what the script's thread does
 
     def next(self, now: float) -> Task:
+        """Return the next task for the script's thread."""
         self._exchanges = None
         if self.ended:
             return End()
@@ -442,7 +473,8 @@ class Stepper:
         if self._offered is not None:
             return self._enter_view()
         if self._open and self.plan is not None:
-            is_through = self.plan.alone and self._may_be_saved and self._may_pause  # else nobody could begin there
+            # otherwise no worker could resume from there
+            is_through = self.plan.alone and self._may_be_saved and self._may_pause
             return Wait() if is_through else self._go_on(self.plan)
         if self.stage is Stage.INNER and self._ahead:
             return self._begin_pass(self._ahead)
@@ -453,13 +485,17 @@ class Stepper:
 
     @property
     def _may_be_saved(self) -> bool:
-        """A checkpoint has the state with which a batch begins: passes do not change it, and code between two trips
-        through one batch does."""
+        """Whether the state can be checkpointed now.
+
+        A checkpoint holds the state at the start of a batch. Passes do not change that state, but code between two
+        iterations over the same batch does.
+        """
         return self.applied is not None and self._may_end and self.stage in (Stage.BETWEEN, Stage.INNER)
 
     @property
     def is_held_up(self) -> bool:
-        """It has to go, and cannot be saved before the end of something for which it lacks the other members."""
+        """Whether the worker must exit but cannot save its state before finishing work that needs the missing members.
+        """
         waits = self.must_go and not self._open and self.stage in (Stage.BETWEEN, Stage.INNER)
         return waits and self.applied is not None and not self._may_end
 
@@ -497,7 +533,7 @@ class Stepper:
         return EnterView(plan, links, lost)
 
     def _go_on(self, plan: Plan) -> Task:
-        """In a view whose links are open: first what others need, then what this member needs, then the step."""
+        """Return the next task in an open view: first serve other members, then catch up, then run the step."""
         step = self.next_step
         if self._looks_back:
             return LookBack(step)
@@ -537,7 +573,7 @@ class Stepper:
         return Fetch(step, plan.index_of(plan.donor), on_to=on_to)
 
     def _moves(self, plan: Plan, step: Step) -> tuple[Move, ...]:
-        """Strategy state that this member has to send or to receive before `step`."""
+        """Return the transfers of strategy state that this member must send or receive before `step`."""
         if not self.stateful or self._exchanged == (plan.view.number, step) or len(plan.view.members) == 1:
             return ()
         assert self._deals is not None
@@ -548,15 +584,15 @@ class Stepper:
         self._computing, self._ahead = missing[0], tuple(missing[1:])
         return Pass(missing[0])
 
-    # ---------------------------------------------------------------- how it went
+    # ---------------------------------------------------------------- results of tasks
 
     def looked_back(self) -> None:
-        """There is no newer checkpoint than this worker's state."""
+        """Record that no checkpoint is newer than this worker's state, completing a :class:`LookBack` task."""
         self._looks_back = False
         self._hold_if_complete()
 
     def given(self) -> None:
-        """Everything that :class:`Give` has asked for is sent."""
+        """Record that everything that the :class:`Give` task asked for has been sent."""
         self._given = True
         self._hold_if_complete()
 
@@ -569,11 +605,14 @@ class Stepper:
         cut: Resharding | None = None,
         ended_in: ViewNumber = ViewNumber(0),
     ) -> bool:
-        """State(`step`) came from a member of the view. False: that view is over, and nothing of this may be kept.
+        """Adopt State(`step`), received from a member. Return False if the view has ended; then discard that state.
 
-        `stateful`: the strategy keeps state for each shard, which travels with the shards. `over`: why there are no
-        more steps, if the state is the last one. `cut`: the order that the members follow, and into how many shards the
-        batch of `step` is cut. `ended_in`: the view whose barrier has ended the step before.
+        Args:
+            step: The step that begins with the received state.
+            stateful: Whether the strategy keeps per-shard state, which moves with the shards.
+            over: Why there are no more steps, if this is the final state.
+            cut: The resharding request in effect, with the shard count of `step`.
+            ended_in: The view whose barrier ended the previous step.
         """
         if not self._is_open():
             return False
@@ -592,8 +631,11 @@ class Stepper:
         shard_state: tuple[Shard, ...] = (),
         owned: str = "",
     ) -> None:
-        """From State(`step`), which came outside the view. As :meth:`take` otherwise. `shard_state`: whose strategy
-        state came with it. `owned`: the same for optimizer state."""
+        """Adopt State(`step`) unconditionally, for example after receiving it during catch-up.
+
+        `shard_state` lists the shards whose strategy state came with it, and `owned` the parameters whose optimizer
+        state did. The other arguments are as for :meth:`take`.
+        """
         if cut is not None:
             self.cut, self.shards = cut.number, cut.shards
         self.applied, self.stateful, self.over = Step(step - 1), stateful, over
@@ -606,31 +648,42 @@ class Stepper:
     def restored(
         self, step: Step, *, stateful: bool, cut: Resharding, shard_state: tuple[Shard, ...], owned: str = ""
     ) -> bool:
-        """As :meth:`go_on_from`, for a checkpoint. False: nothing of it may be kept. Others may have begun while it was
-        read, and a hello has already said that there is no state here, or a newer one has come."""
+        """Adopt a state read from a checkpoint, as :meth:`go_on_from` does. Return False if it must be discarded.
+
+        That happens if, during the read, a hello reported that this worker has no state, or a newer state arrived.
+        """
         if not self.takes_more or self.follows:
             return False
         self.go_on_from(step, stateful=stateful, over="", cut=cut, shard_state=shard_state, owned=owned)
         return True
 
     def exchange(self, step: Step) -> None:
-        """The driver exchanges other state before `step`: see :attr:`begun`."""
+        """Record that the driver is exchanging other state, such as optimizer state, before `step`.
+
+        See :attr:`begun`.
+        """
         self._exchanges = step
 
     def exchanged(self, step: Step, shard_state: tuple[Shard, ...]) -> None:
-        """Strategy state of these shards is here now. Always allowed: a worker may hold more than its hello says."""
+        """Record that this member now holds the strategy state of the shards in `shard_state`.
+
+        This is allowed even after the view has ended, because a worker may hold more than its hello reports.
+        """
         assert self.plan is not None
         self._shard_state, self._exchanged = shard_state, (self.plan.view.number, step)
 
     def enter(self, *, learns: bool = True) -> None:
-        """The script's inner loop begins. `learns`: it has gradients. An evaluation or an update has none: followers
-        rehearse nothing in there, and it leaves strategy state as it is."""
+        """Record that the script has entered the inner loop of the open step.
+
+        `learns` is false for a step without gradients, such as an evaluation or an update. Such a step has no rehearsal
+        and leaves strategy state unchanged.
+        """
         self.stage, self._learns = Stage.INNER, learns
 
     def passed(self, shard: Shard, took_us: int | None = None) -> None:
-        """Always allowed: a hello that went out meanwhile says that the shard was being computed.
+        """Record that the pass over `shard` has finished, taking `took_us` microseconds (None for an empty shard).
 
-        `took_us`: None if there was nothing to compute.
+        This is allowed even after the view has ended, because the hello reports the shard as being computed.
         """
         self._computing = None
         self._held.add(shard)
@@ -638,7 +691,10 @@ class Stepper:
             self._took.append(max(1, took_us))
 
     def summed(self) -> bool:
-        """All rounds of the open step are through: the barrier's part may be sent. False: the view is over."""
+        """Record that all rounds of the open step are done, before joining its barrier.
+
+        Return False if the view ended.
+        """
         if not self._is_open():
             return False
         assert self.plan is not None
@@ -656,11 +712,19 @@ class Stepper:
         ended_in: ViewNumber = ViewNumber(0),
         keeps: bool = False,
     ) -> bool:
-        """The step's results go to the outer body. False: the view is over, and the next one finishes the step.
+        """Mark `step` as applied before its results go to the post-backward code.
 
-        `costs`: what a pass costs each member, from the barrier. `stop`: the members end with this step. `cut`: the
-        oldest of the newest orders that the members have heard; if it is new, all follow it from the next step on.
-        `ended_in`: the view of that barrier. `keeps`: the driver keeps the step's sums until the next one is applied.
+        Args:
+            step: The open step.
+            shard_state: The shards whose strategy state this member holds after the step.
+            costs: Each member's pass duration, from the barrier.
+            stop: Whether the members end training with this step.
+            cut: The newest resharding request that all members have received. A new one applies from the next step.
+            ended_in: The view of the step's barrier.
+            keeps: Whether the driver keeps the step's sums until the next step is applied.
+
+        Returns:
+            False if the view has ended, in which case the next view finishes the step.
         """
         if not self._is_open():
             return False
@@ -679,7 +743,10 @@ class Stepper:
         cut: Resharding | None = None,
         ended_in: ViewNumber = ViewNumber(0),
     ) -> None:
-        """As :meth:`apply`, for results that came outside the view. Always allowed: the position includes them."""
+        """Mark `step` as applied from results that arrived during catch-up. The arguments are as for :meth:`apply`.
+
+        This is always allowed, because the position already includes those results.
+        """
         if self._followed_since is None:
             self._followed_since = now
         self._shard_state, self.ended_in, self.keeps = (), ended_in, False
@@ -698,7 +765,7 @@ class Stepper:
                 self._reshard(step, cut.shards)
 
     def _reshard(self, step: Step, shards: int) -> None:
-        """A shard of the next step is no shard of this one: it has no strategy state, and takes another time."""
+        """Change the shard count after `step`, discarding the strategy state and pass durations of the old shards."""
         self.shards, self.stateful, self.reassigned = shards, False, True
         self._shard_state = self._all
         self._took.clear()
@@ -706,37 +773,43 @@ class Stepper:
             self._deals.cut(step, shards)
 
     def begin(self, *, entrance: bool = True, may_end: bool = True, stops: bool = False) -> None:
-        """The outer body is over: State(applied + 1) is complete.
+        """Record that the post-backward code has finished, so that the state for the next step is complete.
 
-        `entrance`: another worker's script could begin here. Only there does the job pause for missing members, because
-        they get their state then. `may_end`: training may, if it is over; the script has begun nothing that needs
-        another step. `stops`: the script wants no more steps, and waits to learn whether all others have said so, too.
+        Args:
+            entrance: Whether another worker's script could start here. The job pauses for missing members only at such
+                points, because that is where they receive their state.
+            may_end: Whether training may end here, because the script has begun nothing that needs another step.
+            stops: Whether the script wants no more steps, and waits to learn whether all other members agree.
         """
         self.stage, self._may_pause, self._may_end, self._stops = Stage.BETWEEN, entrance, may_end, stops
 
     def serve(self) -> None:
-        """The script begins no step for now, and gives others what they need."""
+        """Record that the script begins no step for now and only serves its state to other members."""
         self.stage = Stage.DONE
 
     def leave_loops(self, why: str) -> None:
-        """The script has finished its loops or has left them: it runs no more steps."""
+        """Record that the script has finished or left its loops, for the reason `why`, and runs no more steps."""
         self.over, self.stage = self.over or why, Stage.DONE
 
     def lose(self) -> bool:
-        """The driver found a broken link. True: the machine did not know yet that this view is over."""
+        """Mark the view as ended because the driver found a broken link. Return True if it was open until now."""
         first = self._is_open()
         if first:
             self._open = False
         return first
 
     def settle(self, *, settled: bool) -> None:
-        """Whether all members have the optimizer state that they should have: of the present view, not of one that has
-        ended, or the leader would let an owner go too early."""
+        """Record whether all members hold the optimizer state that they should.
+
+        This counts only while the view is open; otherwise the leader might let an owner leave too early.
+        """
         self.settled = settled and self._is_open()
 
     def disown(self, owned: str) -> bool:
-        """The driver is about to drop optimizer state, and has `owned` afterwards. False: it must not, because a hello
-        may have said that it is here."""
+        """Reduce this member's optimizer state to the packed set `owned`, before the driver drops the rest.
+
+        Returns False if the view has ended. The driver must then drop nothing, because a hello may list that state.
+        """
         if not self._is_open():
             return False
         self.owned = owned
@@ -755,17 +828,17 @@ class Stepper:
     # ---------------------------------------------------------------- views
 
     def hear(self, orders: Instructions) -> None:
-        """A document has come."""
+        """Adopt the stop, reshard, save and restore requests of a newly received cluster state."""
         self.stop_asked = self.stop_asked or orders.stop
         self.end_at, self.save, self.restore = orders.end_at, orders.save, orders.restore
         self.ordered = orders.cut or self.ordered
 
     def offer(self, plan: Plan, links: Payload = None) -> None:
-        """A group is open. A newer plan replaces one that was not taken."""
+        """Queue the plan and links of a newly opened group, replacing any plan that was not adopted yet."""
         self._offered, self._open = (plan, links), True
 
     def close(self) -> Position:
-        """The view is over. Freezes the position for the next hello: see the invariants."""
+        """End the current view, and return the frozen position for the next hello. See the module's invariants."""
         promised = max(1, FORMING_US // self.pass_us) if self.pass_us else 1
         self._ahead = self._ahead[:promised]
         self._open, self._frozen, self._offered = False, True, None
@@ -775,7 +848,7 @@ class Stepper:
     # ---------------------------------------------------------------- outside the view
 
     def arrive_state(self, step: Step, state: Payload, ended_in: ViewNumber = ViewNumber(0)) -> bool:
-        """State(`step`) has arrived as a whole. False: too late, a hello has already said what was here."""
+        """Queue a complete State(`step`) received during catch-up. Return False if it is too late to accept it."""
         if not self.takes_more:
             return False
         self._received, self._received_in = Step(step - 1), ended_in
@@ -785,7 +858,7 @@ class Stepper:
         return True
 
     def arrive_results(self, step: Step, results: Payload, ended_in: ViewNumber = ViewNumber(0)) -> bool:
-        """The results of the next step have arrived. False: too late."""
+        """Queue the next step's results, received during catch-up. Return False if it is too late to accept them."""
         if not self.takes_more:
             return False
         assert self._received is not None
@@ -795,15 +868,15 @@ class Stepper:
         return True
 
     def expect(self, step: Step) -> None:
-        """Results up to those of `step` are on their way."""
+        """Record that the results of all steps up to `step` are in transit to this joiner."""
         self._expected = max(self._expected, step)
 
     def _find_out_whether_level(self, now: float) -> None:
-        """It is level when it has applied at least one step and everything that is here, and nothing is on its way:
-        otherwise members would wait for that.
+        """Set `level` if this joiner has caught up with the members.
 
-        Where sending results takes nearly as long as a step, something is always on its way. So after APPROACH_S the
-        results of one step may be.
+        It must have applied at least one step and everything received, with nothing in transit for which the members
+        would have to wait. If sending results takes nearly as long as a step, something is always in transit, so after
+        APPROACH_S one step's results are tolerated.
         """
         if self.level or self.held_back or self._followed_since is None or self._received is None:
             return
