@@ -1,7 +1,7 @@
 """Failpoints: named locations in the code at which a test can kill, stop or delay a process.
 
 A failpoint is one call, such as ``reach("barrier-sent", step)``, and costs well under 100 ns while none is armed. Each
-process reads one environment variable at startup and passes it to :func:`arm`::
+process reads one variable at startup and passes it to :func:`arm`::
 
     ORCH_FAILPOINTS=point:step:action[@who][,point:step:action[@who]...]
 

@@ -27,14 +27,14 @@ NAMES = {
 }
 
 
-def cut(told: StepTold) -> list[Piece]:
+def cut(record: StepTold) -> list[Piece]:
     """Split a step record into (phase, begin, end) intervals, with waiting time as separate intervals."""
-    ends = [*(at for _, at in told.marks[1:]), told.ended]
-    pieces = [(NAMES[kind], begin, end) for (kind, begin), end in zip(told.marks, ends, strict=True) if end > begin]
-    return list(_without(pieces, sorted(told.waits))) if told.waits else pieces
+    ends = [*(at for _, at in record.marks[1:]), record.ended]
+    pieces = [(NAMES[kind], begin, end) for (kind, begin), end in zip(record.marks, ends, strict=True) if end > begin]
+    return list(_split_at_waits(pieces, sorted(record.waits))) if record.waits else pieces
 
 
-def _without(pieces: Iterable[Piece], waits: Iterable[Interval]) -> Iterator[Piece]:
+def _split_at_waits(pieces: Iterable[Piece], waits: Iterable[Interval]) -> Iterator[Piece]:
     """Yield the phase intervals with the `waits`, which must be sorted, carved out as WAIT intervals."""
     left = iter(waits)
     wait = next(left, None)
@@ -53,9 +53,9 @@ def _without(pieces: Iterable[Piece], waits: Iterable[Interval]) -> Iterator[Pie
             yield phase, begin, end
 
 
-def lasted(told: StepTold) -> int:
+def lasted(record: StepTold) -> int:
     """Return the duration of a recorded step in nanoseconds."""
-    return told.ended - told.marks[0][1]
+    return record.ended - record.marks[0][1]
 
 
 def traced(steps: Sequence[StepTold], workers: int) -> set[int]:
@@ -92,23 +92,23 @@ def clock_offset_ns() -> int:
 
 
 def spans_of(
-    told: StepTold, pieces: Sequence[Piece], its_trace: Trace, offset_ns: int, sender: Sender
+    record: StepTold, pieces: Sequence[Piece], its_trace: Trace, offset_ns: int, sender: Sender
 ) -> Iterator[PastSpan]:
     """Yield the span of one step of the worker `sender`, followed by child spans for its phases.
 
     The lowest member's step span is the root of the trace; those of other members are its children.
     """
     ids = _ids()
-    mine, parent = (its_trace.root, 0) if told.leads else (next(ids), its_trace.root)
-    which: dict[str, telemetry.Attribute] = {"orch.step": told.step}
-    facts = which | ({CUT_OFF: True} if told.cut_off else {"orch.samples": told.samples})
-    if told.loss is not None:
-        facts["orch.loss"] = told.loss
-    facts |= {f"{LOGGED}{name}": value for name, value in told.logged}
-    begin, end = told.marks[0][1] + offset_ns, told.ended + offset_ns
+    mine, parent = (its_trace.root, 0) if record.leads else (next(ids), its_trace.root)
+    which: dict[str, telemetry.Attribute] = {"orch.step": record.step}
+    facts = which | ({CUT_OFF: True} if record.cut_off else {"orch.samples": record.samples})
+    if record.loss is not None:
+        facts["orch.loss"] = record.loss
+    facts |= {f"{LOGGED}{name}": value for name, value in record.logged}
+    begin, end = record.marks[0][1] + offset_ns, record.ended + offset_ns
     yield PastSpan(telemetry.STEP, its_trace.id, mine, parent, begin, end, facts, sender)
     for phase, begin, end in pieces:
-        open_still = told.cut_off and end == told.ended
+        open_still = record.cut_off and end == record.ended
         if end - begin >= SHORTEST_NS or open_still:
             about = which | {CUT_OFF: True} if open_still else which
             yield PastSpan(phase, its_trace.id, next(ids), mine, begin + offset_ns, end + offset_ns, about, sender)

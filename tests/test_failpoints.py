@@ -1,4 +1,4 @@
-"""Failpoints kill exactly where they are told to, once, and cost nothing when they are not armed."""
+"""Tests that failpoints fire once, exactly where they are armed, and cost almost nothing otherwise."""
 
 import ast
 import subprocess
@@ -30,7 +30,7 @@ def test_nothing_happens_unless_armed() -> None:
 
 def test_an_unarmed_point_costs_far_less_than_a_microsecond() -> None:
     best = min(timeit.repeat(lambda: reach("applied", 3), number=10_000, repeat=20)) / 10_000
-    assert best < 1e-6  # about 40 ns; the bound only says that nothing is parsed or looked up
+    assert best < 1e-6  # about 40 ns; the bound only shows that nothing is parsed or looked up
 
 
 def test_it_fires_at_its_point_and_step_once() -> None:

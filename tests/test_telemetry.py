@@ -1,5 +1,4 @@
-"""The names and units that dashboards are built on, that the page tells of all of them, and that nothing happens
-without an exporter."""
+"""Tests that telemetry names and units are stable and documented, and that nothing is kept without an exporter."""
 
 import json
 import re
@@ -86,7 +85,7 @@ def seen() -> dict:
 
 
 def rows(heading: str) -> Iterator[list[str]]:
-    """The table below a heading of the page: each row's cells, without the header."""
+    """Yield the cells of each row, except the header, of the table under a heading of the docs page."""
     section = PAGE.partition(f"## {heading}\n")[2].partition("\n## ")[0]
     table = [line for line in section.splitlines() if line.startswith("|")][2:]
     assert table, heading
@@ -99,7 +98,7 @@ def named(cell: str) -> list[str]:
 
 
 def constants() -> dict[str, str]:
-    """The names of spans."""
+    """Return the constants that name spans."""
     return {n: v for n, v in vars(telemetry).items() if n.isupper() and isinstance(v, str) and n != "SCOPE"}
 
 
@@ -109,7 +108,7 @@ def test_the_page_tells_of_every_metric_with_its_unit_and_kind(seen: dict) -> No
 
 
 def test_histograms_tell_a_millisecond_from_a_second(seen: dict) -> None:
-    """OpenTelemetry's own bounds begin at 5: they are for milliseconds. What is in seconds needs others."""
+    """OpenTelemetry's default buckets start at 5 and suit milliseconds, so durations in seconds need others."""
     assert len(seen["bounds_s"]) == len([kind for _, kind in seen["metrics"].values() if kind == "Histogram"])
     assert {tuple(bounds) for bounds in seen["bounds_s"]} == {telemetry.BOUNDS_S}
 
@@ -121,7 +120,7 @@ def test_the_page_tells_of_every_span_and_who_sends_it() -> None:
 
 
 def test_the_page_tells_of_every_event() -> None:
-    code = "".join(path.read_text() for path in (TREE / "orch_core" / "protocol").glob("*.py"))
+    code = "".join(path.read_text() for path in (TREE / "orch_core" / "protocol").rglob("*.py"))
     literal = set(re.findall(r"\.told\(\s*wall,\s*\"(\w+)\"", code))
     assert len(literal) > 5
     variable = {"scale", "drain", "evict", "died", "exited", "checkpoint-failed", "checkpoint-warning"}
@@ -150,7 +149,7 @@ def test_without_an_exporter_everything_is_a_no_op() -> None:
 
 
 def test_nothing_is_named_that_is_never_measured() -> None:
-    """A name with nobody who records it is an empty chart."""
+    """A metric that is declared but never recorded would show as an empty chart."""
     tree = Path(telemetry.__file__).parent
     code = "".join(path.read_text() for path in tree.rglob("*.py") if path != Path(telemetry.__file__))
     instruments = {name for name, value in vars(telemetry).items() if name.isupper() and hasattr(value, "_name")}

@@ -157,9 +157,7 @@ class Training:
     drop_last: bool = False  # an epoch's last batch is left out if it is smaller
     regular: bool = True  # all epochs seen so far have the same shape
     limit: int | None = None  # the maximum number of steps
-    extra: int = (
-        0  # additional steps, because an earlier run read part of an epoch with another batch size
-    )
+    extra: int = 0  # additional steps, because an earlier run read part of an epoch with another batch size
 
     @property
     def steps(self) -> int | None:
@@ -272,6 +270,7 @@ class Assignment:
 @dataclass(frozen=True, slots=True)
 class ClusterState:
     """The replicated state of a job: its spec, slots, views, checkpoints, events and outcome."""
+
     job: JobSpec
     started_at: float  # Unix time, seconds
     status: JobStatus = JobStatus.STARTING
@@ -290,7 +289,7 @@ class ClusterState:
     stuck: tuple[Stuck, ...] = ()
     stop: str = ""  # "" | "stopped" | "interrupted": members end at one step
     finished: Finished | None = None
-    ended: tuple[WorkerId, ...] = ()  # exited 0 after the end: nobody is admitted any more
+    ended: tuple[WorkerId, ...] = ()  # exited 0 after the end: no worker is admitted any more
     end_at: int | None = None  # the step count at which to end: set by run.stop(), or to redo a lost end
     failure: Failure | None = None
     resumed_at: GlobalStep = GlobalStep(0)  # the global step of the checkpoint from which the job resumed
@@ -390,19 +389,19 @@ class ClusterState:
     def filled(self) -> tuple[Slot, ...]:
         """The slots that have a live worker or will get one, excluding those vacated for good."""
         seats = self.seats
-        return tuple(place for place in self.places if place.state is not IncarnationState.GONE or place.id in seats)
+        return tuple(slot for slot in self.places if slot.state is not IncarnationState.GONE or slot.id in seats)
 
     @property
     def seats(self) -> tuple[SlotId, ...]:
         """The ids of the slots that should be filled, including servers."""
         servers = (SlotId(f"s{i}") for i in range(self.job.servers))
-        return (*self.worker_seats, *(place for place in servers if place not in self.drained))
+        return (*self.worker_seats, *(slot for slot in servers if slot not in self.drained))
 
     @property
     def worker_seats(self) -> tuple[SlotId, ...]:
         """The ids of the worker slots that should be filled: the lowest `wanted` ones that are not drained."""
         candidates = (SlotId(f"w{i}") for i in range(self.wanted + len(self.drained)))
-        return tuple([place for place in candidates if place not in self.drained][: self.wanted])
+        return tuple([slot for slot in candidates if slot not in self.drained][: self.wanted])
 
     def sends_away(self, worker: WorkerId) -> bool:
         """Return whether `worker` must leave, because it is being drained or its slot is no longer wanted."""

@@ -103,10 +103,10 @@ class JobSpec:
         Args:
             home: The folder that contains the folders of all jobs on this host.
         """
-        place = self.checkpoint
+        location = self.checkpoint
         if not self.shares_place:
-            return f"{home}/{self.name}/{place}"
-        return f"{place}{self.name}" if place.endswith("/") else f"{place}/{self.name}"
+            return f"{home}/{self.name}/{location}"
+        return f"{location}{self.name}" if location.endswith("/") else f"{location}/{self.name}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,7 @@ class AgentCommand:
 
 class AgentState(StrEnum):
     """The state of an agent as its launcher backend reports it."""
+
     PENDING = "pending"  # waiting for the backend to allocate a host
     RUNNING = "running"
 

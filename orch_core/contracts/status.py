@@ -28,6 +28,7 @@ class Phase(StrEnum):
 @dataclass(frozen=True, slots=True)
 class WorkerStatus:
     """A worker's complete report to the leader: its phase, view, progress, links, checkpoints and failures."""
+
     worker: WorkerId
     sequence: int  # increases with each status of this incarnation
     pid: int
@@ -48,9 +49,7 @@ class WorkerStatus:
     broken: ViewNumber | None = None  # the view that it has left because a link of it broke
     broken_peers: tuple[WorkerId, ...] = ()
     unreachable: tuple[WorkerId, ...] = ()  # members of `view` with which it cannot exchange hellos
-    reached: tuple[
-        WorkerId, ...
-    ] = ()  # for a joiner: the members and other joiners that answered its probes
+    reached: tuple[WorkerId, ...] = ()  # for a joiner: the members and other joiners that answered its probes
     leaving: bool = False
     left: Step | None = None  # its loops have ended after this step
     stops: Step | None = None  # its script asked to stop after this step and waits for the other members
@@ -144,6 +143,7 @@ class Offer:
 @dataclass(frozen=True, slots=True)
 class AgentStatus:
     """An agent's complete report to the leader: its worker processes, its capacity and any stop request."""
+
     agent: AgentId
     sequence: int
     host: str

@@ -21,6 +21,7 @@ class ViewSummary:
 @dataclass(frozen=True, slots=True)
 class Summary:
     """The outcome and statistics of a job that has ended."""
+
     job: JobName
     status: JobStatus
     steps: int

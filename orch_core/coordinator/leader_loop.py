@@ -31,7 +31,7 @@ from orch_core.coordinator.elections import Elections
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.report import saved_at
 from orch_core.protocol.leader import decision
-from orch_core.protocol.leader.judge import HEARD_LIMIT, Clock, Decide, Judge
+from orch_core.protocol.leader.leader_state import HEARD_LIMIT, Clock, Decide, Judge
 
 PROGRESS_S = 0.1  # progress is published at most this often
 SIGN_OF_LIFE_S = 0.5  # ... and this often even if nothing has changed

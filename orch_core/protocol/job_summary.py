@@ -74,5 +74,5 @@ def exit_code(status: JobStatus, failure: Failure | None) -> int:
 
 def summary_json(summary: Summary) -> bytes:
     """Encode the summary as indented, strict JSON."""
-    told = {"version": summary.version, **codec.to_json(summary)}
-    return (json.dumps(told, indent=2, ensure_ascii=False, allow_nan=False) + "\n").encode()
+    fields = {"version": summary.version, **codec.to_json(summary)}
+    return (json.dumps(fields, indent=2, ensure_ascii=False, allow_nan=False) + "\n").encode()

@@ -16,8 +16,8 @@ def remaining_s(cluster_state: ClusterState, progress: Progress, wall: float) ->
     view, step = cluster_state.view, progress.step
     if total is None or view is None or cluster_state.finished is not None or not step > 0:
         return None
-    made = step - view.at_step
+    steps_in_view = step - view.at_step
     lasted_s = wall - max(cluster_state.started_at + view.at_s, cluster_state.first_step_at or 0.0)
-    if made >= ENOUGH and lasted_s > 0:
-        return round(max(0, total - step) * lasted_s / made, 1)
+    if steps_in_view >= ENOUGH and lasted_s > 0:
+        return round(max(0, total - step) * lasted_s / steps_in_view, 1)
     return round(max(0, total - step) / progress.steps_per_s, 1) if progress.steps_per_s else None

@@ -1,4 +1,4 @@
-"""The one way to write a value down: what goes in comes out, and nonsense is refused, never misread."""
+"""Tests that the JSON codec round-trips every contract type and rejects invalid input."""
 
 import dataclasses
 import json
@@ -27,7 +27,7 @@ TEXT = st.text(max_size=8)
 
 
 def values(kind: Any) -> st.SearchStrategy[Any]:
-    """Any value of an annotated type: what a field may hold, the generator may make."""
+    """Return a hypothesis strategy that generates any value of the annotated type `kind`."""
     while hasattr(kind, "__supertype__"):
         kind = kind.__supertype__
     origin, args = typing.get_origin(kind), typing.get_args(kind)

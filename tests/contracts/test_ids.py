@@ -1,4 +1,4 @@
-"""Ids are place and life, and sort as people count."""
+"""Tests of the format and the numeric ordering of worker ids."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""`--keep-best`: what is good is known from a name, or has to be said."""
+"""Tests of `--keep-best` metrics, whose direction is inferred from the name or given explicitly."""
 
 import math
 

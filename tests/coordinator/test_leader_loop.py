@@ -22,7 +22,7 @@ from orch_core.coordinator.elections import Elections
 from orch_core.coordinator.leader_loop import Leader
 from orch_core.coordinator.publish import Board
 from orch_core.protocol.leader import decision as cluster
-from orch_core.protocol.leader import judge
+from orch_core.protocol.leader import leader_state
 from orch_core.protocol.leader.decision import NextDocument, Observed
 from orch_core.testing.consensus_fake import FakeCluster
 from tests.support.control import until, worker_status
@@ -258,7 +258,7 @@ def test_a_resumed_leader_accuses_nobody() -> None:
             await until(lambda: len(stage.judged) > judged)
             stage.leader.post(worker_status("w0.1", 2, Phase.TRAINING))
             await until(lambda: stage.seen[-1].workers[WorkerId("w0.1")].status.sequence == 2)
-            assert stage.judged[-1] <= stage.judged[judged - 1] + 2 * judge.JUDGE_LIMIT_S
+            assert stage.judged[-1] <= stage.judged[judged - 1] + 2 * leader_state.JUDGE_LIMIT_S
             assert stage.cluster_state.view is not None
             assert stage.cluster_state.view.number == 1
 
@@ -277,9 +277,9 @@ def test_the_leader_looks_again_when_decide_wants_it_even_if_nobody_speaks() -> 
             await elected(stage)
             for _ in range(5):
                 count = len(looked)
-                stage.now += judge.PENDING_S
+                stage.now += leader_state.PENDING_S
                 await until(lambda count=count: len(looked) > count)
-            assert looked[-1] >= 4 * judge.PENDING_S  # small steps, so that the judge's clock keeps up
+            assert looked[-1] >= 4 * leader_state.PENDING_S  # small steps, so that the judge's clock keeps up
 
     asyncio.run(scenario())
 

@@ -3,14 +3,14 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, ClusterState, View, ViewMember
 from orch_core.contracts.ids import SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.protocol.leader.admission import FLAPS_FORGOTTEN_S, LONGEST_HOLD_S, hold_s, times_put_out
+from orch_core.protocol.leader.admission import FLAPS_FORGOTTEN_S, LONGEST_HOLD_S, hold_s, recent_removals
 
 PLACE = SlotId("w1")
 BOTH, ALONE = (WorkerId("w0.1"), WorkerId("w1.1")), (WorkerId("w0.1"),)
 
 
 def history(*causes, every_s=10.0):
-    """w1 joins and is put out again and again; `causes`: why it was put out each time."""
+    """Build a history in which w1 repeatedly joins and is removed, once for each of the `causes`."""
     views = []
     for cause in causes:
         for members, why in ((BOTH, Cause.JOIN), (ALONE, cause)):
@@ -27,7 +27,7 @@ def test_the_oftener_links_have_put_a_place_out_the_longer_it_waits(times, held)
 
 
 def test_silence_counts_like_a_broken_link():
-    assert times_put_out(PLACE, *history(Cause.SILENCE, Cause.UNREACHABLE)) == 2
+    assert recent_removals(PLACE, *history(Cause.SILENCE, Cause.UNREACHABLE)) == 2
 
 
 @pytest.mark.parametrize("cause", [Cause.DEATH, Cause.LEAVE])

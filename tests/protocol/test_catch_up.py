@@ -1,4 +1,4 @@
-"""Who feeds a joining worker, with what, and when that is hopeless."""
+"""Tests of which member serves a joiner, what it sends, and when the joiner gives up."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""When a checkpoint is ordered, and when it counts."""
+"""Tests of when the leader requests a checkpoint and when it records one as complete."""
 
 from dataclasses import replace
 

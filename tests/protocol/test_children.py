@@ -25,7 +25,7 @@ from orch_core.protocol.worker.member import EVICTED
 SPEC = JobSpec(name="job", workers=2, max_restarts=2)
 DOCUMENT = ClusterState(job=SPEC, started_at=0.0, wanted=2)
 FINISHED = Finished(3, "d", "w", {}, Training(1, 3, 1))
-LONG = 1000.0  # a life that was long enough to be no failed start
+LONG = 1000.0  # this process ran long enough not to count as a failed start
 
 
 def process(worker, pid=100, started_at=0.0, **more):
@@ -49,7 +49,7 @@ def with_view(*workers, cluster_state=DOCUMENT):
     return replace(cluster_state, views=(view,), status=JobStatus.RUNNING)
 
 
-OTHER = alive("w1.1", 101)  # fills the second place
+OTHER = alive("w1.1", 101)  # fills the second slot
 
 
 def test_a_new_job_starts_the_first_life_of_each_place():
@@ -57,7 +57,7 @@ def test_a_new_job_starts_the_first_life_of_each_place():
 
 
 def test_nothing_is_done_while_all_places_are_filled():
-    assert reconcile(DOCUMENT, SPEC, (alive("w0.1"), OTHER), 5.0) == children.Verdict()
+    assert reconcile(DOCUMENT, SPEC, (alive("w0.1"), OTHER), 5.0) == children.Reconciliation()
 
 
 def test_the_first_restart_is_immediate_and_has_the_next_life():
@@ -127,7 +127,7 @@ def test_a_hundred_steps_as_a_member_forgive_earlier_deaths():
 
 
 def test_the_progress_of_others_forgives_nothing():
-    """A place that dies while importing would loop for ever while the others train."""
+    """A worker that dies during import would otherwise restart forever while the others train."""
     cluster_state = with_place("w0.1", IncarnationState.STARTING)
     seen = observe((alive("w0.1"),), cluster_state, Step(5000), 1.0)
     assert seen[0].steps == 0
@@ -142,7 +142,7 @@ def test_steps_count_from_where_a_life_became_a_member():
 
 def test_a_failure_record_is_never_restarted_and_left_to_the_leader():
     verdict = reconcile(DOCUMENT, SPEC, (dead("w0.1", 1, failed=True), OTHER), LONG)
-    assert verdict == children.Verdict()
+    assert verdict == children.Reconciliation()
 
 
 def test_exit_zero_before_the_end_is_an_error_that_names_the_worker_unless_it_is_explained_in_time():
@@ -153,13 +153,13 @@ def test_exit_zero_before_the_end_is_an_error_that_names_the_worker_unless_it_is
     failure = reconcile(DOCUMENT, SPEC, lives, early.next_look, heard_at=early.next_look).failure
     assert "w0.1 ended with exit code 0 before training was finished" in failure.message
     cluster_state = replace(with_view("w0.1", "w1.1"), finished=FINISHED)
-    assert reconcile(cluster_state, SPEC, lives, 99.0) == children.Verdict()
+    assert reconcile(cluster_state, SPEC, lives, 99.0) == children.Reconciliation()
 
 
 def test_an_exit_zero_is_not_judged_while_no_leader_is_heard():
     lives = (dead("w0.1", 0, at=10.0), OTHER)
     for heard_at in (None, 9.0, 14.9):
-        assert reconcile(DOCUMENT, SPEC, lives, 99.0, heard_at=heard_at) == children.Verdict()
+        assert reconcile(DOCUMENT, SPEC, lives, 99.0, heard_at=heard_at) == children.Reconciliation()
     assert reconcile(DOCUMENT, SPEC, lives, 99.0, heard_at=98.0).failure is not None
 
 
@@ -177,7 +177,7 @@ def test_a_life_that_has_left_is_followed_by_another_while_its_place_is_wanted()
     spec = replace(SPEC, max_restarts=0)
     assert reconcile(cluster_state, spec, (leaver, OTHER), LONG).actions == (Start("w0.2"),)
     drained = replace(cluster_state, wanted=1, drained=("w0",))
-    assert reconcile(drained, spec, (leaver, OTHER), LONG) == children.Verdict()
+    assert reconcile(drained, spec, (leaver, OTHER), LONG) == children.Reconciliation()
 
 
 def test_nobody_is_started_after_the_end():
@@ -292,7 +292,7 @@ CODES = st.sampled_from([0, 1, 2, 17, 75, -9, -11, -15])
     allowed=st.integers(0, 4),
 )
 def test_a_place_is_restarted_as_often_as_allowed_and_never_with_an_old_id(codes, lengths, allowed):
-    """Plays the shell: starts what is asked for, lets it die, and looks again when it is told to."""
+    """Act as the agent: start each requested process, let it die, and reconcile again at the requested time."""
     spec = replace(SPEC, workers=1, max_restarts=allowed)
     cluster_state = replace(DOCUMENT, job=spec, wanted=1)
     now, lives = 0.0, ()
@@ -383,7 +383,7 @@ def test_whatever_it_sees_a_plan_is_sound(cluster_state, processes, now, order):
 
 
 def test_a_place_is_filled_again_only_when_its_dying_process_is_reaped():
-    """Its memory and its devices are in use until then."""
+    """A dying process holds its memory and devices until it is reaped."""
     dying = process("w0.1", dying_of=signal.SIGKILL)
     gone = with_place("w0.1", IncarnationState.GONE, ended=Ending.DIED)
     (dying,) = observe((dying,), gone, Step(5), LONG)

@@ -1,4 +1,4 @@
-"""What a person may ask of a running job, and what is refused."""
+"""Tests of the commands that a running job accepts or refuses."""
 
 from dataclasses import replace
 

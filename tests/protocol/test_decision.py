@@ -32,7 +32,7 @@ TRAINING = Training(1, 10, 1)
 
 
 class Job:
-    """A document, and everything that its leader has heard."""
+    """A cluster state together with the statuses that its leader has received."""
 
     def __init__(self, workers=2, **spec):
         self.cluster_state = initial_cluster_state(JobSpec("job", workers=workers, **spec), 1000.0)
@@ -87,7 +87,7 @@ class Job:
         raise AssertionError("decide does not come to rest")
 
     def goes_on(self, *workers, applied=3, **more):
-        """They say that they hold the state in the present view."""
+        """Report that `workers` hold the state in the current view, and run the leader's decision."""
         for worker in workers:
             number = self.view.number
             self.says(worker, applied=Step(applied), view=number, opened=number, opened_step=Step(applied + 1), **more)
@@ -106,7 +106,7 @@ class Job:
 
 
 def running(*workers, applied=3, **spec):
-    """A formed view 1 in which all have applied some steps."""
+    """Return a job with a formed view 1 whose members have all applied step `applied`."""
     job = Job(len(workers), **spec).ready(*workers).decides()
     for worker in workers:
         job.says(worker, applied=Step(applied), view=ViewNumber(1), opened=ViewNumber(1))
@@ -117,7 +117,7 @@ def test_the_end_does_not_wait_for_a_host_that_is_lost():
     job = finished(running(A, B), A, B).dies(A, code=0)
     assert (
         job.decides(STALL_S - 1).cluster_state.status is not JobStatus.FINISHED
-    )  # the agent was heard at the beginning
+    )  # the agent reported at the beginning
     assert job.decides(2).cluster_state.status is JobStatus.FINISHED
 
 
@@ -323,7 +323,7 @@ def test_of_an_equal_pair_the_shorter_membership_goes():
 
 
 def joined(*joiners):
-    """A was left alone, and these have joined it in a view that is not formed yet."""
+    """Return a job in which `joiners` have joined the sole survivor A, in a view that is not formed yet."""
     job = running(A, B, C).dies(B).dies(C).decides().goes_on(A).ready(*joiners).decides()
     assert job.members == (A, *joiners)
     return job
@@ -382,7 +382,7 @@ def test_a_broken_view_with_nobody_to_blame_is_followed_by_the_same_members():
 
 
 def test_a_broken_view_waits_for_the_other_end_of_the_link_which_may_know_who_is_to_blame():
-    """What A sends to B vanishes: B's kernel gives up and resets the link, and A hears only that."""
+    """Packets from A to B are lost, so B's kernel resets the link, and A sees only the reset."""
     job = running(A, B, C)
     job.says(A, applied=Step(3), view=job.view.number, broken=job.view.number, broken_peers=(B,)).decides()
     assert job.decides(after=2 * BLAMELESS_S).view.number == 1
@@ -828,7 +828,7 @@ def test_progress_is_that_of_the_most_advanced():
 
 
 def partitions(job):
-    """The events, and how long each has lasted."""
+    """Return the kind, subject and duration of each event about a network partition."""
     return [
         (e.kind, e.text.partition(":")[0], e.took_s)
         for e in job.cluster_state.events
@@ -860,10 +860,10 @@ def test_people_hear_what_to_type_if_the_last_holders_of_the_state_are_cut_off()
     job = running(A, B)
     job.now += 40.0
     job.decides()
-    way_out = "if you know that it is dead, type orch evict w1.1 --dead"
+    evict_hint = "if you know that it is dead, type orch evict w1.1 --dead"
     assert job.members == (A, B)
-    assert [e.text.partition("; ")[2] for e in job.cluster_state.events if e.kind == "waiting"][1:] == [way_out]
-    assert progress(job.cluster_state, job.observed, job.now).workers[1].doing == f"is not heard: {way_out}"
+    assert [e.text.partition("; ")[2] for e in job.cluster_state.events if e.kind == "waiting"][1:] == [evict_hint]
+    assert progress(job.cluster_state, job.observed, job.now).workers[1].doing == f"is not heard: {evict_hint}"
 
 
 def test_two_that_cannot_reach_each_other_are_a_partition_until_both_are_back_in_one_view():
@@ -883,7 +883,7 @@ def test_progress_has_each_ones_own_word_on_whom_it_reaches():
     job.decides()
     job.dies(C, code=75).says(C2, Phase.READY, reached=(B,)).decides()
     shown = progress(job.cluster_state, job.observed, 0.0).workers
-    assert [worker.unreachable for worker in shown] == [(), (), ()]  # what was said in another view is over
+    assert [worker.unreachable for worker in shown] == [(), (), ()]  # reports from another view no longer count
     assert [worker.reached for worker in shown] == [(), (), (B,)]
 
 
@@ -905,7 +905,7 @@ def test_a_coordinator_without_its_log_is_told_once_and_when_it_votes_again():
     job.refused = frozenset({CoordinatorId("c2")})
     job.decides()
     job.refused = frozenset()
-    job.decides(after=0.1)  # a new leader has not heard it yet
+    job.decides(after=0.1)  # it has not reported to the new leader yet
     assert [event.kind for event in job.cluster_state.events].count("refused") == 1
     assert job.cluster_state.refused == ("c2",)
     job.unheard = frozenset({CoordinatorId("c2")})

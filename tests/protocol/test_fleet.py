@@ -1,4 +1,4 @@
-"""How many agents a job should have: one rule for lost hosts, time limits and `orch scale`."""
+"""Tests of the rule for how many agents a job has, covering lost hosts, time limits and `orch scale`."""
 
 import pytest
 
@@ -9,8 +9,8 @@ from orch_core.protocol.agent.fleet import (
     IDLE_S,
     LONGEST_PAUSE_S,
     SILENT_S,
+    FleetRequest,
     Hired,
-    Wish,
     observe,
     pause_s,
     reconcile,
@@ -28,24 +28,30 @@ def coming(name: str, *, for_s: float = 1.0, is_pending: bool = False) -> Hired:
     return Hired(name, NOW - for_s, is_pending)
 
 
-LOST = Hired("lost", 0.0, heard_at=NOW - SILENT_S)  # the engine still says that it runs
+LOST = Hired("lost", 0.0, heard_at=NOW - SILENT_S)  # the backend still lists it as running
 
 
 @pytest.mark.parametrize(
     ("why", "wanted", "room", "agents", "wish"),
     [
-        ("the job begins", 8, 1, [], Wish(start=8)),
-        ("hosts have room for several", 8, 3, [], Wish(start=3)),
-        ("all are on their way", 2, 1, [coming("a"), coming("b", is_pending=True)], Wish()),
-        ("a queue may be long", 1, 1, [coming("a", for_s=1e5, is_pending=True)], Wish()),
-        ("one was started, and never heard", 2, 1, [heard("a"), coming("b", for_s=ARRIVE_S)], Wish(start=1)),
-        ("a host is lost", 2, 1, [heard("a"), LOST], Wish(start=1)),
-        ("there is a new leader", 1, 1, [Hired("a", 0.0, heard_at=NOW - SILENT_S / 2)], Wish()),
-        ("a lost host comes back", 2, 1, [heard("a"), heard("b"), heard("lost", idle_s=1)], Wish()),
-        ("it is not needed any more", 2, 1, [heard("a"), heard("b"), heard("lost", idle_s=IDLE_S)], Wish(0, ("lost",))),
-        ("the job was scaled up", 3, 1, [heard("a"), heard("b")], Wish(start=1)),
-        ("the job was scaled down", 1, 2, [heard("a"), heard("b", idle_s=IDLE_S)], Wish(0, ("b",))),
-        ("all are needed", 4, 2, [heard("a"), heard("b", idle_s=IDLE_S)], Wish()),
+        ("the job begins", 8, 1, [], FleetRequest(start=8)),
+        ("hosts have room for several", 8, 3, [], FleetRequest(start=3)),
+        ("all are on their way", 2, 1, [coming("a"), coming("b", is_pending=True)], FleetRequest()),
+        ("a queue may be long", 1, 1, [coming("a", for_s=1e5, is_pending=True)], FleetRequest()),
+        ("one was started, and never heard", 2, 1, [heard("a"), coming("b", for_s=ARRIVE_S)], FleetRequest(start=1)),
+        ("a host is lost", 2, 1, [heard("a"), LOST], FleetRequest(start=1)),
+        ("there is a new leader", 1, 1, [Hired("a", 0.0, heard_at=NOW - SILENT_S / 2)], FleetRequest()),
+        ("a lost host comes back", 2, 1, [heard("a"), heard("b"), heard("lost", idle_s=1)], FleetRequest()),
+        (
+            "it is not needed any more",
+            2,
+            1,
+            [heard("a"), heard("b"), heard("lost", idle_s=IDLE_S)],
+            FleetRequest(0, ("lost",)),
+        ),
+        ("the job was scaled up", 3, 1, [heard("a"), heard("b")], FleetRequest(start=1)),
+        ("the job was scaled down", 1, 2, [heard("a"), heard("b", idle_s=IDLE_S)], FleetRequest(0, ("b",))),
+        ("all are needed", 4, 2, [heard("a"), heard("b", idle_s=IDLE_S)], FleetRequest()),
         (
             "those that still wait for a host go first, the newest of them before the others",
             1,
@@ -56,19 +62,19 @@ LOST = Hired("lost", 0.0, heard_at=NOW - SILENT_S)  # the engine still says that
                 coming("c", for_s=9, is_pending=True),
                 coming("d", is_pending=True),
             ],
-            Wish(0, ("d", "c", "b")),
+            FleetRequest(0, ("d", "c", "b")),
         ),
         (
             "an agent that somebody has started by hand stays",
             1,
             1,
             [heard("a"), heard("b", idle_s=99, is_ours=False)],
-            Wish(),
+            FleetRequest(),
         ),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_the_wish(why: str, wanted: int, room: int, agents: list[Hired], wish: Wish) -> None:
+def test_the_wish(why: str, wanted: int, room: int, agents: list[Hired], wish: FleetRequest) -> None:
     assert reconcile(wanted, room, agents, NOW) == wish
 
 

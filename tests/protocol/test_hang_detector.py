@@ -1,4 +1,4 @@
-"""Who is stuck in the user's code, and who is only slow."""
+"""Tests that distinguish workers that hang in user code from those that are only slow."""
 
 import dataclasses
 
@@ -10,19 +10,19 @@ from orch_core.contracts.ids import Shard, Step, ViewNumber
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Note, Phase, ProcessState, Stacks
 from orch_core.protocol.leader.hang_detector import PATIENCE_S, PATIENCE_STEPS, STACKS_S
-from tests.protocol.test_cluster import A, B, C, running
+from tests.protocol.test_decision import A, B, C, running
 
 FRAME = Stacks(Step(4), Shard(1), Note(Step(4), Shard(1)), "train.py:33 in loss", "Thread 1 ...")
 
 
 def at(job, worker, applied, entered=None, computing=None, **more):
-    """It is there, and says so in the present view."""
+    """Report a worker's step and shard in the current view."""
     place = {"applied": Step(applied), "entered": entered, "computing": computing, "view": ViewNumber(job.view.number)}
     job.says(worker, opened=place["view"], **place, **more)
 
 
 def held_up(*, where=Shard(1), workers=(A, B, C), **spec):
-    """All of them are in step 4, and all but B are through with their passes."""
+    """Return a job in step 4 in which all workers except B have finished their passes."""
     job = running(*workers, **spec)
     for worker in workers:
         at(job, worker, 3, Step(4), where) if worker == B else at(job, worker, 3, Step(4))
@@ -30,7 +30,7 @@ def held_up(*, where=Shard(1), workers=(A, B, C), **spec):
 
 
 def beats(job, *workers, seconds):
-    """Time goes by in which everybody says the same again."""
+    """Advance time by `seconds` while `workers` repeat their last status."""
     for _ in range(round(seconds / 0.5)):
         job.now += 0.5
         for worker in workers:
@@ -77,7 +77,7 @@ def test_the_event_comes_without_stacks_if_nobody_has_any():
 
 
 def test_people_hear_of_the_scripts_own_steps():
-    """Three evaluations came before the fourth one: the protocol counts them, too."""
+    """The protocol step also counts three earlier evaluations, but the global step does not."""
     job = running(A, B, C)
     for worker, shard in ((A, None), (B, Shard(1)), (C, None)):
         at(job, worker, 6, Step(7), shard, cursor=Cursor(2, evaluations=3))
@@ -103,7 +103,7 @@ def test_stacks_of_another_place_tell_nothing():
 
 
 def test_who_holds_the_interpreter_is_named_by_its_note():
-    """Its last status is from the step before."""
+    """The worker's last status is from the previous step."""
     job = held_up(where=None)
     job.says(B, **same(job.statuses[B].status) | {"entered": None}).decides()
     beats(job, A, C, seconds=PATIENCE_S)
@@ -227,7 +227,7 @@ def test_the_stacks_are_told_even_if_the_death_is_heard_with_them():
 
 
 def stuck_again(job, worker, *others):
-    """`worker` is stuck in shard 1 of step 4 and killed for it."""
+    """Make `worker` hang in shard 1 of step 4 and be killed for it."""
     for other in others:
         at(job, other, 3, Step(4))
     at(job, worker, 3, Step(4), Shard(1))

@@ -1,4 +1,4 @@
-"""One rule for what a job came to, under orch run and under plain Python."""
+"""Tests of the job summary that `orch run` and plain Python share."""
 
 import json
 

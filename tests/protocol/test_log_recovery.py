@@ -1,4 +1,4 @@
-"""What a single coordinator does that has lost its log. The simulator's scenarios in `forgetting` show why."""
+"""Tests of how a single coordinator recovers from losing its log. The simulator's scenarios show why."""
 
 from dataclasses import replace
 
@@ -18,7 +18,7 @@ HOSTS = tuple(Assignment(f"w{i}", AgentId(f"host{i}"), 1) for i in range(3))
 
 
 def log(name, known=None, revisions=0):
-    """A single coordinator starts with the log `known`, and commits some documents."""
+    """Return the cluster state after a single coordinator starts from `known` and makes `revisions` more commits."""
     cluster_state = took_over(known or initial_cluster_state(SPEC, 1000.0), Term(1), 1000.0, name)
     return replace(cluster_state, revision=cluster_state.revision + revisions)
 
@@ -30,7 +30,10 @@ def training(cluster_state, *workers, number=1):
 
 
 def observed(now=0.0, dead=(), **views):
-    """`views`: the newest one of each worker that reports. `dead`: each with the newest view that it had seen."""
+    """Build the statuses that a leader has received.
+
+    `views` gives each reporting worker's view and step, and `dead` each dead worker with the newest view that it saw.
+    """
     workers = {
         w: WorkerStatus(w, 1, 1, "here", f"{w}:1", Phase.TRAINING, view=number, opened=number, applied=Step(step))
         for w, number, step in ((w, *said) for w, said in views.items())
@@ -45,7 +48,7 @@ def recalled(*known, own=None, **more):
 
 
 def settled(cluster_state, seen, wall=1000.0):
-    """What the leader has committed when there is nothing more to write."""
+    """Run `decide` until nothing changes, and return the resulting cluster state."""
     for _ in range(10):
         decision = decide(cluster_state, seen, wall - 1000.0, wall)
         if decision.cluster_state is None:
@@ -114,7 +117,7 @@ class TestMemory:
         assert memory.recall(own, observed(), 9.0, 1000.0, "x") is None
 
     def test_a_worker_of_a_run_that_had_ended_ends_nothing(self):
-        """A new log, and a new run with the same token."""
+        """The new run has a new log but the same token."""
         memory, ended = Memory(alone=True), replace(training(log("one"), A), status=JobStatus.FAILED)
         own = replace(log("new"), started_at=2000.0)
         memory.hear(A, ended, own, 1.0)
@@ -189,7 +192,7 @@ class TestGoingOn:
         assert recalled(known).status is JobStatus.FINISHED
 
     def test_the_way_on_which_training_went_on_counts(self):
-        """Two coordinators had the same log: one waits for all, and the other one has them."""
+        """Two coordinators started from the same log: one still waits for the members, and the other has them."""
         known = training(log("one", revisions=5), A, B)
         waits = replace(recalled(known), revision=90)
         trains = training(log("one", revisions=9), B, C, number=3)

@@ -52,7 +52,7 @@ def hello(seen, sender, position=START, **more):
 
 
 def fed(member, *events, now=0.0):
-    """What the last event brought about."""
+    """Pass `events` to the member, and return the effects of the last one."""
     effects = []
     for event in events:
         effects = member.handle(event, now)
@@ -415,7 +415,7 @@ def test_remote_input_never_raises_and_views_only_grow(happening):
 
 
 def taken_in(had=3):
-    """A follower that has results up to `had`, at the view in which A and B take it in."""
+    """Return a joiner with results up to step `had`, and the view that admits it alongside A and B."""
     seen = replace(view(2, A, B, C), joined=1)
     member = Member(C, SHARDS)
     fed(member, Fed(Step(had)))

@@ -1,9 +1,17 @@
-"""Who holds which parameters' optimizer state: nothing is ever without a holder, and all ends as it should."""
+"""Tests that optimizer state always has a holder while it moves, and ends up with the wanted owners."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_core.protocol.sharding.optimizer_holdings import STEP_BYTES, Holdings, lost, nothing, pack, speakers, unpack
+from orch_core.protocol.sharding.optimizer_holdings import (
+    STEP_BYTES,
+    Holdings,
+    lost,
+    nothing,
+    pack,
+    unpack,
+    value_senders,
+)
 from orch_core.protocol.worker.stepper import Stepper
 
 MEMBERS = 4
@@ -66,7 +74,7 @@ def test_a_view_that_has_ended_settles_nothing():
 @given(PARAMETERS)
 def test_new_values_come_from_a_holder_and_all_holders_help(parameters):
     holders = [held for held, _, _ in parameters]
-    chosen = speakers(holders, [1] * len(holders), range(len(holders)))
+    chosen = value_senders(holders, [1] * len(holders), range(len(holders)))
     assert all(speaker in holders[index] for index, speaker in chosen.items())
-    everywhere = speakers([frozenset(range(MEMBERS))] * 8, [1] * 8, range(8))
+    everywhere = value_senders([frozenset(range(MEMBERS))] * 8, [1] * 8, range(8))
     assert sorted(everywhere.values()) == sorted([*range(MEMBERS)] * 2)

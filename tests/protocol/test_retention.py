@@ -1,4 +1,4 @@
-"""Which checkpoints stay: whatever was written, in whatever order, there is one to go on from."""
+"""Tests of checkpoint retention: whatever was written, in any order, one to resume from remains."""
 
 from dataclasses import replace
 from itertools import pairwise
@@ -31,12 +31,12 @@ written = st.lists(
 
 
 def goal(found):
-    """Where a resumed job goes on."""
+    """Return the checkpoint from which a job would resume, or None."""
     return next(to_go_on_from(reversed(found)), None)
 
 
 def lived_through(found, rule, free=None):
-    """What is there after each of these has been written and the others have been deleted."""
+    """Write the checkpoints one by one, and yield those that remain, and the policy's result, after each."""
     there = []
     for one in found:
         kept = keep([*there, one], rule, free)

@@ -1,11 +1,11 @@
-"""Whatever way partials take, every member gets the canonical sum."""
+"""Tests that every member gets the canonical sum, whichever route the partial sums take."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orch_core.contracts.ids import WorkerId
 from orch_core.protocol.sharding import routes
-from orch_core.protocol.sharding.shard_assignment import among, carriers, deal
+from orch_core.protocol.sharding.shard_assignment import among, carriers, even_assignment
 from orch_core.protocol.sharding.summation_tree import maximal, root
 
 seeded = settings(derandomize=True, max_examples=100)
@@ -20,7 +20,7 @@ def views(draw):
 
 
 def check(ways, own, shards):
-    """`ways`: of one chunk, by member."""
+    """Assert that the members' routes for one chunk (`ways`) fit together."""
     for member, route in ways.items():
         below = {other: its for other, its in ways.items() if its.up == member}
         assert dict(route.inputs) == {other: its.sums for other, its in below.items() if its.sums}
@@ -63,4 +63,4 @@ def test_by_islands(view, size):
 
 def test_a_replacement_gets_shards_beside_those_of_its_host():
     able = carriers([WorkerId(name) for name in ("w0.1", "w2.1", "w3.1", "w1.2")], hosts="abba")
-    assert among(able, deal(4, 4), 4) == ((0,), (2,), (3,), (1,))
+    assert among(able, even_assignment(4, 4), 4) == ((0,), (2,), (3,), (1,))

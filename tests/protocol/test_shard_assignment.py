@@ -10,13 +10,13 @@ from orch_core.protocol.sharding.shard_assignment import (
     Move,
     Position,
     ShardAssignments,
-    begun,
-    deal,
-    fluid,
+    even_assignment,
+    initial_assignment,
     most_advanced,
     moves_at_start,
     moves_between,
-    redeal,
+    reassign_open_step,
+    rebalanced,
     start_of,
     weighted,
 )
@@ -27,7 +27,7 @@ A, B, C = WorkerId("w0.1"), WorkerId("w1.1"), WorkerId("w2.1")
 
 @st.composite
 def positions_at(draw, step=3, shards=None):
-    """What members of one view can say: shards of the open step are held, or computed, by one of them at most."""
+    """Generate the positions of a view's members, with each shard held or computed by at most one of them."""
     shards = shards or draw(st.integers(1, 13))
     members = draw(st.integers(1, 6))
     owners = draw(st.lists(st.integers(-1, members - 1), min_size=shards, max_size=shards))
@@ -46,14 +46,14 @@ def carried(dealt):
 
 @given(st.integers(1, 20), st.integers(1, 20))
 def test_every_shard_has_one_carrier(members, shards):
-    dealt = deal(members, shards)
+    dealt = even_assignment(members, shards)
     assert len(dealt) == members
     assert carried(dealt) == list(range(shards))
 
 
 @given(st.integers(1, 20), st.integers(1, 20))
 def test_a_deal_is_even_and_contiguous(members, shards):
-    dealt = deal(members, shards)
+    dealt = even_assignment(members, shards)
     sizes = [len(shards) for shards in dealt if shards]
     assert max(sizes) - min(sizes) <= 1
     assert all(list(part) == list(range(part[0], part[-1] + 1)) for part in dealt if part)
@@ -62,11 +62,11 @@ def test_a_deal_is_even_and_contiguous(members, shards):
 @given(st.integers(1, 20), st.integers(1, 64))
 def test_a_carrier_has_few_maximal_places(members, shards):
     bound = max(1, 2 * (shards - 1).bit_length())
-    assert all(len(maximal(part, shards)) <= bound for part in deal(members, shards))
+    assert all(len(maximal(part, shards)) <= bound for part in even_assignment(members, shards))
 
 
 def test_members_beyond_the_shards_are_spares():
-    assert deal(4, 2) == ((0,), (1,), (), ())
+    assert even_assignment(4, 2) == ((0,), (1,), (), ())
 
 
 COSTS = st.lists(st.integers(0, 10_000), min_size=1, max_size=8)
@@ -86,7 +86,7 @@ def test_a_weighted_deal_is_contiguous_and_has_one_carrier_for_every_shard(costs
 
 @given(st.lists(st.integers(1, 10_000), min_size=1, max_size=6), st.integers(6, 24))
 def test_a_weighted_deal_is_never_longer_than_an_even_one(costs, shards):
-    assert longest(weighted(costs, shards), costs) <= longest(deal(len(costs), shards), costs)
+    assert longest(weighted(costs, shards), costs) <= longest(even_assignment(len(costs), shards), costs)
 
 
 def test_who_is_slow_carries_less_and_who_is_not_known_one():
@@ -99,26 +99,26 @@ def test_who_is_slow_carries_less_and_who_is_not_known_one():
 
 
 def test_a_deal_changes_only_for_a_clear_gain():
-    even = deal(3, 12)
-    assert fluid(even, [1100, 1000, 1000], 12) == even
-    assert fluid(even, [1400, 1000, 1000], 12) == even
-    assert fluid(even, [2000, 1000, 1000], 12) != even
+    even = even_assignment(3, 12)
+    assert rebalanced(even, [1100, 1000, 1000], 12) == even
+    assert rebalanced(even, [1400, 1000, 1000], 12) == even
+    assert rebalanced(even, [2000, 1000, 1000], 12) != even
 
 
 def test_a_view_begins_evenly_among_equals_and_with_one_shard_for_who_is_new():
-    assert begun([1010, 1000, 990], 12) == deal(3, 12)
-    assert [len(part) for part in begun([1010, 1000, 0], 12)] == [6, 5, 1]
+    assert initial_assignment([1010, 1000, 990], 12) == even_assignment(3, 12)
+    assert [len(part) for part in initial_assignment([1010, 1000, 0], 12)] == [6, 5, 1]
 
 
 def test_after_a_view_change_who_is_slow_or_new_gets_less_of_what_is_left():
     slow, quick, new = Position(Step(2), cost=9000), Position(Step(2), ((0,),), cost=1000), Position(Step(2))
-    assert [len(part) for part in redeal([slow, quick, new], Step(3), 6)] == [0, 6, 0]
+    assert [len(part) for part in reassign_open_step([slow, quick, new], Step(3), 6)] == [0, 6, 0]
 
 
 class TestDealsOfAView:
     @staticmethod
     def deals(first=None, members=(A, B)):
-        even = deal(len(members), 4)
+        even = even_assignment(len(members), 4)
         return ShardAssignments(members, Step(3), first or even, even, ())
 
     def test_a_deal_changes_when_some_barriers_in_a_row_agree(self):
@@ -168,13 +168,13 @@ class TestDealsOfAView:
     def test_the_step_before_the_view_decides_nothing(self):
         deals = self.deals()
         assert not deals.applied(Step(2), (1000, 4000))
-        assert deals.dealt(Step(3)) == deal(2, 4)
+        assert deals.dealt(Step(3)) == even_assignment(2, 4)
 
 
 @given(positions_at())
 def test_after_a_view_change_every_shard_has_one_carrier(said):
     shards, positions = said
-    dealt = redeal(positions, Step(3), shards)
+    dealt = reassign_open_step(positions, Step(3), shards)
     assert len(dealt) == len(positions)
     assert carried(dealt) == list(range(shards))
 
@@ -182,7 +182,7 @@ def test_after_a_view_change_every_shard_has_one_carrier(said):
 @given(positions_at())
 def test_what_is_held_or_computed_stays_where_it_is(said):
     shards, positions = said
-    dealt = redeal(positions, Step(3), shards)
+    dealt = reassign_open_step(positions, Step(3), shards)
     for position, part in zip(positions, dealt, strict=True):
         if position.applied == 2:
             assert {v for partial in position.partials for v in partial} <= set(part)
@@ -192,24 +192,24 @@ def test_what_is_held_or_computed_stays_where_it_is(said):
 def test_partials_of_another_step_are_not_worth_staying_for():
     behind = Position(Step(1), ((Shard(0),), (Shard(1),)))
     ahead = Position(Step(2), ((Shard(0),),))
-    assert redeal([behind, ahead], Step(3), 3) == ((1,), (0, 2))
+    assert reassign_open_step([behind, ahead], Step(3), 3) == ((1,), (0, 2))
 
 
 def test_what_nobody_has_goes_to_whoever_has_least_to_compute():
     busy = Position(Step(2), (), Shard(0))
     free = Position(Step(2), ((Shard(1),),))
-    assert redeal([busy, free], Step(3), 4) == ((0, 3), (1, 2))
+    assert reassign_open_step([busy, free], Step(3), 4) == ((0, 3), (1, 2))
 
 
 def test_what_is_promised_stays_and_counts_as_work_to_do():
     busy = Position(Step(2), (), Shard(0), promised=(Shard(2),))
     free = Position(Step(2), ((Shard(1),),))
-    assert redeal([busy, free], Step(3), 5) == ((0, 2), (1, 3, 4))
+    assert reassign_open_step([busy, free], Step(3), 5) == ((0, 2), (1, 3, 4))
 
 
 def test_a_shard_held_twice_stays_with_the_lowest_member():
     both = Position(Step(2), ((Shard(0),),))
-    assert redeal([both, both], Step(3), 1) == ((0,), ())
+    assert reassign_open_step([both, both], Step(3), 1) == ((0,), ())
 
 
 def test_a_shards_state_moves_from_the_lowest_member_that_has_it():

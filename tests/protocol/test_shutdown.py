@@ -1,4 +1,4 @@
-"""When and how a job ends on one host. Times are seconds after its start."""
+"""Tests of when and how an agent shuts down a job on its host. Times are seconds since the start."""
 
 from dataclasses import replace
 

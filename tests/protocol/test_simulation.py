@@ -46,7 +46,7 @@ def test_a_broken_rule_is_noticed(name):
 
 
 def noticed_by(name):
-    """The first simulation in which this mutant breaks a promise: what did so before is tried first."""
+    """Return the first simulation that detects a mutant, or None. The one that detected it before is tried first."""
     known = json.loads(NOTICED.read_text()).get(name)
     with MUTANTS[name].planted():
         tried = sorted(simulations(), key=lambda simulation: simulation != known)
@@ -54,7 +54,7 @@ def noticed_by(name):
 
 
 def simulations():
-    """All that a mutant has to get past."""
+    """Yield the names of all simulations that are run against a mutant."""
     yield from (f"{scenario} {seed}" for scenario in SCENARIOS for seed in range(MUTANT_SCENARIO_SEEDS))
     yield from (f"random {seed}" for seed in range(MUTANT_RANDOM_SEEDS))
 

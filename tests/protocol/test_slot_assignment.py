@@ -1,4 +1,4 @@
-"""Which agent fills which place: one rule a test. That no life is ever started twice the simulator shows."""
+"""Tests of the assignment of slots to agents. The simulator checks that no incarnation starts twice."""
 
 from dataclasses import replace
 
@@ -25,7 +25,7 @@ LATE = LOST_S + 0.1
 
 
 class Site:
-    """A document and the agents of its job."""
+    """A cluster state together with the agents of its job."""
 
     def __init__(self, workers: int = 2) -> None:
         self.cluster_state = ClusterState(job=JobSpec("job", workers=workers), started_at=0.0, wanted=workers)
@@ -74,7 +74,7 @@ def test_a_job_with_one_agent_has_no_assignments() -> None:
 
 
 def hosts(site: Site, now: float = 0.0) -> str:
-    """Of w0, w1 and so on."""
+    """Return the one-letter names of the agents of w0, w1 and so on, as one string."""
     return "".join(agent for agent, _ in site.assigned(now).values())
 
 
@@ -179,7 +179,7 @@ def test_the_highest_place_makes_room_for_the_main_worker_whose_host_is_lost() -
 
 
 def lost_main(workers: int = 3) -> Site:
-    """The others train, long after its host was lost."""
+    """Return a site whose other workers are training long after the main worker's host was lost."""
     site = Site(workers)
     for name in "abc"[:workers]:
         site.agent(name)

@@ -1,4 +1,4 @@
-"""One worker's way through steps. What several of them do together is the simulator's business."""
+"""Tests of one worker's step state machine. The simulator covers the interaction of several workers."""
 
 from dataclasses import replace
 
@@ -38,7 +38,7 @@ def plan(positions, number=1, me=ME, *, fresh=False, min_workers=1):
 
 
 def enter(steps, positions=None, number=1, **options):
-    """Take a plan; `positions` are the others'."""
+    """Make the stepper adopt a plan in which the other members have the given `positions`."""
     mine = steps.position if steps.plan is None or steps.holds else steps.close()
     steps.offer(plan({ME: mine, **(positions or {})}, number, **options))
     assert isinstance(steps.next(0.0), EnterView)
@@ -47,7 +47,7 @@ def enter(steps, positions=None, number=1, **options):
 
 @pytest.fixture
 def steps():
-    """Alone in view 1, in the inner loop of step 4."""
+    """Return a stepper that is alone in view 1, in the inner loop of step 4."""
     made = Stepper(SHARDS)
     made.go_on_from(Step(4), stateful=False, over="")
     enter(made)
@@ -249,9 +249,9 @@ class TestAView:
         assert steps.next(0.0) == Wait()
 
 
-class TestAFollower:
+class TestAJoiner:
     @pytest.fixture
-    def follower(self):
+    def joiner(self):
         steps = Stepper(SHARDS)
         assert steps.arrive_state(Step(4), "a state")
         assert steps.position == Position(Step(3))

@@ -1,4 +1,4 @@
-"""Who reads what of a stream, with readers that only know how long their lanes are."""
+"""Tests of which shard reads which samples of a stream, with fake readers that know only the lanes' lengths."""
 
 from dataclasses import replace
 from itertools import cycle
@@ -15,7 +15,7 @@ BATCHINGS = st.builds(Batching, st.integers(1, 17), st.integers(1, 6), steady=st
 
 
 def read(lengths, batchings, further=0):
-    """All batches, each with the next of the `batchings`, and how many surveys there were."""
+    """Read a whole stream, using the next of `batchings` for each batch. Return the batches and the survey count."""
 
     def looked(progress, batch, numbers):
         sights = {number: progress.lanes[number].read + batch.sights[number] + further for number in numbers}

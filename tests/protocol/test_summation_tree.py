@@ -8,7 +8,7 @@ from orch_core.protocol.sharding.summation_tree import Subtree, combine, joined,
 
 
 def written_out(values: list[str]) -> str:
-    """The rule of the design, in the plainest words: the largest power of two that leaves something goes left."""
+    """Return the expected sum as a parenthesized expression, splitting at the largest smaller power of two."""
     if len(values) == 1:
         return values[0]
     left = max(2**k for k in range(5) if 2**k < len(values))
@@ -17,7 +17,7 @@ def written_out(values: list[str]) -> str:
 
 @st.composite
 def assignments(draw: st.DrawFn) -> list[list[int]]:
-    """Leaves of a tree of up to 16, in any way on up to 5 members."""
+    """Generate any distribution of up to 16 leaves over up to 5 members."""
     leaves = draw(st.integers(1, 16))
     members = draw(st.integers(1, 5))
     owners = draw(st.lists(st.integers(0, members - 1), min_size=leaves, max_size=leaves))

@@ -1,4 +1,4 @@
-"""How long training will still take."""
+"""Tests of the estimate of the remaining training time."""
 
 from dataclasses import replace
 
@@ -25,7 +25,7 @@ def test_what_a_view_has_taken_for_its_steps_the_rest_takes_too():
 
 
 def test_only_the_present_view_counts_and_so_do_evaluations():
-    """It began with step 200 at 200 s. Since then 100 steps and 100 evaluations took 50 s."""
+    """The view began with step 200 at 200 s. Since then, 100 steps and 100 evaluations took 50 s."""
     progress = Progress(step=300, training=TRAINING, cursor=Cursor(1, evaluations=300))
     assert remaining_s(cluster_state(at_step=200, at_s=200.0), progress, 350.0) == 350.0
 

@@ -206,7 +206,7 @@ class Checks:
         hold(max(applied) - min(applied) <= 1, f"positions in one view differ by at most one step: {said}")
         hold(max(applied) == plan.step - 1, "a view goes on from the most advanced")
         members = [self.simulation.workers[w].member for w in plan.view.workers]
-        if plan.view.fresh and not any(member.returns or member.has_followed for member in members):
+        if plan.view.fresh and not any(member.returns or member.has_caught_up for member in members):
             self._remembers(plan)
         cluster_state = self.simulation.register.cluster_state
         anew = plan.view.fresh or (cluster_state is not None and cluster_state.loses_steps)

@@ -12,7 +12,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Term, WorkerId
 from orch_core.contracts.status import WorkerStatus
 from orch_core.protocol.leader import decision
-from orch_core.protocol.leader.judge import Judge
+from orch_core.protocol.leader.leader_state import Judge
 from orch_core.protocol.leader.log_recovery import knows, mark
 from orch_core.rpc.stream import SILENCE_S as LEADER_SILENCE_S
 from tests.simulator.world import Connection, Process

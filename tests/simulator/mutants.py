@@ -1,8 +1,8 @@
-"""One broken rule each: what the simulator must notice.
+"""Mutants of the protocol, each of which breaks one rule. The simulator must detect every one of them.
 
-A mutant has a name, the rule that it breaks, and one or more edits: a function of `orch_core.protocol`, a piece of its
-source, and what stands there instead. An edit whose text is no longer there is an error, so that a mutant cannot become
-a harmless no-op when the code around it changes.
+A mutant has a name, the rule that it breaks, and one or more edits. An edit names a function of `orch_core.protocol`, a
+piece of its source and the replacement. An edit whose text is missing is an error, so that a mutant cannot become a
+harmless no-op when the code changes.
 """
 
 import inspect
@@ -49,14 +49,14 @@ opens-before-own-hello: a group opens only when the member's own hello has reach
 break-while-closing-forgotten: a link that breaks while the group is being closed breaks the view
     worker.member.Member._break: "closing", =>
 older-view-adopted: views may be skipped and never go back
-    worker.member.Member._see: view.number <= newest.number => view.number == newest.number
+    worker.member.Member._on_view: view.number <= newest.number => view.number == newest.number
 break-unsaid: a member that leaves a view because of a broken link reports it
     worker.member.Member._break: self._state, self.broken, self.deadline = "broken", number, None
         => self._state = "broken"
 complaint-not-withdrawn: a report is withdrawn when the hello comes
     worker.member.Member._reached: missing = self._missing() => return []
 no-complaint: after the forming deadline a member reports which hellos are missing
-    worker.member.Member._complain: self.unreachable = self._missing() => self.unreachable = ()
+    worker.member.Member._on_deadline: self.unreachable = self._missing() => self.unreachable = ()
 state-zero-forgotten: a member of view 1 holds State(0) even if it skipped view 1
     leader.views.install: origin = begins if fresh => origin = () if fresh
 
@@ -64,7 +64,7 @@ state-zero-forgotten: a member of view 1 holds State(0) even if it skipped view 
 any-holder-donates: the donor is a member at the highest applied step
     worker.member.make_plan: donor=holders[0] => donor=next(w for w in view.workers if positions[w].applied is not None)
 wrong-step-fed: the donor feeds the results of the last applied step
-    worker.stepper.Stepper._go_on: return Give(plan.step, => return Give(Step(plan.step - 1),
+    worker.stepper.Stepper._next_in_view: return Give(plan.step, => return Give(Step(plan.step - 1),
 state-without-stop: a state says whether it is the last one
     worker.stepper.Stepper.go_on_from: stateful, over => stateful, ""
 behind-not-fed: members a step behind are told what its barrier decided
@@ -85,18 +85,18 @@ redeal-by-own-claims: all members compute the deal from all hellos
 deal-overlaps: every shard is carried by exactly one member
     sharding.shard_assignment._ranges: range(at, at + count) => range(max(0, at - 1), at + count)
 partials-dealt-away: partials stay with who holds them
-    sharding.shard_assignment.redeal: owner.setdefault(shard, i) => None
+    sharding.shard_assignment.reassign_open_step: owner.setdefault(shard, i) => None
 computing-dealt-away: a shard being computed stays with its worker
-    sharding.shard_assignment.redeal: () if position.computing is None else (position.computing,) => ()
+    sharding.shard_assignment.reassign_open_step: () if position.computing is None else (position.computing,) => ()
 promised-dealt-away: a shard that is promised stays with its worker
-    sharding.shard_assignment.redeal: *position.promised =>
+    sharding.shard_assignment.reassign_open_step: *position.promised =>
 fed-state-forgotten: a member that is fed holds the strategy state of the shards that it computed
     sharding.shard_assignment._state_at: return tuple(shard for partial in position.partials for shard in partial)
         => return ()
 
 # a step
 no-barrier: every member takes part in the barrier, with or without shards
-    worker.stepper.Stepper._go_on: step), plan.index) => step), plan.index) if self._held else Wait()
+    worker.stepper.Stepper._next_in_view: step), plan.index) => step), plan.index) if self._held else Wait()
 sums-kept-after-a-loss: if strategy state was lost in the open step, all survivors make its sums anew
     worker.stepper.Stepper._enter_view: plan.lost if self.stateful and => () if self.stateful and
 another-feeder: where strategy state can be lost with its feeder, a follower asks no other member
@@ -111,7 +111,7 @@ cut-by-own-order: batches are cut anew once all members have heard the order
 deal-by-own-clock: all members know the same costs
     worker.stepper.Stepper._leave_inner: applied(step, costs) => applied(step, (self.cost,) * len(costs))
 deal-flaps: a deal changes when some barriers in a row agree to it
-    sharding.shard_assignment.ShardAssignments.applied: if self._in_a_row < IN_A_ROW or not (self._met_anew or
+    sharding.shard_assignment.ShardAssignments.applied: if self._in_a_row < IN_A_ROW or not (self._has_new_cost or
         self._age >= self._rest):
         => if wanted == before:
 changed-deal-moves-nothing: strategy state moves with the shards when the deal changes
@@ -141,18 +141,18 @@ follower-waits-for-ever: where too few members train, a joining worker is admitt
 
 # decide
 pair-drops-the-keeper: one of a pair whose loss leaves no formed member stays
-    leader.views._pair_losers: next((w for w in order if w in may_go and keepers - {w}), None) => order[0]
+    leader.views._pair_losers: next((w for w in order if w in may_go and survivors - {w}), None) => order[0]
 pair-by-seniority-only: of a pair the stopped or stale one goes first
     leader.views._pair_losers: not is_stale(w, observed, now), =>
 pair-judged-in-doubt: a member that has just missed a heartbeat is not judged yet
-    leader.views._ripe: if (t := doubtful_until(w, observed, now)) is not None => if (t := None) is not None
+    leader.views._decidable_pairs: if (t := doubtful_until(w, observed, now)) is not None => if (t := None) is not None
 pair-judged-on-coming-back: a member that was away and is back gets the time to exchange hellos
     leader.failure_detector.doubtful_until: if heard.back_at is not None and
         => if False and heard.back_at is not None and
 accuser-goes-for-the-stale: a stale member that must stay causes no eviction
-    leader.views._pair_losers: if not any(is_stale(w, observed, now) and not keepers - {w} for w in p) =>
+    leader.views._pair_losers: if not any(is_stale(w, observed, now) and not survivors - {w} for w in p) =>
 last-formed-evicted: if only silent formed members are left, they stay
-    leader.views._removals: set(silent) if restart or not keepers - set(silent) else set() => set()
+    leader.views._removals: set(silent) if restart or not survivors - set(silent) else set() => set()
 last-holder-leaves: the last member with the state cannot leave
     leader.views._removals: status.leaving and others => status.leaving
 leavers-by-age: if all leave, the first to go is the one for whose next life the others wait
@@ -162,16 +162,16 @@ leaver-gone-at-once: a leaving worker exits when the view without it is formed
 formed-without-a-word: a view is formed only when a member has reported in it that it holds the state
     leader.views.form: if not first and not any( => if False and not any(
 gone-before-formed: a leaving worker is gone once the view without it is formed
-    leader.incarnations._place: cluster_state.formed != cluster_state.view.number => False
+    leader.incarnations._updated_slot: cluster_state.formed != cluster_state.view.number => False
 leaver-not-taken-back: a leaving worker comes back if nobody in the view holds a state
     leader.views.next_view: (change.restart or lacking) and (back => False and (back
 unheard-parted-from-who-came-back: ... and then no member goes that has not reported what it holds
-    leader.views._removals: set(living) - heard_in if anew else set() => set()
+    leader.views._removals: set(living) - heard_in if restarting else set() => set()
 overtaken-goes-on: a worker that came back and is more than a step behind gives way
     worker.member.stand: if w not in behind and w not in lagging) => if False)
 drained-place-filled: a drained place stays empty
     leader.decision.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.seats => False
-    leader.commands._seated: drained=drained => drained=()
+    leader.commands._with_slots: drained=drained => drained=()
 last-place-kept: a leaving member takes no seat from a worker that waits
     leader.views.next_view: sum(not leaves(m.worker, cluster_state, observed) for m in stay) => len(stay)
 formed-on-arrival: a view is formed when each member holds the state
@@ -179,9 +179,9 @@ formed-on-arrival: a view is formed when each member holds the state
 restart-parts-the-unheard: in a restart one of a pair leaves only if it was heard in this view
     leader.views._removals: may_go = heard_in if restart else set(living) => may_go = set(living)
 restart-evicts-the-silent: without a known holder, nobody leaves for being silent
-    leader.views._removals: if restart or not keepers - set(silent) => if not keepers - set(silent)
+    leader.views._removals: if restart or not survivors - set(silent) => if not survivors - set(silent)
 later-life-proves-nothing: a later life of a place proves the earlier one dead
-    leader.incarnations._lives: dead.append(known.worker) => pass
+    leader.incarnations._record_incarnations: dead.append(known.worker) => pass
 holders-forgotten: a restart view keeps a member that reports holding the state
     leader.views._removals: {w for w in living if holds_state(w, observed)} => set()
 silence-is-death: only an agent's report makes a death certain
@@ -189,14 +189,14 @@ silence-is-death: only an agent's report makes a death certain
         => cluster_state = replace(cluster_state, dead=tuple(dict.fromkeys((*cluster_state.dead, *change.out)))); stay
         = [m for
 new-leader-evicts-at-once: a new leader waits one full period first
-    leader.failure_detector._last_word: max(heard.at, observed.leading_since) if heard else observed.leading_since
+    leader.failure_detector._last_status_at: max(heard.at, observed.leading_since) if heard else observed.leading_since
         => heard.at if heard else float('-inf')
 stalled-judge-accuses: the judge's clock advances by at most 100 ms per wake-up
-    leader.judge.JudgeClock.wake: min(max(present - self._last, 0.0), JUDGE_LIMIT_S) => present - self._last
+    leader.leader_state.JudgeClock.wake: min(max(present - self._last, 0.0), JUDGE_LIMIT_S) => present - self._last
 busy-is-silent: while its agent reports a process as running, it may be silent for longer
     leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
 death-said-once: deaths are repeated until the document says gone
-    agent.children.unburied: return process.alive or life == newest[place] or not gone(process.worker)
+    agent.children.unburied: return process.alive or incarnation == newest[slot] or not gone(process.worker)
         => return process.alive
 broken-view-stays: a broken view with nobody to blame is followed by one with the same members
     leader.views._blameless: if not since: => if True:
@@ -214,13 +214,13 @@ number-used-twice: one view per number
 last-holder-killed: a member is called stuck only if others that hold the state wait for it
     leader.hang_detector._waited_for: if waiting: => if True:
 mute-is-not-stuck: a running worker that sends no status is in the user's code, whatever its last status says
-    leader.hang_detector.where: and not _is_mute(status.worker, observed, now) =>
+    leader.hang_detector.where: and not _is_unresponsive(status.worker, observed, now) =>
 
 # several agents
 life-started-twice: a number that a lost agent may have used is skipped
-    leader.slot_assignment.assign: skipped = held[place].life if place in held else 0 => skipped = 0
+    leader.slot_assignment.assign: skipped = held[slot].life if slot in held else 0 => skipped = 0
 superseded-heard: a worker that is heard under a skipped number does not belong to the job
-    leader.incarnations._lives: or is_superseded( => or False and is_superseded(
+    leader.incarnations._record_incarnations: or is_superseded( => or False and is_superseded(
     agent.children._superseded: if cluster_state is None or not => if True or not
 silent-holder-replaced: a lost agent keeps a place as long as a member may live there
     leader.slot_assignment._is_free: waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
@@ -230,7 +230,7 @@ lost-place-kept: a lost agent's place goes to another one
 main-worker-waits-for-nobody: the main worker's place waits for another host before a worker makes room for it
     leader.slot_assignment._main_waits_until: + MAIN_S =>
 ends-without-the-main-worker: after training a worker makes room for the main one, whose script may have more to do
-    leader.decision._main_is_to_come: or can_make_room(cluster_state, observed, now) =>
+    leader.decision._is_main_expected: or can_make_room(cluster_state, observed, now) =>
 
 # checkpoints
 parts-by-the-latest-view: the barrier that agrees on a checkpoint fixes who writes which part
@@ -238,7 +238,7 @@ parts-by-the-latest-view: the barrier that agrees on a checkpoint fixes who writ
 part-forgotten: a member that is behind writes its part, however many views have broken since the barrier
     checkpoint.parts.SaveAgreement.decide: view >= ended_in => view > max(self._writers) - 4
 no-order-after-a-death: if somebody has gone whose part may be missing, the next checkpoint is ordered at once
-    leader.checkpoint_schedule._somebody_has_gone: not {*before.workers} <= {*after.workers} => False
+    leader.checkpoint_schedule._has_member_left: not {*before.workers} <= {*after.workers} => False
 checkpoint-unread: if nobody lives who has the state, a worker reads a checkpoint before it is admitted
     leader.admission.ready: status.applied is not None or status.starts_anew => True
 begins-anew-too-soon: training begins anew only if no worker can read a checkpoint
@@ -259,24 +259,24 @@ looks-for-ever: where nobody could read a checkpoint, training begins anew whate
 resumed-from-nothing: who begins a resumed job without its checkpoint does not hold State(0)
     leader.views.install: number == 1 and not stands.step => number == 1
 last-state-not-saved: whoever holds the state last saves it before it goes
-    worker.last_holder.saves_alone_at: if len(members) > 1: => if True:
+    worker.save_before_exit.saves_alone_at: if len(members) > 1: => if True:
 left-out-until-killed: who is told to end, and left out of a view that does not form, saves the state
-    worker.last_holder.saves_alone_at: if left_out: => if False:
+    worker.save_before_exit.saves_alone_at: if left_out: => if False:
 turn-comes-too-late: without a leader nobody waits for its turn longer than half of its time
-    worker.last_holder.saves_alone_at: min(first + turn_s, max(first, half)) => first + turn_s
+    worker.save_before_exit.saves_alone_at: min(first + turn_s, max(first, half)) => first + turn_s
 too-few-killed-early: members of a job that pauses have as much time to save the state as others
     agent.children.reconcile: if holds_state else => if False else
 saved-without-need: while a successor may come, training goes on
-    worker.last_holder.saves_alone_at: half if has_successor else told_at + min( => told_at + 0 * min(
+    worker.save_before_exit.saves_alone_at: half if has_successor else told_at + min( => told_at + 0 * min(
 unheard-not-looked-for: the last member may have saved the state without a leader that hears of it
     leader.checkpoint_schedule.take_in: checkpoints=(UNHEARD,) => checkpoints=()
 gives-way-without-a-reason: who gives way is no failure of the script, also if no leader knows that it was about to
         leave
-    worker.member.Member._give_way: Exit(EVICTED, why) => Exit(0 if self.leaving else EVICTED, why)
+    worker.member.Member._exit_for_replacement: Exit(EVICTED, why) => Exit(0 if self.leaving else EVICTED, why)
 owners-die-unsaved: members that are told to end, and of which none can leave, write checkpoints until they are killed
     leader.checkpoint_schedule._all_leave: len(cluster_state.living_members) > 1 => False
 follower-before-a-newer-checkpoint: a follower that is left alone looks whether a newer state was saved
-    worker.member.Member._open_if_complete: self.returns or (self.has_followed and view.fresh) => self.returns
+    worker.member.Member._open_if_complete: self.returns or (self.has_caught_up and view.fresh) => self.returns
 comes-back-without-looking: who is taken back looks whether a newer state was saved meanwhile
     worker.member.Member._open_if_complete: returns=self.returns or => returns=False and
 looks-in-a-fresh-view-only: ... also if another view has followed the one that took it back
@@ -305,7 +305,7 @@ disowned-while-frozen: what a hello may have promised is not dropped
 moves-where-a-view-begins: optimizer state moves before steps that all members begin in the same view
     worker.optimizer_ownership.Ownership.begin_step: max(plan.step, self._begun) => self._begun
 values-from-anybody: a parameter's new value comes from a member that has its optimizer state
-    sharding.optimizer_holdings.speakers: min(holders[index], key= => min(range(9), key=
+    sharding.optimizer_holdings.value_senders: min(holders[index], key= => min(range(9), key=
 leaves-with-a-copy: who leaves waits until the others have as many copies of its optimizer state as there should be
     leader.failure_detector.can_be_spared: worker in view.leaving or mine.owned == nothing(mine.owned) => True
 leaver-drops-at-once: who leaves keeps its optimizer state until it has gone
@@ -336,9 +336,9 @@ longest-wait-counts: of two documents that went different ways, the one in which
 silent-may-train-elsewhere: after the log was lost, nobody is put out for silence before all are in the next view
     leader.decision.decide: elif new.forgotten is not None and => elif False and
 dead-may-have-gone-over: a member that has died is left out if it is known that it had seen no forgotten view
-    leader.incarnations._may_have_gone_over: return report.saw is None or => return False and
+    leader.incarnations._may_know_forgotten_view: return report.saw is None or => return False and
 later-life-proves-a-death: while views may be forgotten, a later life does not prove that a member has left the job
-    leader.incarnations._lives: if cluster_state.forgotten is not None and known => if False and known
+    leader.incarnations._record_incarnations: if cluster_state.forgotten is not None and known => if False and known
 forgotten-numbers-used-again: numbers of views go on above all that may have been used
     leader.views._next_number: cluster_state.forgotten[1] if => 0 if
 
@@ -372,42 +372,43 @@ end-before-commit: the rest of the script runs once the end is committed
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """`old` becomes `new` in the source of the function `place`."""
+    """A replacement of the text `old` by `new` in the source of the function `target`."""
 
-    place: str
+    target: str
     old: str
     new: str
 
     def patches(self) -> list[AbstractContextManager[Any]]:
-        """One for each place where the function is."""
-        owner, _, name = f"orch_core.protocol.{self.place}".rpartition(".")
-        room = pkgutil.resolve_name(owner)
-        original: Any = inspect.getattr_static(room, name)
+        """Return a patch that installs the edited function for each class or module that refers to it."""
+        owner, _, name = f"orch_core.protocol.{self.target}".rpartition(".")
+        namespace = pkgutil.resolve_name(owner)
+        original: Any = inspect.getattr_static(namespace, name)
         edited = self._edited(original)
-        rooms = [room]
-        if not isinstance(room, type):  # others may have imported it
+        namespaces = [namespace]
+        if not isinstance(namespace, type):  # other modules may have imported the function
             modules = [m for name, m in sys.modules.items() if name.startswith("orch_core.")]
-            rooms = [m for m in modules if getattr(m, name, None) is original]
-        return [mock.patch.object(each, name, edited) for each in rooms]
+            namespaces = [m for m in modules if getattr(m, name, None) is original]
+        return [mock.patch.object(each, name, edited) for each in namespaces]
 
     def _edited(self, original: FunctionType | property) -> Any:
         function: Any = original.fget if isinstance(original, property) else original
         source = textwrap.dedent(inspect.getsource(function))
         if source.count(self.old) != 1:
-            raise LookupError(f"{self.place} has no single {self.old!r} any more: bring the mutant up to date")
+            raise LookupError(f"{self.target} has no single {self.old!r} any more: bring the mutant up to date")
         found: dict[str, Any] = {}
-        code = compile(source.replace(self.old, self.new), f"<mutant of {self.place}>", "exec")
+        code = compile(source.replace(self.old, self.new), f"<mutant of {self.target}>", "exec")
         exec(code, function.__globals__, found)  # the source is this repository's own
         return found[function.__name__]
 
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    rule: str  # what it breaks
+    rule: str  # the rule that the mutant breaks
     edits: list[Edit] = field(default_factory=list)
 
     @contextmanager
     def planted(self) -> Iterator[None]:
+        """Apply the mutant's edits for the duration of a ``with`` block."""
         with ExitStack() as stack:
             for patch in chain.from_iterable(edit.patches() for edit in self.edits):
                 stack.enter_context(patch)

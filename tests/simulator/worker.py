@@ -11,8 +11,8 @@ from orch_core.coordinator.publish import for_workers
 from orch_core.protocol.checkpoint.parts import News
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.protocol.worker import member as machine
-from orch_core.protocol.worker.last_holder import LastHours, has_successor
 from orch_core.protocol.worker.member import EVICTED, Effect, Event, Hello, Member, Plan
+from orch_core.protocol.worker.save_before_exit import LastHours, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
 from orch_core.protocol.worker.stepper import Instructions
 from tests.simulator.coordinator import Client

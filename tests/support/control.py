@@ -25,7 +25,7 @@ from orch_core.coordinator.publish import Board
 from orch_core.coordinator.service import Service
 from orch_core.network import links
 from orch_core.protocol.leader import decision
-from orch_core.protocol.leader.judge import Decide
+from orch_core.protocol.leader.leader_state import Decide
 from orch_core.testing.consensus_fake import FakeCluster
 
 HANG_S = 30.0

@@ -118,7 +118,7 @@ Action: TypeAlias = Start | Signal | Kill
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class Reconciliation:
     """The result of `reconcile`: actions to take, a failure that ends the job, and when to reconcile again."""
 
     actions: tuple[Action, ...] = ()
@@ -153,7 +153,7 @@ def reconcile(
     heard_at: float | None = None,
     agent: AgentId | None = None,
     until: float = 0.0,
-) -> Verdict:
+) -> Reconciliation:
     """Decide which worker processes to start, signal or kill now.
 
     Args:
@@ -168,32 +168,32 @@ def reconcile(
     """
     living = [p for p in processes if p.alive]
     if intent is Intent.KILL:
-        return Verdict(tuple(Kill(p.pid) for p in living))
+        return Reconciliation(tuple(Kill(p.pid) for p in living))
     if cluster_state is not None and cluster_state.status.final:
-        return _end(living, now)
+        return _terminate_all(living, now)
     if _stopped_early(cluster_state, intent):
         holds_state = cluster_state is not None and cluster_state.living_members
-        return _end(living, now, patience_s=max(TERM_S, spec.grace_s) if holds_state else TERM_S)
+        return _terminate_all(living, now, patience_s=max(TERM_S, spec.grace_s) if holds_state else TERM_S)
     if intent is Intent.END:
-        return _end(living, now, until)
+        return _terminate_all(living, now, until)
     allowed = None if agent is None else _allowed(cluster_state, agent)
     verdicts = [
-        _place(
-            place, cluster_state, spec, processes, now, intent, heard_at, None if allowed is None else allowed[place]
+        _reconcile_slot(
+            slot, cluster_state, spec, processes, now, intent, heard_at, None if allowed is None else allowed[slot]
         )
-        for place in _places(cluster_state, spec)
-        if allowed is None or place in allowed
+        for slot in _wanted_slots(cluster_state, spec)
+        if allowed is None or slot in allowed
     ]
     verdicts += [_superseded(p, cluster_state) for p in living]
-    verdicts += [_surplus(p, cluster_state, spec, now) for p in living]
-    verdicts += [_doomed(p, now) for p in living]
+    verdicts += [_stop_if_unwanted(p, cluster_state, spec, now) for p in living]
+    verdicts += [_kill_if_gone(p, now) for p in living]
     if intent is Intent.LEAVE:
-        verdicts.append(Verdict(tuple(Signal(p.pid, signal.SIGTERM) for p in living if p.asked_at is None)))
-    looks = [v.next_look for v in verdicts if v.next_look is not None]
-    return Verdict(
+        verdicts.append(Reconciliation(tuple(Signal(p.pid, signal.SIGTERM) for p in living if p.asked_at is None)))
+    check_times = [v.next_look for v in verdicts if v.next_look is not None]
+    return Reconciliation(
         tuple(action for v in verdicts for action in v.actions),
         next((v.failure for v in verdicts if v.failure is not None), None),
-        min(looks, default=None),
+        min(check_times, default=None),
     )
 
 
@@ -202,8 +202,8 @@ def prune(processes: Sequence[Process], now: float) -> tuple[Process, ...]:
     newest = dict(sorted(slot_and_incarnation(p.worker) for p in processes))
 
     def is_needed(process: Process) -> bool:
-        place, life = slot_and_incarnation(process.worker)
-        return process.exited_at is None or life == newest[place] or now - process.exited_at < WINDOW_S
+        slot, incarnation = slot_and_incarnation(process.worker)
+        return process.exited_at is None or incarnation == newest[slot] or now - process.exited_at < WINDOW_S
 
     return tuple(p for p in processes if is_needed(p))
 
@@ -231,9 +231,9 @@ def _has_left(worker: WorkerId, cluster_state: ClusterState) -> bool:
 
 
 def _is_gone(worker: WorkerId, cluster_state: ClusterState) -> bool:
-    place, life = slot_and_incarnation(worker)
-    mine = next((p for p in cluster_state.places if p.id == place), None)
-    if mine is not None and slot_and_incarnation(mine.worker)[1] > life:
+    slot, incarnation = slot_and_incarnation(worker)
+    mine = next((p for p in cluster_state.places if p.id == slot), None)
+    if mine is not None and slot_and_incarnation(mine.worker)[1] > incarnation:
         return True
     return worker in cluster_state.dead or (
         mine is not None and mine.worker == worker and mine.state is IncarnationState.GONE
@@ -250,30 +250,32 @@ def _stopped_early(cluster_state: ClusterState | None, intent: Intent) -> bool:
     return asked and idle and (cluster_state is None or cluster_state.finished is None)
 
 
-def _end(living: Sequence[Process], now: float, until: float = 0.0, patience_s: float = TERM_S) -> Verdict:
+def _terminate_all(
+    living: Sequence[Process], now: float, until: float = 0.0, patience_s: float = TERM_S
+) -> Reconciliation:
     """Return the actions that terminate all live workers: SIGTERM, then SIGKILL after `patience_s` and `until`."""
     actions: list[Action] = []
-    looks: list[float] = []
+    check_times: list[float] = []
     for process in living:
         if process.asked_at is None:
             actions.append(Signal(process.pid, signal.SIGTERM))
-            looks.append(now + patience_s)
+            check_times.append(now + patience_s)
         elif now >= (due := max(until, process.asked_at + patience_s)):
             actions.append(Kill(process.pid))
-            looks.append(now + TERM_S)
+            check_times.append(now + TERM_S)
         else:
-            looks.append(due)
-    return Verdict(tuple(actions), next_look=min(looks, default=None))
+            check_times.append(due)
+    return Reconciliation(tuple(actions), next_look=min(check_times, default=None))
 
 
-def _places(cluster_state: ClusterState | None, spec: JobSpec) -> list[SlotId]:
+def _wanted_slots(cluster_state: ClusterState | None, spec: JobSpec) -> list[SlotId]:
     if cluster_state is not None:
         return list(cluster_state.seats)
     return [SlotId(f"{kind}{i}") for kind, count in (("w", spec.workers), ("s", spec.servers)) for i in range(count)]
 
 
-def _place(
-    place: SlotId,
+def _reconcile_slot(
+    slot: SlotId,
     cluster_state: ClusterState | None,
     spec: JobSpec,
     processes: Sequence[Process],
@@ -281,32 +283,34 @@ def _place(
     intent: Intent,
     heard_at: float | None,
     allowed: int | None,
-) -> Verdict:
-    lives = sorted((p for p in processes if slot_and_incarnation(p.worker)[0] == place), key=lambda p: p.started_at)
-    if any(p.alive for p in lives):
-        return Verdict()
-    last = lives[-1] if lives else None
+) -> Reconciliation:
+    incarnations = sorted(
+        (p for p in processes if slot_and_incarnation(p.worker)[0] == slot), key=lambda p: p.started_at
+    )
+    if any(p.alive for p in incarnations):
+        return Reconciliation()
+    last = incarnations[-1] if incarnations else None
     if last is not None and last.failed and is_failure(last.exit_code):
-        return Verdict()  # the leader ends the job
+        return Reconciliation()  # the leader ends the job
     if cluster_state is not None and cluster_state.finished is not None:
-        return Verdict()
+        return Reconciliation()
     if last is not None and last.exit_code == 0 and not last.left:
         return _exit_zero(last, cluster_state, intent, now, heard_at)
     unheard = last is not None and last.exited_at is not None and heard_at is not None and heard_at < last.exited_at
     if last is not None and last.exit_code == 0 and unheard:
-        return Verdict()  # training may have finished, and the cluster state that shows it may not be here yet
-    used = _used_restarts(lives, now)
+        return Reconciliation()  # training may have finished, and the cluster state that shows it may not be here yet
+    used = _used_restarts(incarnations, now)
     if last is not None and used > spec.max_restarts:
-        return Verdict(failure=_used_up(last, spec))
+        return Reconciliation(failure=_restart_limit_failure(last, spec))
     if intent is not Intent.RUN or (cluster_state is not None and cluster_state.stop):
-        return Verdict()
-    due = _due(lives)
+        return Reconciliation()
+    due = _next_start_at(incarnations)
     if now < due:
-        return Verdict(next_look=due)
-    life = _next_life(place, lives, cluster_state)
-    if allowed is not None and allowed < life:
-        return Verdict()  # the leader has not yet recorded the end of the previous incarnation
-    return Verdict((Start(worker_id(place, allowed or life)),))
+        return Reconciliation(next_look=due)
+    incarnation = _next_incarnation(slot, incarnations, cluster_state)
+    if allowed is not None and allowed < incarnation:
+        return Reconciliation()  # the leader has not yet recorded the end of the previous incarnation
+    return Reconciliation((Start(worker_id(slot, allowed or incarnation)),))
 
 
 def _allowed(cluster_state: ClusterState | None, agent: AgentId) -> Mapping[SlotId, int]:
@@ -314,32 +318,32 @@ def _allowed(cluster_state: ClusterState | None, agent: AgentId) -> Mapping[Slot
     return {} if cluster_state is None else {a.place: a.life for a in cluster_state.assignments if a.agent == agent}
 
 
-def _superseded(process: Process, cluster_state: ClusterState | None) -> Verdict:
+def _superseded(process: Process, cluster_state: ClusterState | None) -> Reconciliation:
     """Return a kill action for a process that no leader knew of when its slot was assigned to another agent."""
     if cluster_state is None or not is_superseded(process.worker, cluster_state):
-        return Verdict()
-    return Verdict((Kill(process.pid),))
+        return Reconciliation()
+    return Reconciliation((Kill(process.pid),))
 
 
 def _exit_zero(
     last: Process, cluster_state: ClusterState | None, intent: Intent, now: float, heard_at: float | None
-) -> Verdict:
+) -> Reconciliation:
     if intent is not Intent.RUN or (cluster_state is not None and cluster_state.stop):
-        return Verdict()
+        return Reconciliation()
     assert last.exited_at is not None
     due = last.exited_at + EXPLAIN_S
     if heard_at is None or heard_at < due:  # only a leader can explain the exit, so check again after its next message
-        return Verdict(next_look=due if now < due else None)
+        return Reconciliation(next_look=due if now < due else None)
     message = (
         f"{last.worker} ended with exit code 0 before training was finished: every worker must go through all of its "
         "batches; to end training early, call run.stop() or leave the loop after the same step on all workers"
     )
-    return Verdict(failure=Failure(last.worker, "exit", message, exit_code=1))
+    return Reconciliation(failure=Failure(last.worker, "exit", message, exit_code=1))
 
 
-def _used_restarts(lives: Sequence[Process], now: float) -> int:
+def _used_restarts(incarnations: Sequence[Process], now: float) -> int:
     used = 0
-    for process in lives:
+    for process in incarnations:
         if process.steps >= FORGIVING_STEPS:
             used = 0
         if process.counts and process.exited_at is not None and now - process.exited_at < WINDOW_S:
@@ -347,60 +351,62 @@ def _used_restarts(lives: Sequence[Process], now: float) -> int:
     return used
 
 
-def _used_up(last: Process, spec: JobSpec) -> Failure:
+def _restart_limit_failure(last: Process, spec: JobSpec) -> Failure:
     many = {0: "no restart is allowed", 1: "its one restart is used up"}
     rest = many.get(spec.max_restarts, f"its {spec.max_restarts} restarts within 10 minutes are used up")
     how = "was stuck, and killed after --step-timeout" if last.stuck else how_it_ended(last.exit_code, guess=True)
     return Failure(last.worker, "exit", f"worker {last.worker} {how}, and {rest}", exit_code=1)
 
 
-def _due(lives: Sequence[Process]) -> float:
+def _next_start_at(incarnations: Sequence[Process]) -> float:
     """Return the earliest time at which a slot's next incarnation may start.
 
     There is no delay after one short-lived process, and exponential backoff after several in a row. Processes that were
     asked to leave do not count.
     """
     in_a_row = 0
-    lives = [p for p in lives if not p.left and p.asked_at is None]
-    for process in reversed(lives):
+    incarnations = [p for p in incarnations if not p.left and p.asked_at is None]
+    for process in reversed(incarnations):
         if process.exited_at is None or process.exited_at - process.started_at >= FAST_S:
             break
         in_a_row += 1
-    if in_a_row < 2 or lives[-1].exited_at is None:
+    if in_a_row < 2 or incarnations[-1].exited_at is None:
         return float("-inf")
-    return lives[-1].exited_at + min(FIRST_DELAY_S * 2.0 ** min(in_a_row - 2, 16), LONGEST_DELAY_S)
+    return incarnations[-1].exited_at + min(FIRST_DELAY_S * 2.0 ** min(in_a_row - 2, 16), LONGEST_DELAY_S)
 
 
-def _next_life(place: SlotId, lives: Sequence[Process], cluster_state: ClusterState | None) -> int:
-    known = [slot_and_incarnation(p.worker)[1] for p in lives]
+def _next_incarnation(slot: SlotId, incarnations: Sequence[Process], cluster_state: ClusterState | None) -> int:
+    known = [slot_and_incarnation(p.worker)[1] for p in incarnations]
     if cluster_state is not None:
-        known += [slot_and_incarnation(p.worker)[1] for p in cluster_state.places if p.id == place]
+        known += [slot_and_incarnation(p.worker)[1] for p in cluster_state.places if p.id == slot]
     return max(known, default=0) + 1
 
 
-def _surplus(process: Process, cluster_state: ClusterState | None, spec: JobSpec, now: float) -> Verdict:
+def _stop_if_unwanted(
+    process: Process, cluster_state: ClusterState | None, spec: JobSpec, now: float
+) -> Reconciliation:
     """Return the actions that terminate a worker that must leave and is not a member yet: SIGTERM, then SIGKILL."""
     if cluster_state is None:
-        away, member = slot_and_incarnation(process.worker)[0] not in _places(None, spec), False
+        must_leave, member = slot_and_incarnation(process.worker)[0] not in _wanted_slots(None, spec), False
     else:
         mine = next((p for p in cluster_state.places if p.worker == process.worker), None)
-        away = cluster_state.sends_away(process.worker)
+        must_leave = cluster_state.sends_away(process.worker)
         member = mine is not None and mine.state not in (IncarnationState.STARTING, IncarnationState.READY)
-    if not away or member:
-        return Verdict()
+    if not must_leave or member:
+        return Reconciliation()
     if process.asked_at is None:
-        return Verdict((Signal(process.pid, signal.SIGTERM),), next_look=now + TERM_S)
+        return Reconciliation((Signal(process.pid, signal.SIGTERM),), next_look=now + TERM_S)
     due = process.asked_at + TERM_S
-    return Verdict(next_look=due) if now < due else Verdict((Kill(process.pid),), next_look=now + TERM_S)
+    return Reconciliation(next_look=due) if now < due else Reconciliation((Kill(process.pid),), next_look=now + TERM_S)
 
 
-def _doomed(process: Process, now: float) -> Verdict:
+def _kill_if_gone(process: Process, now: float) -> Reconciliation:
     if process.doomed_at is None:
-        return Verdict()
+        return Reconciliation()
     due = process.doomed_at + (FROZEN_S if process.stopped else DOOMED_S)
     if now < due:
-        return Verdict(next_look=due)
-    return Verdict((Kill(process.pid),), next_look=now + DOOMED_S)
+        return Reconciliation(next_look=due)
+    return Reconciliation((Kill(process.pid),), next_look=now + DOOMED_S)
 
 
 def unburied(processes: tuple[Process, ...], cluster_state: ClusterState | None) -> tuple[Process, ...]:
@@ -411,13 +417,13 @@ def unburied(processes: tuple[Process, ...], cluster_state: ClusterState | None)
     """
     newest: dict[SlotId, int] = {}
     for process in processes:
-        place, life = slot_and_incarnation(process.worker)
-        newest[place] = max(newest.get(place, 0), life)
+        slot, incarnation = slot_and_incarnation(process.worker)
+        newest[slot] = max(newest.get(slot, 0), incarnation)
     gone = _gone(cluster_state)
 
     def is_needed(process: Process) -> bool:
-        place, life = slot_and_incarnation(process.worker)
-        return process.alive or life == newest[place] or not gone(process.worker)
+        slot, incarnation = slot_and_incarnation(process.worker)
+        return process.alive or incarnation == newest[slot] or not gone(process.worker)
 
     return tuple(p for p in processes if is_needed(p))
 
@@ -425,11 +431,11 @@ def unburied(processes: tuple[Process, ...], cluster_state: ClusterState | None)
 def _gone(cluster_state: ClusterState | None) -> Callable[[WorkerId], bool]:
     if cluster_state is None:
         return lambda _: False
-    lives = {p.id: (slot_and_incarnation(p.worker)[1], p.state) for p in cluster_state.places}
+    incarnations = {p.id: (slot_and_incarnation(p.worker)[1], p.state) for p in cluster_state.places}
 
     def is_gone(worker: WorkerId) -> bool:
-        place, life = slot_and_incarnation(worker)
-        known, state = lives.get(place, (0, IncarnationState.STARTING))
-        return known > life or (known == life and state is IncarnationState.GONE)
+        slot, incarnation = slot_and_incarnation(worker)
+        known, state = incarnations.get(slot, (0, IncarnationState.STARTING))
+        return known > incarnation or (known == incarnation and state is IncarnationState.GONE)
 
     return is_gone

@@ -40,7 +40,7 @@ class Hired:
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class FleetRequest:
     """A request to the launcher backend: how many agents to start, and which ones to release."""
 
     start: int = 0
@@ -51,18 +51,21 @@ def observe(
     before: Mapping[str, Hired], named: Mapping[str, AgentState], heard: Mapping[str, AgentProgress], now: float
 ) -> Mapping[str, Hired]:
     """Return updated records of all agents that the backend lists (`named`) or the leader sees (`heard`)."""
-    return {name: _seen(name, before.get(name), named.get(name), heard.get(name), now) for name in {**named, **heard}}
+    return {
+        name: _updated_record(name, before.get(name), named.get(name), heard.get(name), now)
+        for name in {**named, **heard}
+    }
 
 
-def reconcile(wanted: int, room: int, agents: Sequence[Hired], now: float) -> Wish:
+def reconcile(wanted: int, room: int, agents: Sequence[Hired], now: float) -> FleetRequest:
     """Decide which agents to start or release so that `wanted` workers fit, with `room` workers per agent."""
     coming = [agent for agent in agents if agent.is_coming(now)]
     spare = len(coming) + sum(agent.is_here(now) for agent in agents) - -(-wanted // room)
     if spare <= 0:
-        return Wish(start=-spare)
+        return FleetRequest(start=-spare)
     waiting = sorted((agent for agent in coming if agent.is_pending), key=lambda agent: -agent.since)
     idle = [agent for agent in agents if agent.idle_since is not None and now - agent.idle_since >= IDLE_S]
-    return Wish(hand_back=tuple(agent.name for agent in (*waiting, *idle) if agent.is_ours)[:spare])
+    return FleetRequest(hand_back=tuple(agent.name for agent in (*waiting, *idle) if agent.is_ours)[:spare])
 
 
 def pause_s(failures: int) -> float:
@@ -70,7 +73,9 @@ def pause_s(failures: int) -> float:
     return min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 16), LONGEST_PAUSE_S) if failures else 0.0
 
 
-def _seen(name: str, before: Hired | None, state: AgentState | None, heard: AgentProgress | None, now: float) -> Hired:
+def _updated_record(
+    name: str, before: Hired | None, state: AgentState | None, heard: AgentProgress | None, now: float
+) -> Hired:
     is_pending = state is AgentState.PENDING
     if before is None or before.is_pending != is_pending:
         before = Hired(name, now, is_pending)

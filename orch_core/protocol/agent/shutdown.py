@@ -97,7 +97,7 @@ class Closing:
     @property
     def reported(self) -> Failure | None:
         """The agent's own failure to report to the leader, or None."""
-        return self.own if self.own is not None and self._can_be_told(self.own) else None
+        return self.own if self.own is not None and self._is_reportable(self.own) else None
 
     def intent(self, cluster_state: ClusterState | None, now: float) -> Intent:
         if self.is_killed:
@@ -105,7 +105,7 @@ class Closing:
         failed_at = self._failed_at
         if failed_at is not None and (now - failed_at >= FINAL_S or self._is_leaderless(failed_at, now)):
             return Intent.END  # no leader has committed the failure
-        if self.own is not None and not self._can_be_told(self.own):
+        if self.own is not None and not self._is_reportable(self.own):
             return Intent.END
         if not self._signals:
             return Intent.RUN
@@ -158,5 +158,5 @@ class Closing:
         """Return whether there has been no leader for LEADERLESS_S, counting from `since` at the earliest."""
         return now - max(since, self.led_at) >= LEADERLESS_S
 
-    def _can_be_told(self, failure: Failure) -> bool:
+    def _is_reportable(self, failure: Failure) -> bool:
         return failure.worker not in self.coordinators  # not the failure of the coordinators themselves

@@ -46,23 +46,23 @@ def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None) -> Ke
     """Select the checkpoints to keep. `free` is the store's free space in bytes, or None if unlimited."""
     good = [one for one in found if one.is_finite] or found
     newest, before = good[-rule.last :], good[: -rule.last]
-    spoilt = [one for one in found[-1:] if one not in newest]
+    non_finite = [one for one in found[-1:] if one not in newest]
     older = _spread(before, newest, rule.older)
     while older and free is not None and free < sum(one.size for one in (*older, *newest)):
         free += older.pop(0).size
     needed = [one for one in (next(to_go_on_from(reversed(found)), None), best(found, rule.best)) if one is not None]
-    return Kept(_once(needed), _once(one for one in (*spoilt, *older, *newest) if one not in needed))
+    return Kept(_unique(needed), _unique(one for one in (*non_finite, *older, *newest) if one not in needed))
 
 
 def to_go_on_from(newest_first: Iterable[Checkpoint]) -> Iterator[Checkpoint]:
     """Lazily yield resumable checkpoints in the order to try them: newest first, with non-finite ones last."""
-    spoilt = []
+    non_finite = []
     for one in newest_first:
         if one.is_beginning and one.is_finite:
             yield one
         elif one.is_beginning:
-            spoilt.append(one)
-    yield from spoilt
+            non_finite.append(one)
+    yield from non_finite
 
 
 def best(found: Iterable[Checkpoint], metric: Metric | None) -> Checkpoint | None:
@@ -101,5 +101,5 @@ def _spread(older: Sequence[Checkpoint], newest: Sequence[Checkpoint], count: in
     return kept
 
 
-def _once(found: Iterable[Checkpoint]) -> tuple[Checkpoint, ...]:
+def _unique(found: Iterable[Checkpoint]) -> tuple[Checkpoint, ...]:
     return tuple({one.name: one for one in found}.values())

@@ -36,19 +36,19 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
     waiting = (Phase.READY,) if train else (Phase.READY, Phase.FOLLOWING, Phase.DONE)
     regular = all(s is None or s.training is None or s.training.regular for s in living)
     found = []
-    for place in cluster_state.places:
-        status = observed.status(place.worker)
-        waits = status is not None and status.phase in waiting and not leaves(place.worker, cluster_state, observed)
+    for slot in cluster_state.places:
+        status = observed.status(slot.worker)
+        waits = status is not None and status.phase in waiting and not leaves(slot.worker, cluster_state, observed)
         fine = (
-            place.worker not in cluster_state.dead
-            and place.worker not in present
-            and place.state is not IncarnationState.GONE
+            slot.worker not in cluster_state.dead
+            and slot.worker not in present
+            and slot.state is not IncarnationState.GONE
         )
         can_begin = status is not None and (status.applied is not None or regular or not train)
         if cluster_state.checkpoints and not living and status is not None:
             can_begin = status.applied is not None or status.starts_anew  # otherwise it must read a checkpoint first
         if status is not None and waits and fine and can_begin:
-            found.append(ViewMember(place.worker, status.address))
+            found.append(ViewMember(slot.worker, status.address))
     return found
 
 
@@ -80,18 +80,20 @@ def _in_reach(joiner: WorkerId, other: WorkerId, observed: Observed) -> bool:
     return status is not None and other in status.reached
 
 
-def hold_s(place: SlotId, cluster_state: ClusterState, wall: float) -> float:
+def hold_s(slot: SlotId, cluster_state: ClusterState, wall: float) -> float:
     """Return the seconds for which a slot's links must have been stable before it may rejoin."""
-    times = times_put_out(place, cluster_state, wall)
+    times = recent_removals(slot, cluster_state, wall)
     return 0.0 if times < 2 else min(FIRST_HOLD_S * 2.0 ** (times - 2), LONGEST_HOLD_S)
 
 
-def times_put_out(place: SlotId, cluster_state: ClusterState, wall: float) -> int:
+def recent_removals(slot: SlotId, cluster_state: ClusterState, wall: float) -> int:
     """Count the recent views that removed this slot's worker because it was silent or unreachable."""
     since = wall - cluster_state.started_at - FLAPS_FORGOTTEN_S
     recent = [(before, after) for before, after in pairwise(cluster_state.views) if after.at_s >= since]
-    return sum(after.cause in _LINKS and _seats(before, place) and not _seats(after, place) for before, after in recent)
+    return sum(
+        after.cause in _LINKS and _has_slot(before, slot) and not _has_slot(after, slot) for before, after in recent
+    )
 
 
-def _seats(view: View, place: SlotId) -> bool:
-    return any(slot_and_incarnation(worker)[0] == place for worker in view.workers)
+def _has_slot(view: View, slot: SlotId) -> bool:
+    return any(slot_and_incarnation(worker)[0] == slot for worker in view.workers)

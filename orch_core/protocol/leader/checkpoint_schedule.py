@@ -35,9 +35,9 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
         if status.unsaved is not None and cluster_state.saved < status.unsaved[0] > cluster_state.unsaved:
             cluster_state = replace(cluster_state, unsaved=status.unsaved[0])
             text = f"{status.worker} could not write its part of a checkpoint: {status.unsaved[1]}"
-            cluster_state = _complain(cluster_state, wall, text)
+            cluster_state = _warn_once(cluster_state, wall, text)
         for text in status.warnings:
-            cluster_state = _complain(cluster_state, wall, text, "checkpoint-warning")
+            cluster_state = _warn_once(cluster_state, wall, text, "checkpoint-warning")
     if (
         cluster_state.job.checkpoint
         and cluster_state.formed
@@ -60,29 +60,29 @@ def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float
     hurries = _all_leave(cluster_state)
     due = max(cluster_state.save_at, cluster_state.first_step_at) + (HURRY_S if hurries else job.checkpoint_every_s)
     if cluster_state.save > max(cluster_state.saved, cluster_state.unsaved):
-        if not _somebody_has_gone(cluster_state):
+        if not _has_member_left(cluster_state):
             if wall < due:
                 return cluster_state, due
             if hurries:
                 return cluster_state, None
             late = f"a checkpoint takes longer than the {job.checkpoint_every_s:g} s between two of them"
-            return _complain(
+            return _warn_once(
                 cluster_state, wall, f"{late}: the next one waits for it"
             ), None  # a constant text, so that repeats are suppressed
         due = wall
     if wall < due:
         return cluster_state, due
-    return _ordered(cluster_state, wall), wall + job.checkpoint_every_s
+    return _with_new_request(cluster_state, wall), wall + job.checkpoint_every_s
 
 
 def order_now(cluster_state: ClusterState, wall: float) -> ClusterState:
     """Request a checkpoint at the user's command. Raises ConfigurationError if checkpoints are off."""
     if not cluster_state.job.checkpoint:
         raise ConfigurationError("this job writes no checkpoints: it runs with --checkpoint off")
-    return replace(_ordered(cluster_state, wall), revision=cluster_state.revision + 1)
+    return replace(_with_new_request(cluster_state, wall), revision=cluster_state.revision + 1)
 
 
-def _ordered(cluster_state: ClusterState, wall: float) -> ClusterState:
+def _with_new_request(cluster_state: ClusterState, wall: float) -> ClusterState:
     number = ViewNumber(0) if cluster_state.view is None else cluster_state.view.number
     return replace(cluster_state, save=max(cluster_state.save, cluster_state.saved) + 1, save_at=wall, save_in=number)
 
@@ -93,17 +93,17 @@ def _all_leave(cluster_state: ClusterState) -> bool:
     They remain members because each has optimizer state that the others lack. They may be killed soon, so they write
     checkpoints back to back.
     """
-    leaving = {place.worker for place in cluster_state.places if place.state is IncarnationState.LEAVING}
+    leaving = {slot.worker for slot in cluster_state.places if slot.state is IncarnationState.LEAVING}
     return len(cluster_state.living_members) > 1 and leaving.issuperset(cluster_state.living_members)
 
 
-def _somebody_has_gone(cluster_state: ClusterState) -> bool:
+def _has_member_left(cluster_state: ClusterState) -> bool:
     """Return whether a member has left the view since the newest checkpoint request."""
     changes = (change for change in pairwise(cluster_state.views) if change[1].number > cluster_state.save_in)
     return any(not {*before.workers} <= {*after.workers} for before, after in changes)
 
 
-def _complain(cluster_state: ClusterState, wall: float, text: str, kind: str = "checkpoint-failed") -> ClusterState:
+def _warn_once(cluster_state: ClusterState, wall: float, text: str, kind: str = "checkpoint-failed") -> ClusterState:
     """Add an event, unless an identical one was added within QUIET_S."""
     known = {event.text for event in cluster_state.events if event.kind == kind and event.at > wall - QUIET_S}
     return cluster_state if text in known else cluster_state.told(wall, kind, text)

@@ -62,53 +62,53 @@ def _scale(cluster_state: ClusterState, text: str) -> Changed | None:
         raise ConfigurationError(f"{wanted} is less than the job's --min-workers {low}")
     if wanted > high:
         raise ConfigurationError(f"{wanted} is more than the job's --max-workers {high}")
-    cut = cluster_state.cut or Resharding(0, cluster_state.job.shards)
-    if not cluster_state.job.fixed_shards and wanted != cut.shards:
-        cluster_state = replace(cluster_state, cut=Resharding(cut.number + 1, wanted))
+    resharding = cluster_state.cut or Resharding(0, cluster_state.job.shards)
+    if not cluster_state.job.fixed_shards and wanted != resharding.shards:
+        cluster_state = replace(cluster_state, cut=Resharding(resharding.number + 1, wanted))
     elif wanted == cluster_state.wanted:
         return None
     if wanted == cluster_state.wanted:
         return cluster_state, f"each batch is now cut into {wanted} shards, one per worker"
     seats = list(cluster_state.worker_seats)[:wanted]
     lowest = (SlotId(f"w{i}") for i in range(wanted + len(seats)))
-    seats += [place for place in lowest if place not in seats][: wanted - len(seats)]
-    return _seated(cluster_state, seats), f"scaled from {cluster_state.wanted} to {wanted}"
+    seats += [slot for slot in lowest if slot not in seats][: wanted - len(seats)]
+    return _with_slots(cluster_state, seats), f"scaled from {cluster_state.wanted} to {wanted}"
 
 
 def _drain(cluster_state: ClusterState, worker: str, *, replaced: bool) -> Changed | None:
-    place = _find(cluster_state, worker)
-    if place is None or place.state is IncarnationState.GONE or cluster_state.sends_away(place.worker):
+    slot = _find(cluster_state, worker)
+    if slot is None or slot.state is IncarnationState.GONE or cluster_state.sends_away(slot.worker):
         return None
-    if _is_last_holder(cluster_state, place.worker):
-        raise ConfigurationError(f"{place.worker} is the only worker that has the state, so it cannot leave")
+    if _is_last_holder(cluster_state, slot.worker):
+        raise ConfigurationError(f"{slot.worker} is the only worker that has the state, so it cannot leave")
     if replaced:
-        changed = replace(cluster_state, draining=(*cluster_state.draining, place.worker))
-        return changed, f"{place.worker} is drained and replaced"
-    if is_server(place.id):
-        changed = replace(cluster_state, drained=(*cluster_state.drained, place.id))
-        changed = replace(changed, draining=(*changed.draining, place.worker))
-        return changed, f"{place.worker} is drained: the job continues with one server less"
+        changed = replace(cluster_state, draining=(*cluster_state.draining, slot.worker))
+        return changed, f"{slot.worker} is drained and replaced"
+    if is_server(slot.id):
+        changed = replace(cluster_state, drained=(*cluster_state.drained, slot.id))
+        changed = replace(changed, draining=(*changed.draining, slot.worker))
+        return changed, f"{slot.worker} is drained: the job continues with one server less"
     left, low = cluster_state.wanted - 1, cluster_state.job.min_workers
     if left < low:
         raise ConfigurationError(
-            f"without {place.worker} there would be {left} workers, and the job's --min-workers is {low}; "
+            f"without {slot.worker} there would be {left} workers, and the job's --min-workers is {low}; "
             "add --replace to start a new worker in its place"
         )
-    if place.id != MAIN:
-        return _seated(
-            cluster_state, [s for s in cluster_state.worker_seats if s != place.id]
-        ), f"{place.worker} is drained"
+    if slot.id != MAIN:
+        return _with_slots(
+            cluster_state, [s for s in cluster_state.worker_seats if s != slot.id]
+        ), f"{slot.worker} is drained"
     emptied = cluster_state.worker_seats[-1]
-    changed = _seated(cluster_state, list(cluster_state.worker_seats[:-1]))
-    changed = replace(changed, draining=tuple(sorted({*changed.draining, place.worker}, key=worker_order)))
-    return changed, f"{place.worker}, the main worker, is drained and replaced, and {emptied} is removed instead of it"
+    changed = _with_slots(cluster_state, list(cluster_state.worker_seats[:-1]))
+    changed = replace(changed, draining=tuple(sorted({*changed.draining, slot.worker}, key=worker_order)))
+    return changed, f"{slot.worker}, the main worker, is drained and replaced, and {emptied} is removed instead of it"
 
 
 def _evict(cluster_state: ClusterState, worker: str) -> Changed | None:
-    place = _find(cluster_state, worker)
-    if place is None or place.state is IncarnationState.GONE or place.worker in cluster_state.dead:
+    slot = _find(cluster_state, worker)
+    if slot is None or slot.state is IncarnationState.GONE or slot.worker in cluster_state.dead:
         return None
-    return replace(cluster_state, dead=(*cluster_state.dead, place.worker)), f"{place.worker} is declared dead"
+    return replace(cluster_state, dead=(*cluster_state.dead, slot.worker)), f"{slot.worker} is declared dead"
 
 
 def _find(cluster_state: ClusterState, name: str) -> Slot | None:
@@ -116,21 +116,21 @@ def _find(cluster_state: ClusterState, name: str) -> Slot | None:
 
     Raises ConfigurationError if no such worker has existed.
     """
-    for place in cluster_state.places:
-        if name in (place.id, place.worker):
-            return place
-        if _is_earlier(name, place):
+    for slot in cluster_state.places:
+        if name in (slot.id, slot.worker):
+            return slot
+        if _is_earlier(name, slot):
             return None
     known = ", ".join(p.worker for p in cluster_state.places if p.state is not IncarnationState.GONE) or "none yet"
     raise ConfigurationError(f"there is no worker {name!r}; there are: {known}")
 
 
-def _is_earlier(name: str, place: Slot) -> bool:
+def _is_earlier(name: str, slot: Slot) -> bool:
     try:
-        slot_id, life = slot_and_incarnation(WorkerId(name))
+        slot_id, incarnation = slot_and_incarnation(WorkerId(name))
     except ValueError:
         return False
-    return slot_id == place.id and 0 < life < slot_and_incarnation(place.worker)[1]
+    return slot_id == slot.id and 0 < incarnation < slot_and_incarnation(slot.worker)[1]
 
 
 def _is_last_holder(cluster_state: ClusterState, worker: WorkerId) -> bool:
@@ -141,14 +141,14 @@ def _is_last_holder(cluster_state: ClusterState, worker: WorkerId) -> bool:
     return worker in holders and staying in ([], [worker])
 
 
-def _seated(cluster_state: ClusterState, seats: list[SlotId]) -> ClusterState:
+def _with_slots(cluster_state: ClusterState, seats: list[SlotId]) -> ClusterState:
     """Return the cluster state with `seats` as the worker slots to fill.
 
     The workers in other slots are drained by id, so that they leave even if their slot is wanted again before they are
     gone.
     """
-    highest = max((_index(place) for place in seats), default=-1)
-    servers = [place for place in cluster_state.drained if is_server(place)]
+    highest = max((_index(slot) for slot in seats), default=-1)
+    servers = [slot for slot in cluster_state.drained if is_server(slot)]
     drained = (*(SlotId(f"w{i}") for i in range(highest + 1) if f"w{i}" not in seats), *servers)
     others = [p for p in cluster_state.places if p.id not in seats and not is_server(p.id)]
     leaving = [p.worker for p in others if p.state is not IncarnationState.GONE]
@@ -156,5 +156,5 @@ def _seated(cluster_state: ClusterState, seats: list[SlotId]) -> ClusterState:
     return replace(cluster_state, wanted=len(seats), drained=drained, draining=tuple(draining))
 
 
-def _index(place: SlotId) -> int:
-    return int(place[1:])
+def _index(slot: SlotId) -> int:
+    return int(slot[1:])

@@ -27,8 +27,8 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
 from orch_core.protocol.leader import checkpoint_schedule, commands, hang_detector, log_recovery, replica_events
 from orch_core.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, silent_at
-from orch_core.protocol.leader.incarnations import places, stop, take_in
-from orch_core.protocol.leader.partitions import unheard_members, watch, way_out
+from orch_core.protocol.leader.incarnations import stop, take_in, updated_slots
+from orch_core.protocol.leader.partitions import evict_hint, unheard_members, watch
 from orch_core.protocol.leader.slot_assignment import assign, can_make_room, has_agent, heard_agents, unhosted
 from orch_core.protocol.leader.views import form, next_view
 
@@ -62,8 +62,8 @@ class NextDocument:
 def initial_cluster_state(spec: JobSpec, wall: float) -> ClusterState:
     """Return the cluster state of a job that has just started."""
     # the checkpoint may have another shard count
-    cut = Resharding(1, spec.shards) if spec.resume and spec.fixed_shards else None
-    return ClusterState(job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=cut)
+    resharding = Resharding(1, spec.shards) if spec.resume and spec.fixed_shards else None
+    return ClusterState(job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=resharding)
 
 
 def next_run(cluster_state: ClusterState, spec: JobSpec, started_at: float) -> ClusterState | None:
@@ -102,7 +102,7 @@ def took_over(cluster_state: ClusterState, term: Term, wall: float, name: str = 
     if cluster_state.term == 0:
         return replace(cluster_state, term=term, revision=cluster_state.revision + 1)
     changed = replace(cluster_state, term=term, leader_changes=cluster_state.leader_changes + 1)
-    return _bump(cluster_state, changed.told(wall, "leader", f"a new leader has taken over in term {term}"))
+    return _next_revision(cluster_state, changed.told(wall, "leader", f"a new leader has taken over in term {term}"))
 
 
 def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wall: float) -> ClusterState:
@@ -113,14 +113,16 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
     match name:
         case "stop":
             how = args.get("how", "stopped")
-            return cluster_state if cluster_state.stop else _bump(cluster_state, stop(cluster_state, how, wall))
+            return (
+                cluster_state if cluster_state.stop else _next_revision(cluster_state, stop(cluster_state, how, wall))
+            )
         case "checkpoint":
             return checkpoint_schedule.order_now(cluster_state, wall)
     changed = commands.carry_out(cluster_state, name, args)
     if changed is None:
         return cluster_state
     new, text = changed
-    return _bump(cluster_state, new.told(wall, name, text))
+    return _next_revision(cluster_state, new.told(wall, name, text))
 
 
 def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextDocument:
@@ -131,7 +133,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     if cluster_state.status.final:
         return NextDocument(None)
     new = checkpoint_schedule.take_in(
-        take_in(hang_detector.tell(cluster_state, observed, wall), observed, wall), observed, wall
+        take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, wall), observed, wall
     )
     again: float | None = None
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
@@ -141,7 +143,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     elif new.forgotten is not None and (new.finished is None or _end_is_lost(new)):
         new, due = log_recovery.gather(new, observed, wall)
         again = None if due is None else now + due - wall
-    elif new.finished is not None or (_all_done(new, observed) and not _main_is_to_come(new, observed, now)):
+    elif new.finished is not None or (_all_done(new, observed) and not _is_main_expected(new, observed, now)):
         new = _finish(new, observed, now, wall)
     else:
         new, again = next_view(new, observed, now, wall)
@@ -152,12 +154,14 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         new, due = checkpoint_schedule.order(new, wall)
         next_save = None if due is None else now + due - wall
         again = min((t for t in (again, next_stuck, next_save) if t is not None), default=None)
-    new = amended(new, status=_status(new), places=places(new, observed))
+    new = amended(new, status=_status(new), places=updated_slots(new, observed))
     gone = {p.worker for p in new.places if p.state is IncarnationState.GONE}
     new = amended(new, draining=tuple(w for w in new.draining if w not in gone))
     new, loss_at = assign(new, observed, now, wall, trained=_all_done(new, observed))
-    looks = [at for at in (again, loss_at) if at is not None]
-    return NextDocument(_bump(cluster_state, new) if new != cluster_state else None, min(looks, default=None))
+    check_times = [at for at in (again, loss_at) if at is not None]
+    return NextDocument(
+        _next_revision(cluster_state, new) if new != cluster_state else None, min(check_times, default=None)
+    )
 
 
 def _saves_until(cluster_state: ClusterState, failure: Failure, observed: Observed) -> float:
@@ -181,8 +185,8 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
         step = cluster_state.finished.steps
     by_worker, unheard = {s.worker: s for s in statuses}, unheard_members(cluster_state, observed, now)
     # A script may evaluate after its loops, and end at once.
-    told = statuses if cluster_state.finished is None else [h.status for h in observed.workers.values()]
-    evaluated = max(told, key=lambda s: (s.evaluated_at or -1, len(s.evaluated)), default=None)
+    reporting = statuses if cluster_state.finished is None else [h.status for h in observed.workers.values()]
+    evaluated = max(reporting, key=lambda s: (s.evaluated_at or -1, len(s.evaluated)), default=None)
     return Progress(
         step=step,
         epoch=ahead.epoch if ahead else 0,
@@ -212,7 +216,7 @@ def _all_done(cluster_state: ClusterState, observed: Observed) -> bool:
     return None not in steps and len(steps) == 1
 
 
-def _main_is_to_come(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+def _is_main_expected(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
     """Return whether the main worker is not a member yet but is expected to join.
 
     The end of training waits for it, because the code after the loops may run only on the main worker.
@@ -303,16 +307,16 @@ def _disagreement(cluster_state: ClusterState, observed: Observed, now: float, w
     statuses = [s for w in view.workers if (s := observed.status(w)) and w not in cluster_state.dead]
     for one in statuses:
         other = next((s for s in statuses if s.worker == one.astray), None)
-        if other is not None and (came := latest_newcomer(view.workers, one, other)) is not None:
-            return _put_out(cluster_state, came, wall)
+        if other is not None and (newcomer := latest_newcomer(view.workers, one, other)) is not None:
+            return _evict_newcomer(cluster_state, newcomer, wall)
     for gone in statuses:
         if gone.left is None:
             continue
         for other in statuses:
             waits = other.exchanges and now < observed.workers[other.worker].moved_at + EXCHANGE_S
             if other.entered == gone.left + 1 and other.left is None and not waits:
-                if (came := latest_newcomer(view.workers, gone, other)) is not None:
-                    return _put_out(cluster_state, came, wall)
+                if (newcomer := latest_newcomer(view.workers, gone, other)) is not None:
+                    return _evict_newcomer(cluster_state, newcomer, wall)
                 last = GlobalStep(gone.made - 1)
                 message = (
                     f"{gone.worker} left its loops after step {last}, but {other.worker} continued: base that "
@@ -343,8 +347,8 @@ def _stop(cluster_state: ClusterState, observed: Observed) -> ClusterState:
         return cluster_state
     if all(s is not None and (s.stops == last or (s.phase is Phase.DONE and s.applied == last)) for s in statuses):
         return replace(cluster_state, end_at=last + 1)
-    goes_on = any(s is not None and s.entered is not None and s.entered > last for s in statuses)
-    return replace(cluster_state, end_at=last + 2) if goes_on else cluster_state
+    continues = any(s is not None and s.entered is not None and s.entered > last for s in statuses)
+    return replace(cluster_state, end_at=last + 2) if continues else cluster_state
 
 
 def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> WorkerId | None:
@@ -352,7 +356,7 @@ def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> Wor
     return max((s.worker for s in statuses if s.newcomer), key=members.index, default=None)
 
 
-def _put_out(cluster_state: ClusterState, worker: WorkerId, wall: float) -> ClusterState:
+def _evict_newcomer(cluster_state: ClusterState, worker: WorkerId, wall: float) -> ClusterState:
     text = f"{worker} is replaced: it joined within an epoch, and its script is at another point than the others'"
     return replace(cluster_state, dead=(*cluster_state.dead, worker)).told(wall, "evict", text, worker)
 
@@ -368,7 +372,7 @@ def _status(cluster_state: ClusterState) -> JobStatus:
 
 
 def _worker_progress(
-    place: Slot, status: WorkerStatus | None, view: View | None, unheard: Sequence[WorkerId]
+    slot: Slot, status: WorkerStatus | None, view: View | None, unheard: Sequence[WorkerId]
 ) -> WorkerProgress:
     step = None
     if status is not None and status.applied is not None:
@@ -376,19 +380,19 @@ def _worker_progress(
     doing = status.doing if status else "starting"
     if status is not None and status.computing is not None:
         doing = f"computing shard {status.computing} of step {status.made}"
-    if place.state is IncarnationState.LEAVING:
+    if slot.state is IncarnationState.LEAVING:
         doing = "leaves as soon as another worker has the state"
-    if place.worker in unheard:
-        doing = f"is not heard: {way_out(place.worker)}"
-    gone = place.state is IncarnationState.GONE
+    if slot.worker in unheard:
+        doing = f"is not heard: {evict_hint(slot.worker)}"
+    gone = slot.state is IncarnationState.GONE
     return WorkerProgress(
-        id=place.worker,
-        pid=None if gone else place.pid,  # by now it may belong to another process
-        host=place.host,
-        state=place.state.value,
+        id=slot.worker,
+        pid=None if gone else slot.pid,  # by now it may belong to another process
+        host=slot.host,
+        state=slot.state.value,
         shards=status.shards if status and not gone else (),
         step=step,
-        doing=place.why if gone else doing,
+        doing=slot.why if gone else doing,
         pass_ms=0.0 if status is None or gone else status.pass_ms,
         unreachable=status.unreachable if status and view and status.view == view.number and not gone else (),
         reached=status.reached if status and not gone else (),
@@ -396,5 +400,5 @@ def _worker_progress(
     )
 
 
-def _bump(old: ClusterState, new: ClusterState) -> ClusterState:
+def _next_revision(old: ClusterState, new: ClusterState) -> ClusterState:
     return replace(new, revision=old.revision + 1)

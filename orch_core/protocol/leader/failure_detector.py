@@ -118,7 +118,7 @@ class Observed:
 
 def silent_at(worker: WorkerId, observed: Observed) -> float:
     """Return the time at which `worker` counts as silent if no further status arrives."""
-    last = _last_word(worker, observed)
+    last = _last_status_at(worker, observed)
     found = observed.report(worker)
     if found is not None:
         report, agent = found
@@ -130,7 +130,7 @@ def silent_at(worker: WorkerId, observed: Observed) -> float:
 
 def is_stale(worker: WorkerId, observed: Observed, now: float) -> bool:
     """Return whether the worker is reported as stopped or its status is older than two heartbeats."""
-    return is_stopped(worker, observed) or now - _last_word(worker, observed) > STALE_S
+    return is_stopped(worker, observed) or now - _last_status_at(worker, observed) > STALE_S
 
 
 def doubtful_until(worker: WorkerId, observed: Observed, now: float) -> float | None:
@@ -142,7 +142,7 @@ def doubtful_until(worker: WorkerId, observed: Observed, now: float) -> float | 
     if is_stale(worker, observed, now):
         return None
     heard = observed.workers.get(worker)
-    last = _last_word(worker, observed)
+    last = _last_status_at(worker, observed)
     if heard is None or now - last > MISSED_S:
         return last + STALE_S + TICK_S
     if heard.back_at is not None and now < heard.back_at + GREET_S:
@@ -156,7 +156,7 @@ def steady_since(worker: WorkerId, observed: Observed) -> float:
     return max(t for t in (heard.phase_since, heard.back_at, heard.shrunk_at) if t is not None)
 
 
-def _last_word(worker: WorkerId, observed: Observed) -> float:
+def _last_status_at(worker: WorkerId, observed: Observed) -> float:
     heard = observed.workers.get(worker)
     return max(heard.at, observed.leading_since) if heard else observed.leading_since
 
@@ -168,7 +168,9 @@ def is_stopped(worker: WorkerId, observed: Observed) -> bool:
 
 
 def broken_pairs(view: View, observed: Observed, gone: Iterable[WorkerId]) -> frozenset[frozenset[WorkerId]]:
-    """Return the pairs of members, excluding `gone`, in which one reports in this view that it cannot reach the other.
+    """Return the pairs of members in which one reports, in this view, that it cannot reach the other.
+
+    Members in `gone` are ignored.
     """
     living = set(view.workers) - set(gone)
     pairs: set[frozenset[WorkerId]] = set()
@@ -204,7 +206,7 @@ def can_be_spared(worker: WorkerId, members: Collection[WorkerId], view: View, o
     return (known or not trains) and not lost((nothing(mine.owned), *theirs))  # a new leader may have no statuses yet
 
 
-def ownerless(members: Iterable[WorkerId], observed: Observed) -> int:
+def count_ownerless(members: Iterable[WorkerId], observed: Observed) -> int:
     """Count the parameters whose optimizer state none of `members` holds. Returns 0 if that is not certain yet."""
     statuses = [status for member in members if (status := observed.status(member)) and status.applied is not None]
     begun = any(status.applied != BEFORE_FIRST_STEP for status in statuses)  # before that there is no such state
@@ -226,7 +228,7 @@ def leaves(worker: WorkerId, cluster_state: ClusterState, observed: Observed) ->
     return cluster_state.sends_away(worker) or (status is not None and status.leaving)
 
 
-class Stand(NamedTuple):
+class TrainingPoint(NamedTuple):
     """A point in training: the next protocol step, and how many of the steps before it were evaluations."""
 
     step: Step
@@ -238,19 +240,19 @@ class Stand(NamedTuple):
         return GlobalStep(self.step - self.evaluations)
 
 
-def stand_of(status: WorkerStatus) -> Stand:
+def training_point_of(status: WorkerStatus) -> TrainingPoint:
     step = Step((BEFORE_FIRST_STEP if status.applied is None else status.applied) + 1)
-    return Stand(step, 0 if status.cursor is None else min(step, status.cursor.evaluations))
+    return TrainingPoint(step, 0 if status.cursor is None else min(step, status.cursor.evaluations))
 
 
-def reached(cluster_state: ClusterState, observed: Observed) -> Stand:
+def reached(cluster_state: ClusterState, observed: Observed) -> TrainingPoint:
     """Return the furthest point of training, according to the cluster state and the members' statuses.
 
     Both are used because a new leader may lack recent statuses. After a possible loss of steps, statuses are ignored
     until a view is formed, so that the lost steps can be counted from the point reached before.
     """
-    known = Stand(cluster_state.reached, cluster_state.reached_evaluations)
+    known = TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
     if cluster_state.loses_steps:
         return known
     members = {*cluster_state.formed_members, *(cluster_state.view.workers if cluster_state.view else ())}
-    return max([known, *(stand_of(s) for w in members if (s := observed.status(w)) and s.applied is not None)])
+    return max([known, *(training_point_of(s) for w in members if (s := observed.status(w)) and s.applied is not None)])

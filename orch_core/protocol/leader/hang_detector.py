@@ -34,7 +34,7 @@ STACKS_S = 3.0  # if the agent has not sent the stacks by then, the event is pub
 Where = tuple[Step, Shard | None]  # None: between two steps, `Step` is the next one
 
 
-def tell(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+def report_stuck(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
     """Add an event for each newly stuck worker, once its stacks have arrived, it has exited or STACKS_S has passed."""
     entries = []
     for entry in cluster_state.stuck:
@@ -50,19 +50,19 @@ def tell(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
 def find(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> tuple[ClusterState, float | None]:
     """Update the list of stuck workers. Return the cluster state and the time at which to check again."""
     view = cluster_state.view
-    entries = [e for e in cluster_state.stuck if _is_still(e, cluster_state, observed, now)]
-    looks = [now + e.at + STACKS_S - wall for e in entries if not e.told]
+    entries = [e for e in cluster_state.stuck if _is_still_stuck(e, cluster_state, observed, now)]
+    check_times = [now + e.at + STACKS_S - wall for e in entries if not e.told]
     if view is not None and cluster_state.formed == view.number:
         for worker, due in _waited_for(cluster_state, view, observed, now):
             if any(e.worker == worker for e in entries):
                 continue
             if now < due:
-                looks.append(due)
+                check_times.append(due)
                 continue
             entries.append(_entry(worker, cluster_state, observed, now, wall))
-        cluster_state, due_alone = _judge_the_last(cluster_state, view, observed, now)
-        looks += [] if due_alone is None else [due_alone]
-    return amended(cluster_state, stuck=tuple(entries)), min(looks, default=None)
+        cluster_state, due_alone = _check_last_member(cluster_state, view, observed, now)
+        check_times += [] if due_alone is None else [due_alone]
+    return amended(cluster_state, stuck=tuple(entries)), min(check_times, default=None)
 
 
 def where(heard: Heard[WorkerStatus], observed: Observed, now: float) -> Where | None:
@@ -74,12 +74,12 @@ def where(heard: Heard[WorkerStatus], observed: Observed, now: float) -> Where |
     status = heard.status
     if status.phase is not Phase.TRAINING or status.applied is None or status.left is not None:
         return None
-    if status.computing is None and status.entered is not None and not _is_mute(status.worker, observed, now):
+    if status.computing is None and status.entered is not None and not _is_unresponsive(status.worker, observed, now):
         return None
     return Step(status.applied + 1), status.computing
 
 
-def _is_mute(worker: WorkerId, observed: Observed, now: float) -> bool:
+def _is_unresponsive(worker: WorkerId, observed: Observed, now: float) -> bool:
     found = observed.report(worker)
     return found is not None and found[0].state is ProcessState.RUNNING and is_stale(worker, observed, now)
 
@@ -90,10 +90,10 @@ def _waited_for(
     """Yield each member that is in user code while others wait for it, with the time at which it counts as stuck."""
     living = [h for w in view.workers if w not in cluster_state.dead and (h := observed.workers.get(w)) is not None]
     for heard in living:
-        place = where(heard, observed, now)
-        if place is None:
+        location = where(heard, observed, now)
+        if location is None:
             continue
-        waiting = [other for other in living if _waits_in(other, view, observed, now, place[0])]
+        waiting = [other for other in living if _waits_in(other, view, observed, now, location[0])]
         if waiting:
             since = max(heard.moved_at, min((other.moved_at for other in waiting), default=0.0))
             yield heard.status.worker, since + _patience_s(cluster_state, waiting)
@@ -116,12 +116,12 @@ def _patience_s(cluster_state: ClusterState, waiting: Iterable[Heard[WorkerStatu
 
 def _entry(worker: WorkerId, cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> Stuck:
     heard = observed.workers[worker]
-    place = where(heard, observed, now)
-    assert place is not None
+    location = where(heard, observed, now)
+    assert location is not None
     return Stuck(
         worker=worker,
-        step=place[0],
-        shard=place[1],
+        step=location[0],
+        shard=location[1],
         at=wall,
         for_s=round(now - heard.moved_at, 1),
         replaced=cluster_state.job.step_timeout_s is not None,
@@ -129,7 +129,7 @@ def _entry(worker: WorkerId, cluster_state: ClusterState, observed: Observed, no
     )
 
 
-def _is_still(entry: Stuck, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+def _is_still_stuck(entry: Stuck, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
     view = cluster_state.view
     if view is None or entry.worker not in view.workers or entry.worker in cluster_state.dead:
         return False
@@ -137,7 +137,7 @@ def _is_still(entry: Stuck, cluster_state: ClusterState, observed: Observed, now
     return heard is None or where(heard, observed, now) == (entry.step, entry.shard)
 
 
-def _judge_the_last(
+def _check_last_member(
     cluster_state: ClusterState, view: View, observed: Observed, now: float
 ) -> tuple[ClusterState, float | None]:
     """Fail the job if its last member exceeds the step timeout in a shard in which another worker hung before.
@@ -146,21 +146,21 @@ def _judge_the_last(
     """
     living = [w for w in view.workers if w not in cluster_state.dead]
     heard = observed.workers.get(living[0]) if len(living) == 1 else None
-    place = where(heard, observed, now) if heard is not None else None
+    location = where(heard, observed, now) if heard is not None else None
     timeout_s = cluster_state.job.step_timeout_s
-    if heard is None or place is None or timeout_s is None:
+    if heard is None or location is None or timeout_s is None:
         return cluster_state, None
-    made, shard = heard.status.made, place[1]
-    earlier = [d.worker for d in cluster_state.deaths if d.stuck and (d.step, d.shard) == (made, shard)]
+    global_step, shard = heard.status.made, location[1]
+    earlier = [d.worker for d in cluster_state.deaths if d.stuck and (d.step, d.shard) == (global_step, shard)]
     if not earlier:
         return cluster_state, None
     if now < heard.moved_at + timeout_s:
         return cluster_state, heard.moved_at + timeout_s
     message = (
-        f"{living[0]}, the last worker that has the state, hangs in shard {shard} of step {made}, as "
+        f"{living[0]}, the last worker that has the state, hangs in shard {shard} of step {global_step}, as "
         f"{', '.join(earlier)} did: check its samples, and what the script waits for there"
     )
-    return replace(cluster_state, failure=Failure(living[0], "poison", message, step=made, shard=shard)), None
+    return replace(cluster_state, failure=Failure(living[0], "poison", message, step=global_step, shard=shard)), None
 
 
 def _stacks(entry: Stuck, observed: Observed) -> tuple[Stacks, bool]:
@@ -177,7 +177,7 @@ def _stacks(entry: Stuck, observed: Observed) -> tuple[Stacks, bool]:
 
 def _text(entry: Stuck, stacks: Stacks) -> str:
     step, shard = (stacks.note.step, stacks.note.shard) if stacks.note is not None else (entry.made, entry.shard)
-    place = f"in shard {shard} of step {step}" if shard is not None else f"before step {step}"
+    location = f"in shard {shard} of step {step}" if shard is not None else f"before step {step}"
     frame = f", at {entry.frame}" if entry.frame else ""
     end = "it is killed and replaced" if entry.replaced else "the others wait for it"
-    return f"{entry.worker} has hung {place} for {entry.for_s:.0f} s{frame}: {end}"
+    return f"{entry.worker} has hung {location} for {entry.for_s:.0f} s{frame}: {end}"

@@ -32,11 +32,11 @@ REACHED_EVERY_S = 1.0  # progress is committed this often: a new leader may coun
 
 def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
     """Update the cluster state from statuses: incarnations, deaths, first failure, stop, progress and recoveries."""
-    cluster_state = _bury(
+    cluster_state = _record_exits(
         cluster_state, observed, wall
     )  # first, because a later incarnation would prove the death but lose its details
-    cluster_state = _lives(cluster_state, observed)
-    cluster_state = _bury(cluster_state, observed, wall)
+    cluster_state = _record_incarnations(cluster_state, observed)
+    cluster_state = _record_exits(cluster_state, observed, wall)
     cluster_state = _asked_to_stop(cluster_state, observed, wall)
     if cluster_state.failure is None:
         failures = [r.failure for r, _ in observed.reports() if r.failure]
@@ -54,15 +54,15 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
     return _recoveries(cluster_state, observed)
 
 
-def _lives(cluster_state: ClusterState, observed: Observed) -> ClusterState:
+def _record_incarnations(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     """Record the newest incarnation of each slot, and mark the one that it replaces as dead where that is certain."""
     newest = {p.id: p for p in cluster_state.places}
     dead, restarts = list(cluster_state.dead), cluster_state.restarts
     seen = [h.status.worker for h in observed.workers.values()] + [r.worker for r, _ in observed.reports()]
     for worker in sorted(set(seen), key=worker_order):
-        place, life = slot_and_incarnation(worker)
-        known = newest.get(place)
-        if (known is not None and slot_and_incarnation(known.worker)[1] >= life) or is_superseded(
+        slot, incarnation = slot_and_incarnation(worker)
+        known = newest.get(slot)
+        if (known is not None and slot_and_incarnation(known.worker)[1] >= incarnation) or is_superseded(
             worker, cluster_state
         ):
             continue
@@ -74,16 +74,16 @@ def _lives(cluster_state: ClusterState, observed: Observed) -> ClusterState:
             if proves and known.worker not in dead and known.worker in _relevant(cluster_state):
                 dead.append(known.worker)
             restarts += _was_failure(known, observed)
-        newest[place] = Slot(place, worker, IncarnationState.STARTING)
-    places = tuple(sorted(newest.values(), key=lambda p: worker_order(p.worker)))
-    return amended(cluster_state, places=places, dead=tuple(dead), restarts=restarts)
+        newest[slot] = Slot(slot, worker, IncarnationState.STARTING)
+    slots = tuple(sorted(newest.values(), key=lambda p: worker_order(p.worker)))
+    return amended(cluster_state, places=slots, dead=tuple(dead), restarts=restarts)
 
 
-def _was_failure(place: Slot, observed: Observed) -> bool:
+def _was_failure(slot: Slot, observed: Observed) -> bool:
     """Return whether replacing the slot's current incarnation counts as a restart."""
-    found = observed.report(place.worker)
+    found = observed.report(slot.worker)
     code = found[0].exit_code if found else None
-    return is_failure(code) and (place.ended is None or place.ended.is_failure)
+    return is_failure(code) and (slot.ended is None or slot.ended.is_failure)
 
 
 def _relevant(cluster_state: ClusterState) -> set[WorkerId]:
@@ -92,7 +92,7 @@ def _relevant(cluster_state: ClusterState) -> set[WorkerId]:
     return {*cluster_state.formed_members, *(view.workers if view else ()), *(p.worker for p in cluster_state.places)}
 
 
-def _bury(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+def _record_exits(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
     """Record in the cluster state the worker exits that agents report."""
     dead, deaths, ended = list(cluster_state.dead), list(cluster_state.deaths), list(cluster_state.ended)
     members = _members(cluster_state)
@@ -101,7 +101,7 @@ def _bury(cluster_state: ClusterState, observed: Observed, wall: float) -> Clust
             continue
         if report.exit_code == 0 and cluster_state.finished is not None and report.worker in members:
             ended.append(report.worker)  # only members have the final state
-        if report.worker in members and _may_have_gone_over(report, cluster_state):
+        if report.worker in members and _may_know_forgotten_view(report, cluster_state):
             continue
         if report.worker in dead or report.worker not in _relevant(cluster_state):
             continue
@@ -125,7 +125,7 @@ def _members(cluster_state: ClusterState) -> set[WorkerId]:
     return set() if cluster_state.view is None else {*cluster_state.view.workers}
 
 
-def _may_have_gone_over(report: ProcessReport, cluster_state: ClusterState) -> bool:
+def _may_know_forgotten_view(report: ProcessReport, cluster_state: ClusterState) -> bool:
     """Return whether a dead worker may have joined a view that the only coordinator lost with its log."""
     if cluster_state.forgotten is None:
         return False
@@ -188,46 +188,48 @@ def _recoveries(cluster_state: ClusterState, observed: Observed) -> ClusterState
     return amended(cluster_state, recoveries=tuple(recoveries[-RECOVERIES_KEPT:]))
 
 
-def places(cluster_state: ClusterState, observed: Observed) -> tuple[Slot, ...]:
+def updated_slots(cluster_state: ClusterState, observed: Observed) -> tuple[Slot, ...]:
     view = cluster_state.view
     members = view.workers if view else ()
-    return tuple(_place(p, cluster_state, members, observed.status(p.worker), observed) for p in cluster_state.places)
+    return tuple(
+        _updated_slot(p, cluster_state, members, observed.status(p.worker), observed) for p in cluster_state.places
+    )
 
 
-def _place(
-    place: Slot,
+def _updated_slot(
+    slot: Slot,
     cluster_state: ClusterState,
     members: tuple[WorkerId, ...],
     status: WorkerStatus | None,
     observed: Observed,
 ) -> Slot:
-    found = observed.report(place.worker)
-    host, address = (status.host, status.address) if status else (place.host, place.address)
+    found = observed.report(slot.worker)
+    host, address = (status.host, status.address) if status else (slot.host, slot.address)
     if found and cluster_state.assignments:
         host = found[1].status.host  # the name that the user gave the agent's host
-    pid = status.pid if status else found[0].pid if found else place.pid
-    if place.state is IncarnationState.GONE:
-        return place
-    if place.worker in cluster_state.dead:
-        why, ended = death_of(place.worker, observed), Ending.DIED
-        if was_sent_away(place.worker, cluster_state):
+    pid = status.pid if status else found[0].pid if found else slot.pid
+    if slot.state is IncarnationState.GONE:
+        return slot
+    if slot.worker in cluster_state.dead:
+        why, ended = death_of(slot.worker, observed), Ending.DIED
+        if was_sent_away(slot.worker, cluster_state):
             why, ended = HAS_LEFT, Ending.LEFT
         if found is not None and found[0].exit_code == EVICTED:
             why, ended = f"evicted: {why}", Ending.EVICTED  # its agent stops reporting it once it has read this
-        return amended(place, state=IncarnationState.GONE, why=why, ended=ended)
-    if place.state in (IncarnationState.MEMBER, IncarnationState.LEAVING) and place.worker not in members:
-        if not (place.state is IncarnationState.LEAVING or (status is not None and status.leaving)):
+        return amended(slot, state=IncarnationState.GONE, why=why, ended=ended)
+    if slot.state in (IncarnationState.MEMBER, IncarnationState.LEAVING) and slot.worker not in members:
+        if not (slot.state is IncarnationState.LEAVING or (status is not None and status.leaving)):
             return amended(
-                place, state=IncarnationState.GONE, why="removed, because it could not be reached", ended=Ending.EVICTED
+                slot, state=IncarnationState.GONE, why="removed, because it could not be reached", ended=Ending.EVICTED
             )
         if cluster_state.view is not None and cluster_state.formed != cluster_state.view.number:
-            return amended(place, state=IncarnationState.LEAVING)  # until the others are known to hold the state
-        return amended(place, state=IncarnationState.GONE, why=HAS_LEFT, ended=Ending.LEFT)
-    if place.worker in members:
-        goes = place.state is IncarnationState.LEAVING or leaves(place.worker, cluster_state, observed)
+            return amended(slot, state=IncarnationState.LEAVING)  # until the others are known to hold the state
+        return amended(slot, state=IncarnationState.GONE, why=HAS_LEFT, ended=Ending.LEFT)
+    if slot.worker in members:
+        goes = slot.state is IncarnationState.LEAVING or leaves(slot.worker, cluster_state, observed)
         state = IncarnationState.LEAVING if goes else IncarnationState.MEMBER
     elif status is not None and status.phase is Phase.READY:
         state = IncarnationState.READY
     else:
         state = IncarnationState.STARTING
-    return amended(place, state=state, host=host, pid=pid, address=address)
+    return amended(slot, state=state, host=host, pid=pid, address=address)

@@ -38,7 +38,7 @@ from orch_core.contracts.job import JobStatus
 from orch_core.protocol.leader.failure_detector import Observed, silent_at
 from orch_core.protocol.leader.views import install
 
-VIEWS, LIVES = 1_000, 100  # how many view and incarnation numbers may have been forgotten
+VIEWS, INCARNATIONS = 1_000, 100  # how many view and incarnation numbers may have been forgotten
 LATE_S = 5.0  # after this time an event names a missing member
 LISTEN_S = 0.7  # clients that know a coordinator's address find it again within this time
 COLLECT_S = 1.0  # how long to collect cluster states after the first one arrives
@@ -96,7 +96,7 @@ class Memory:
 Mark: TypeAlias = tuple[tuple[str, int], ...]  # a lineage whose last entry has the state's own revision
 
 
-class Said(Protocol):
+class Versioned(Protocol):
     """A cluster state, or an update that carries one: anything with a lineage and a revision."""
 
     @property
@@ -106,10 +106,10 @@ class Said(Protocol):
     def revision(self) -> int: ...
 
 
-def mark(said: Said) -> Mark:
+def mark(versioned: Versioned) -> Mark:
     """Return the version mark of a cluster state: its lineage, with its own revision in the last entry."""
-    *before, (name, _) = said.lineage or (("", 0),)
-    return (*before, (name, said.revision))
+    *before, (name, _) = versioned.lineage or (("", 0),)
+    return (*before, (name, versioned.revision))
 
 
 def knows(mine: Mark, other: Mark) -> bool:
@@ -118,7 +118,7 @@ def knows(mine: Mark, other: Mark) -> bool:
     return dict(mine).get(name, -1) >= revision
 
 
-def _together(marks: Iterable[Mark]) -> dict[str, int]:
+def _merge_marks(marks: Iterable[Mark]) -> dict[str, int]:
     """Merge version marks into a map from each coordinator start to its highest known revision."""
     starts: dict[str, int] = {}
     for name, revision in (start for known in marks for start in known):
@@ -134,11 +134,11 @@ def recall(
     text = "the only coordinator had lost its log, and goes on from what the workers and agents know"
     cluster_state = replace(
         newest,
-        lineage=(*_together(map(mark, (*known, own))).items(), (name, 0)),
+        lineage=(*_merge_marks(map(mark, (*known, own))).items(), (name, 0)),
         revision=max(newest.revision, own.revision) + 1,
         term=own.term,
         leader_changes=newest.leader_changes + 1,
-        assignments=tuple(replace(a, life=a.life + LIVES) for a in newest.assignments),
+        assignments=tuple(replace(a, life=a.life + INCARNATIONS) for a in newest.assignments),
     ).told(wall, "recalled", text)
     view = newest.view
     if view is None:
@@ -181,7 +181,7 @@ def gather(cluster_state: ClusterState, observed: Observed, wall: float) -> tupl
             how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
             return replace(cluster_state, status=how), None
         text = "all workers have died since the only coordinator lost its log: start the job again with --resume"
-        return _told_once(cluster_state, wall, text), None
+        return _add_event_once(cluster_state, wall, text), None
     away = [w for w in living if (status := observed.status(w)) is None or status.view != view.number]
     if not away:
         return replace(cluster_state, forgotten=None), None
@@ -192,10 +192,10 @@ def gather(cluster_state: ClusterState, observed: Observed, wall: float) -> tupl
         f"the only coordinator had lost its log, and {away[0]} does not answer: it may train elsewhere, so nobody goes "
         f"on without it. If you know that it is dead, type orch evict {away[0]} --dead"
     )
-    return _told_once(cluster_state, wall, text), None
+    return _add_event_once(cluster_state, wall, text), None
 
 
-def _told_once(cluster_state: ClusterState, wall: float, text: str) -> ClusterState:
+def _add_event_once(cluster_state: ClusterState, wall: float, text: str) -> ClusterState:
     return (
         cluster_state
         if any(event.text == text for event in cluster_state.events)

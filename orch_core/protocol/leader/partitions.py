@@ -51,16 +51,16 @@ def watch(
         known.add(seen.ends)
         if seen.worker is not None and cluster_state.view is not None and seen.worker in cluster_state.view.workers:
             waits = f"the job waits for {seen.worker}, because it may be the last worker that has the state"
-            cluster_state = cluster_state.told(wall, "waiting", f"{waits}; {way_out(seen.worker)}", seen.worker)
+            cluster_state = cluster_state.told(wall, "waiting", f"{waits}; {evict_hint(seen.worker)}", seen.worker)
     for partition in cluster_state.partitions:
         if partition.ends in {seen.ends for seen in present}:
             continue
         if (text := _healed(partition, cluster_state, observed)) is not None:
             took_s = round(wall - partition.since, 3)
             left = tuple(p for p in cluster_state.partitions if p is not partition)
-            told = f"{text} after {took_s:.1f} s"
+            event_text = f"{text} after {took_s:.1f} s"
             cluster_state = replace(cluster_state, partitions=left).told(
-                wall, "healed", told, took_s=took_s, ends=partition.ends
+                wall, "healed", event_text, took_s=took_s, ends=partition.ends
             )
     return cluster_state
 
@@ -75,7 +75,7 @@ def unheard_members(cluster_state: ClusterState, observed: Observed, now: float)
     ]
 
 
-def way_out(worker: WorkerId) -> str:
+def evict_hint(worker: WorkerId) -> str:
     """Return the advice shown to the user while the job waits for a silent member."""
     return f"if you know that it is dead, type orch evict {worker} --dead"
 
@@ -88,7 +88,7 @@ def _seen(cluster_state: ClusterState, observed: Observed, now: float) -> Iterab
         yield _Seen((slot_and_incarnation(worker)[0],), text, worker)
     if view is not None:
         for pair in broken_pairs(view, observed, {*cluster_state.dead, *unheard}):
-            if all(_speaks(worker, observed, now) for worker in pair):
+            if all(_is_reporting(worker, observed, now) for worker in pair):
                 one, other = sorted(pair, key=worker_order)
                 ends = (slot_and_incarnation(one)[0], slot_and_incarnation(other)[0])
                 yield _Seen(ends, f"{one} and {other} cannot reach each other")
@@ -98,7 +98,7 @@ def _seen(cluster_state: ClusterState, observed: Observed, now: float) -> Iterab
         )
 
 
-def _speaks(worker: WorkerId, observed: Observed, now: float) -> bool:
+def _is_reporting(worker: WorkerId, observed: Observed, now: float) -> bool:
     return worker in observed.workers and doubtful_until(worker, observed, now) is None
 
 
@@ -107,14 +107,14 @@ def _healed(partition: Partition, cluster_state: ClusterState, observed: Observe
 
     A partition also ends when one of its slots is no longer wanted.
     """
-    places = [SlotId(end) for end in partition.ends if end in {p.id for p in cluster_state.places}]
-    if not places:
+    slots = [SlotId(end) for end in partition.ends if end in {p.id for p in cluster_state.places}]
+    if not slots:
         return None if set(partition.ends) & observed.unheard else f"coordinator {partition.ends[0]} answers again"
     seats, view = cluster_state.seats, cluster_state.view
-    if any(place not in seats for place in places):
+    if any(slot not in seats for slot in slots):
         return f"{' and '.join(partition.ends)}: the partition ended with the removal of a worker"
-    whole = view is not None and cluster_state.formed == view.number
+    is_formed = view is not None and cluster_state.formed == view.number
     present = {slot_and_incarnation(worker)[0] for worker in view.workers} if view is not None else set()
-    if not whole or not present.issuperset(places):
+    if not is_formed or not present.issuperset(slots):
         return None
-    return f"{places[0]} is back" if len(places) == 1 else f"{' and '.join(places)} can reach each other again"
+    return f"{slots[0]} is back" if len(slots) == 1 else f"{' and '.join(slots)} can reach each other again"

@@ -51,11 +51,11 @@ def assign(
         or cluster_state.failure is not None
     ):
         return cluster_state, None
-    held, lives = {a.place: a for a in cluster_state.assignments}, {p.id: p for p in cluster_state.places}
+    held, slots_by_id = {a.place: a for a in cluster_state.assignments}, {p.id: p for p in cluster_state.places}
     waiting, load = _waiting(cluster_state, offers, observed, now)
-    for place in {*cluster_state.seats} - {*waiting}:
-        held[place] = amended(held[place], life=max(held[place].life, _next_life(lives.get(place))))
-    chosen = _share_out(waiting, cluster_state.seats, held, offers, load)
+    for slot in {*cluster_state.seats} - {*waiting}:
+        held[slot] = amended(held[slot], life=max(held[slot].life, _allowed_incarnation(slots_by_id.get(slot))))
+    chosen = _distribute(waiting, cluster_state.seats, held, offers, load)
     again = _next_loss(observed, now)
     if MAIN in waiting and MAIN not in chosen:
         until = now if trained else _main_waits_until(held, observed, now)
@@ -64,27 +64,30 @@ def assign(
         else:
             cluster_state, agent = _make_room(cluster_state, held, offers, wall)
             chosen |= {} if agent is None else {MAIN: agent}
-    for place, agent in chosen.items():
-        newest = lives.get(place)
-        skipped = held[place].life if place in held else 0
-        held[place] = Assignment(place, agent, max(_life(newest), skipped) + 1)
-        cluster_state = _forsaken(cluster_state, newest).told(
-            wall, "assigned", f"{place} is assigned to host {_host(agent, observed)}"
+    for slot, agent in chosen.items():
+        newest = slots_by_id.get(slot)
+        skipped = held[slot].life if slot in held else 0
+        held[slot] = Assignment(slot, agent, max(_incarnation(newest), skipped) + 1)
+        cluster_state = _mark_lost(cluster_state, newest).told(
+            wall, "assigned", f"{slot} is assigned to host {_host(agent, observed)}"
         )
     assignments = tuple(sorted(held.values(), key=lambda a: int(a.place[1:])))
     return replace(cluster_state, assignments=assignments), None if again == math.inf else again
 
 
-def has_agent(place: SlotId, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+def has_agent(slot: SlotId, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
     """Return whether a worker can start in this slot, because its agent is not lost or the job has only one agent."""
     return not cluster_state.assignments or any(
-        a.place == place and now <= _lost_at(a.agent, observed) for a in cluster_state.assignments
+        a.place == slot and now <= _lost_at(a.agent, observed) for a in cluster_state.assignments
     )
 
 
 def can_make_room(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
     """Return whether some agent could give up a slot to run the main worker, whose own host is lost."""
-    return _giving(cluster_state, {a.place: a for a in cluster_state.assignments}, _offers(observed, now)) is not None
+    return (
+        _slot_to_yield(cluster_state, {a.place: a for a in cluster_state.assignments}, _offers(observed, now))
+        is not None
+    )
 
 
 def unhosted(cluster_state: ClusterState, observed: Observed, now: float) -> int:
@@ -98,19 +101,19 @@ def _waiting(
     cluster_state: ClusterState, offers: Mapping[AgentId, Offer], observed: Observed, now: float
 ) -> tuple[Sequence[SlotId], Counter[AgentId]]:
     """Return the slots that need an agent, and the number of other slots that each agent holds."""
-    held, lives = {a.place: a for a in cluster_state.assignments}, {p.id: p for p in cluster_state.places}
+    held, slots_by_id = {a.place: a for a in cluster_state.assignments}, {p.id: p for p in cluster_state.places}
     load: Counter[AgentId] = Counter()
     waiting = []
-    for place in cluster_state.seats:
-        current = held.get(place)
-        if current is None or _is_free(current, lives.get(place), offers, load, observed, now):
-            waiting.append(place)
+    for slot in cluster_state.seats:
+        current = held.get(slot)
+        if current is None or _is_free(current, slots_by_id.get(slot), offers, load, observed, now):
+            waiting.append(slot)
         else:
             load[current.agent] += 1
     return waiting, load
 
 
-def _share_out(
+def _distribute(
     waiting: Sequence[SlotId],
     seats: Sequence[SlotId],
     held: Mapping[SlotId, Assignment],
@@ -122,21 +125,19 @@ def _share_out(
     Agents are filled in proportion to their capacity. Each gets consecutive slots, next to one that it already holds if
     possible.
     """
-    chosen = {
-        place: min(by) for place in waiting if (by := [a for a, offer in offers.items() if place in offer.places])
-    }
-    others = [place for place in waiting if place not in chosen]
+    chosen = {slot: min(by) for slot in waiting if (by := [a for a, offer in offers.items() if slot in offer.places])}
+    others = [slot for slot in waiting if slot not in chosen]
     shares: Counter[AgentId] = Counter()
     for _ in others:
         free = [a for a, offer in offers.items() if not offer.places and load[a] + shares[a] < offer.workers]
         if free:
             shares[min(free, key=lambda a: ((load[a] + shares[a]) / offers[a].workers, a))] += 1
     before = NOBODY
-    for place in seats:
-        if place in others and shares.total():
-            chosen[place] = before if shares[before] else min(shares, key=lambda agent: (-shares[agent], agent))
-            shares[chosen[place]] -= 1
-        before = chosen.get(place, NOBODY) if place in waiting else held[place].agent
+    for slot in seats:
+        if slot in others and shares.total():
+            chosen[slot] = before if shares[before] else min(shares, key=lambda agent: (-shares[agent], agent))
+            shares[chosen[slot]] -= 1
+        before = chosen.get(slot, NOBODY) if slot in waiting else held[slot].agent
     return chosen
 
 
@@ -154,13 +155,13 @@ def _make_room(
 
     Returns the cluster state and that agent. While the slot is occupied, its worker is drained and the agent is None.
     """
-    giving = _giving(cluster_state, held, offers)
-    if giving is None:
+    yielding = _slot_to_yield(cluster_state, held, offers)
+    if yielding is None:
         return cluster_state, None
-    newest = _newest(giving.place, cluster_state)
+    newest = _newest(yielding.place, cluster_state)
     if newest is None or newest.state is IncarnationState.GONE:
-        held[giving.place] = replace(giving, agent=NOBODY)
-        return cluster_state, giving.agent
+        held[yielding.place] = replace(yielding, agent=NOBODY)
+        return cluster_state, yielding.agent
     if newest.worker not in cluster_state.draining:
         text = f"{newest.worker} makes room for the main worker, {MAIN}, whose host is lost"
         cluster_state = replace(cluster_state, draining=(*cluster_state.draining, newest.worker)).told(
@@ -169,16 +170,16 @@ def _make_room(
     return cluster_state, None
 
 
-def _giving(
+def _slot_to_yield(
     cluster_state: ClusterState, held: Mapping[SlotId, Assignment], offers: Mapping[AgentId, Offer]
 ) -> Assignment | None:
     """Return the assignment of the highest slot whose agent could run the main worker instead, or None.
 
     The last live member is not eligible, because it cannot leave before the main worker has started.
     """
-    for place in reversed(cluster_state.worker_seats):
-        mine, newest = held.get(place), _newest(place, cluster_state)
-        if place == MAIN or mine is None or mine.agent not in offers or offers[mine.agent].places:
+    for slot in reversed(cluster_state.worker_seats):
+        mine, newest = held.get(slot), _newest(slot, cluster_state)
+        if slot == MAIN or mine is None or mine.agent not in offers or offers[mine.agent].places:
             continue
         worker = None if newest is None or newest.state is IncarnationState.GONE else newest.worker
         if offers[mine.agent].workers and (worker is None or {*cluster_state.living_members} - {worker}):
@@ -198,9 +199,9 @@ def heard_agents(cluster_state: ClusterState, observed: Observed, now: float) ->
     )
 
 
-def conflict(cluster_state: ClusterState, agent: AgentId, places: Collection[SlotId]) -> Assignment | None:
+def conflict(cluster_state: ClusterState, agent: AgentId, slots: Collection[SlotId]) -> Assignment | None:
     """Return an assignment that gives one of the slots that `agent` asks for to another agent, or None."""
-    return next((a for a in cluster_state.assignments if a.place in places and a.agent != agent), None)
+    return next((a for a in cluster_state.assignments if a.place in slots and a.agent != agent), None)
 
 
 def forgotten(cluster_state: ClusterState, observed: Observed, now: float) -> Collection[AgentId]:
@@ -214,10 +215,9 @@ def forgotten(cluster_state: ClusterState, observed: Observed, now: float) -> Co
 
 
 def is_superseded(worker: WorkerId, cluster_state: ClusterState) -> bool:
-    """Return whether the worker's incarnation number was skipped, because its slot was reassigned before it reported.
-    """
-    place, life = slot_and_incarnation(worker)
-    assigned = next((a.life for a in cluster_state.assignments if a.place == place), 0)
+    """Return whether the worker's incarnation was skipped, because its slot was reassigned before it reported."""
+    slot, life = slot_and_incarnation(worker)
+    assigned = next((a.life for a in cluster_state.assignments if a.place == slot), 0)
     return life < assigned and all(p.worker != worker for p in cluster_state.places)
 
 
@@ -235,7 +235,7 @@ def _is_free(
         offer = offers.get(current.agent)
         return lost or (offer is not None and load[current.agent] >= _room(offer))
     waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
-    return lost and waits and now > _last_word(newest.worker, observed) + LOST_S
+    return lost and waits and now > _last_status_at(newest.worker, observed) + LOST_S
 
 
 def _lost_at(agent: AgentId, observed: Observed) -> float:
@@ -247,7 +247,7 @@ def _lost_at(agent: AgentId, observed: Observed) -> float:
     return max(heard.at if heard is not None else observed.leading_since, observed.leading_since) + LOST_S
 
 
-def _forsaken(cluster_state: ClusterState, newest: Slot | None) -> ClusterState:
+def _mark_lost(cluster_state: ClusterState, newest: Slot | None) -> ClusterState:
     """Mark a worker that was not a member yet as lost with its agent, so that it is rejected if it reports again."""
     if newest is None or newest.state is IncarnationState.GONE:
         return cluster_state
@@ -259,17 +259,17 @@ def _host(agent: AgentId, observed: Observed) -> str:
     return observed.agents[agent].status.host
 
 
-def _newest(place: SlotId, cluster_state: ClusterState) -> Slot | None:
-    return next((p for p in cluster_state.places if p.id == place), None)
+def _newest(slot: SlotId, cluster_state: ClusterState) -> Slot | None:
+    return next((p for p in cluster_state.places if p.id == slot), None)
 
 
-def _life(newest: Slot | None) -> int:
+def _incarnation(newest: Slot | None) -> int:
     return 0 if newest is None else slot_and_incarnation(newest.worker)[1]
 
 
-def _next_life(newest: Slot | None) -> int:
+def _allowed_incarnation(newest: Slot | None) -> int:
     """Return the incarnation number that an agent may run in a slot that it already holds."""
-    return _life(newest) + (newest is None or newest.state is IncarnationState.GONE)
+    return _incarnation(newest) + (newest is None or newest.state is IncarnationState.GONE)
 
 
 def _offers(observed: Observed, now: float) -> Mapping[AgentId, Offer]:
@@ -282,7 +282,7 @@ def _room(offer: Offer) -> int:
     return len(offer.places) or offer.workers
 
 
-def _last_word(worker: WorkerId, observed: Observed) -> float:
+def _last_status_at(worker: WorkerId, observed: Observed) -> float:
     heard = observed.workers.get(worker)
     return max(heard.at if heard else observed.leading_since, observed.leading_since)
 

@@ -27,7 +27,7 @@ confirms in its status that it is leaving.
 3. If all members of that view die first, it is taken back into a view that starts from its state. It exits if another
    worker turns out to be further ahead, or if the dead members saved a newer state (`stepper.LookBack`).
 4. If all holders of the state leave, one stays until a new incarnation has the state. `orch drain` waits as long as
-   that takes; after SIGTERM, `last_holder` decides.
+   that takes; after SIGTERM, `save_before_exit` decides.
 
 Only view 1 names holders of State(0) (`View.origin`), and it is formed at once. Any later fresh view is formed when its
 members report. So is the first view of a resumed job, in which some members may not have read a checkpoint.
@@ -60,18 +60,18 @@ from orch_core.protocol.leader.failure_detector import (
     SILENCE_S,
     STALE_S,
     Observed,
-    Stand,
+    TrainingPoint,
     broken_pairs,
     can_be_spared,
+    count_ownerless,
     death_of,
     doubtful_until,
     holds_state,
     is_stale,
     leaves,
-    ownerless,
     reached,
     silent_at,
-    stand_of,
+    training_point_of,
 )
 from orch_core.protocol.sharding.optimizer_holdings import lost
 
@@ -101,7 +101,7 @@ def next_view(
         how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
         return replace(cluster_state, status=how), None
     lacking = change.out and lost(s.owned for m in stay if (s := observed.status(m.worker)) and s.applied is not None)
-    if (change.restart or lacking) and (back := _on_their_way(cluster_state, view, observed)):
+    if (change.restart or lacking) and (back := _departing_holders(cluster_state, view, observed)):
         stay = [*back, *stay]  # they exit if another member is further ahead: see `_removals`
         change = replace(change, out={**change.out, **{m.worker: f"{m.worker} has not left yet" for m in back}})
     if not stay:
@@ -133,7 +133,7 @@ def next_view(
         rereads=rereads,
         leaving=change.leaving,
     )
-    if change.out and (count := ownerless((m.worker for m in stay), observed)):
+    if change.out and (count := count_ownerless((m.worker for m in stay), observed)):
         gone = f"only {', '.join(change.out)} had the optimizer state of {count} parameter{'s' * (count > 1)}"
         then = (
             "continue from the newest checkpoint"
@@ -148,7 +148,9 @@ def _begin(
     cluster_state: ClusterState, ready: list[ViewMember], observed: Observed, now: float, wall: float
 ) -> tuple[ClusterState, float | None]:
     """Install the job's first view once enough workers are ready, starting from any checkpoint that they have read."""
-    begins = max((stand_of(observed.workers[m.worker].status) for m in ready), default=Stand(Step(0), 0))
+    begins = max(
+        (training_point_of(observed.workers[m.worker].status) for m in ready), default=TrainingPoint(Step(0), 0)
+    )
     if not begins.step:
         return _start(cluster_state, ready, observed, now, wall, "the first view")
     reason = f"the first view, which continues from a checkpoint with step {begins.made}"
@@ -169,7 +171,7 @@ class _Change:
     leaving: tuple[WorkerId, ...] = ()  # members that stay until they have handed over state that only they hold
 
 
-def _on_their_way(cluster_state: ClusterState, view: View, observed: Observed) -> list[ViewMember]:
+def _departing_holders(cluster_state: ClusterState, view: View, observed: Observed) -> list[ViewMember]:
     """Return the leaving workers that the current view omits but that still hold state, because it is not formed."""
     return [
         ViewMember(p.worker, s.address if (s := observed.status(p.worker)) else p.address)
@@ -252,37 +254,37 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
     # If a worker that was leaving is back in this view, membership of the formed view proves nothing until this one is
     # formed.
     leavers = {p.worker for p in cluster_state.places if p.state is IncarnationState.LEAVING}
-    anew = cluster_state.begins_anew and not leavers.isdisjoint(living)
-    keepers = {w for w in living if w in cluster_state.formed_members and not anew}
+    restarting = cluster_state.begins_anew and not leavers.isdisjoint(living)
+    survivors = {w for w in living if w in cluster_state.formed_members and not restarting}
     restart = False
-    if not keepers:
-        keepers = _furthest({w for w in living if holds_state(w, observed)}, observed)
-        if not keepers:
-            restart, keepers = True, set(living)
+    if not survivors:
+        survivors = _furthest({w for w in living if holds_state(w, observed)}, observed)
+        if not survivors:
+            restart, survivors = True, set(living)
     silent = [w for w in living if now >= silent_at(w, observed)]
     # A member that reported in this view without state has none. The others may hold the last copy, so they stay.
     heard_in = {w for w in living if (s := observed.status(w)) and s.view == view.number}
-    unheard = set(living) - heard_in if anew else set()
-    kept_silent = set(silent) if restart or not keepers - set(silent) else set()
+    unheard = set(living) - heard_in if restarting else set()
+    kept_silent = set(silent) if restart or not survivors - set(silent) else set()
     for worker in silent:
         if worker not in kept_silent | unheard:
             out[worker] = f"{worker} was silent for {SILENCE_S:.0f} s"
             cause = cause or Cause.SILENCE
-    keepers -= set(out)
-    pairs, judged_at = _ripe(
+    survivors -= set(out)
+    pairs, judged_at = _decidable_pairs(
         {p for p in broken_pairs(view, observed, out) if not p & (kept_silent | unheard)}, observed, now
     )
     may_go = heard_in if restart else set(living)
-    for loser, reason in _pair_losers(pairs, view, keepers, may_go, observed, now):
+    for loser, reason in _pair_losers(pairs, view, survivors, may_go, observed, now):
         out[loser] = reason
-        keepers.discard(loser)
+        survivors.discard(loser)
         cause = cause or Cause.UNREACHABLE
-    replaced = {w for w in keepers if leaves(w, cluster_state, observed) and _has_successor(w, cluster_state)}
+    replaced = {w for w in survivors if leaves(w, cluster_state, observed) and _has_successor(w, cluster_state)}
     held_up: list[WorkerId] = []
     hand_over_until: list[float] = []
-    for worker in () if restart or anew else living:
+    for worker in () if restart or restarting else living:
         status = observed.status(worker)
-        others = keepers - {worker} - (set() if worker in replaced else replaced)
+        others = survivors - {worker} - (set() if worker in replaced else replaced)
         if worker not in out and status is not None and status.leaving and others:
             present = set(living) - set(out)
             until = _hands_over_until(worker, present, cluster_state, observed, now)
@@ -291,7 +293,7 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
                 held_up.append(worker)
                 continue
             out[worker] = f"{worker} leaves"
-            keepers.discard(worker)
+            survivors.discard(worker)
             cause = cause or Cause.LEAVE
     if not {*held_up} <= {*view.leaving}:
         cause = cause or Cause.LEAVE  # the next view tells the others what to take over
@@ -328,7 +330,7 @@ def _furthest(holders: set[WorkerId], observed: Observed) -> set[WorkerId]:
     return {w for w, step in applied.items() if step >= max(applied.values()) - 1}
 
 
-def _ripe(
+def _decidable_pairs(
     pairs: set[frozenset[WorkerId]], observed: Observed, now: float
 ) -> tuple[set[frozenset[WorkerId]], float | None]:
     """Return the broken pairs that can be judged now, and the time at which to check the others.
@@ -344,7 +346,7 @@ def _ripe(
 def _pair_losers(
     pairs: set[frozenset[WorkerId]],
     view: View,
-    keepers: set[WorkerId],
+    survivors: set[WorkerId],
     may_go: set[WorkerId],
     observed: Observed,
     now: float,
@@ -352,23 +354,23 @@ def _pair_losers(
     """Yield one member to remove, with the reason, from each pair that cannot reach each other.
 
     A stopped or stale member goes first, then the one in the most broken pairs, then the most junior. The last of the
-    `keepers` always stays, and the next candidate goes instead. But if that last keeper is stale, its pairs wait until
+    `survivors` always stays, and the next candidate goes instead. But if that member is stale, its pairs wait until
     it reports or becomes silent, because removing its peer would not help.
     """
     seniority = {w: i for i, w in enumerate(view.workers)}
-    keepers = set(keepers)
-    pairs = {p for p in pairs if not any(is_stale(w, observed, now) and not keepers - {w} for w in p)}
+    survivors = set(survivors)
+    pairs = {p for p in pairs if not any(is_stale(w, observed, now) and not survivors - {w} for w in p)}
     while pairs:
         involved = {w for pair in pairs for w in pair}
         order = sorted(
             involved,
             key=lambda w: (not is_stale(w, observed, now), -sum(w in p for p in pairs), -seniority[w]),
         )
-        loser = next((w for w in order if w in may_go and keepers - {w}), None)
+        loser = next((w for w in order if w in may_go and survivors - {w}), None)
         if loser is None:
             return
         others = sorted({w for p in pairs if loser in p for w in p} - {loser}, key=worker_order)
-        keepers.discard(loser)
+        survivors.discard(loser)
         pairs = {p for p in pairs if loser not in p}
         yield loser, f"{loser} and {', '.join(others)} cannot reach each other"
 
@@ -473,7 +475,7 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
         reported = status is not None and status.opened == view.number
         if not (first or reported or (not view.fresh and worker in cluster_state.formed_members)):
             return cluster_state
-    lost, stands = 0, Stand(cluster_state.reached, cluster_state.reached_evaluations)
+    lost, stands = 0, TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
     if cluster_state.loses_steps:
         begins = min(_begins(s) for s in statuses.values() if s is not None and s.opened == view.number)
         lost, stands = max(0, stands.made - begins.made), begins
@@ -491,10 +493,14 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     return cluster_state.told(wall, "formed", f"view {view.number} is formed", view=view.number)
 
 
-def _begins(status: WorkerStatus) -> Stand:
+def _begins(status: WorkerStatus) -> TrainingPoint:
     """Return the point in training at which a member began its view.
 
     The member may have advanced since, so the number of evaluations is an upper bound.
     """
-    now = stand_of(status)
-    return now if status.opened_step is None else Stand(status.opened_step, min(status.opened_step, now.evaluations))
+    now = training_point_of(status)
+    return (
+        now
+        if status.opened_step is None
+        else TrainingPoint(status.opened_step, min(status.opened_step, now.evaluations))
+    )

@@ -120,7 +120,7 @@ def _portions(
     return [tuple(portion) for portion in portions]
 
 
-def speakers(holders: Sequence[frozenset[int]], sizes: Sequence[int], which: Iterable[int]) -> dict[int, int]:
+def value_senders(holders: Sequence[frozenset[int]], sizes: Sequence[int], which: Iterable[int]) -> dict[int, int]:
     """Choose, for each parameter in `which`, the holder that sends its updated value to the non-holders.
 
     The choice balances the bytes that each member sends.
@@ -128,6 +128,6 @@ def speakers(holders: Sequence[frozenset[int]], sizes: Sequence[int], which: Ite
     sent: dict[int, int] = {}
     found = {}
     for index in which:
-        found[index] = speaker = min(holders[index], key=lambda member: (sent.get(member, 0), member))
-        sent[speaker] = sent.get(speaker, 0) + sizes[index]
+        found[index] = sender = min(holders[index], key=lambda member: (sent.get(member, 0), member))
+        sent[sender] = sent.get(sender, 0) + sizes[index]
     return found

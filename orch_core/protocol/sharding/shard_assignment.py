@@ -62,15 +62,15 @@ def carriers(workers: Sequence[WorkerId], leaving: Collection[WorkerId] = (), ho
     return [member for member in able if workers[member] not in leaving] or able
 
 
-def among(able: Sequence[int], dealt: ShardAssignment, members: int) -> ShardAssignment:
+def among(able: Sequence[int], assignment: ShardAssignment, members: int) -> ShardAssignment:
     """Expand a shard assignment for the members at the indices `able` to one for all members."""
     spread: list[tuple[Shard, ...]] = [()] * members
-    for member, carried in zip(able, dealt, strict=True):
+    for member, carried in zip(able, assignment, strict=True):
         spread[member] = carried
     return tuple(spread)
 
 
-def deal(members: int, shards: int) -> ShardAssignment:
+def even_assignment(members: int, shards: int) -> ShardAssignment:
     """Assign contiguous shard ranges to members as evenly as possible. Surplus members get none and are hot spares.
 
     The sum of a contiguous range needs at most 2 log2(shards) partial sums.
@@ -89,37 +89,37 @@ def weighted(costs: Sequence[int], shards: int) -> ShardAssignment:
     """
     known = [i for i, cost in enumerate(costs) if cost]
     if len(costs) >= shards or not known:
-        return deal(len(costs), shards)
+        return even_assignment(len(costs), shards)
     counts = [1] * len(costs)
     for _ in range(shards - len(costs)):
         counts[min(known, key=lambda i: ((counts[i] + 1) * costs[i], counts[i], i))] += 1
     return _ranges(counts)
 
 
-def fluid(present: ShardAssignment, costs: Sequence[int], shards: int) -> ShardAssignment:
+def rebalanced(present: ShardAssignment, costs: Sequence[int], shards: int) -> ShardAssignment:
     """Return the cost-weighted shard assignment if it is at least MARGIN_PERCENT faster, and otherwise `present`."""
     other = weighted(costs, shards)
     return other if 100 * _longest(other, costs) <= (100 - MARGIN_PERCENT) * _longest(present, costs) else present
 
 
-def begun(costs: Sequence[int], shards: int) -> ShardAssignment:
+def initial_assignment(costs: Sequence[int], shards: int) -> ShardAssignment:
     """Return a view's initial shard assignment for whole steps, which applies from the step after the open one."""
-    return fluid(weighted([1 if cost else 0 for cost in costs], shards), costs, shards)
+    return rebalanced(weighted([1 if cost else 0 for cost in costs], shards), costs, shards)
 
 
-def _longest(dealt: ShardAssignment, costs: Sequence[int]) -> int:
-    return max((len(shards) * cost for shards, cost in zip(dealt, costs, strict=True)), default=0)
+def _longest(assignment: ShardAssignment, costs: Sequence[int]) -> int:
+    return max((len(shards) * cost for shards, cost in zip(assignment, costs, strict=True)), default=0)
 
 
 def _ranges(counts: Sequence[int]) -> ShardAssignment:
-    dealt, at = [], 0
+    assignment, at = [], 0
     for count in counts:
-        dealt.append(tuple(Shard(v) for v in range(at, at + count)))
+        assignment.append(tuple(Shard(v) for v in range(at, at + count)))
         at += count
-    return tuple(dealt)
+    return tuple(assignment)
 
 
-def redeal(positions: Sequence[Position], open_step: Step, shards: int) -> ShardAssignment:
+def reassign_open_step(positions: Sequence[Position], open_step: Step, shards: int) -> ShardAssignment:
     """Return the shard assignment for the step that is open when a view starts, preserving work already begun.
 
     Partial sums stay with their holders, and shards being computed or promised stay with their workers; ties go to the
@@ -141,7 +141,7 @@ def redeal(positions: Sequence[Position], open_step: Step, shards: int) -> Shard
                 owner[shard] = i
                 to_compute[i] += 1
     if not owner:
-        return begun(costs, shards)
+        return initial_assignment(costs, shards)
     able = [i for i, cost in enumerate(costs) if cost] or list(range(len(positions)))
     for v in range(shards):
         if v not in owner:
@@ -152,7 +152,7 @@ def redeal(positions: Sequence[Position], open_step: Step, shards: int) -> Shard
 
 
 def moves_at_start(
-    workers: Sequence[WorkerId], positions: Sequence[Position], dealt: ShardAssignment, open_step: Step
+    workers: Sequence[WorkerId], positions: Sequence[Position], assignment: ShardAssignment, open_step: Step
 ) -> tuple[Move, ...]:
     """Return the transfers of strategy state that are needed before the open step of a new view."""
     if open_step == 0:
@@ -164,7 +164,7 @@ def moves_at_start(
             holders.setdefault(shard, worker)
     return tuple(
         Move(shard, holders.get(shard), worker)
-        for worker, carried in zip(workers, dealt, strict=True)
+        for worker, carried in zip(workers, assignment, strict=True)
         for shard in carried
         if shard not in held[worker]
     )
@@ -224,52 +224,55 @@ class ShardAssignments:
     ) -> None:
         self._workers, self._able = tuple(workers), carriers(workers, leaving, hosts)
         self._first = step
-        self._deals = {step: first}
+        self._assignments = {step: first}
         self._later = later
         self._moves = tuple(moves)
         self._shards = sum(len(carried) for carried in first)
-        self._one_each = among(self._able, deal(len(self._able), len(self._able)), len(self._workers))
+        self._one_each = among(self._able, even_assignment(len(self._able), len(self._able)), len(self._workers))
         self._known: frozenset[int] = frozenset()
-        self._met_anew = False  # a member's cost has become known since the last change
+        self._has_new_cost = False  # a member's cost has become known since the last change
         self._in_a_row = 0  # consecutive barriers that favoured a change because of the same slowest member
         self._longest = -1
         self._age, self._rest = 0, SETTLED
 
     def dealt(self, step: Step) -> ShardAssignment:
         """Return the shard assignment of the open step, or the one currently planned for a later step."""
-        return self._deals.get(step, self._later)
+        return self._assignments.get(step, self._later)
 
     def moves(self, step: Step) -> tuple[Move, ...]:
         """Return the transfers of strategy state that are needed before the open step, `step`."""
         if step == self._first:
             return self._moves
-        return moves_between(self._workers, self._deals.get(Step(step - 1), self._later), self.dealt(step))
+        return moves_between(self._workers, self._assignments.get(Step(step - 1), self._later), self.dealt(step))
 
     def cut(self, step: Step, shards: int) -> None:
         """Switch to an even assignment of a new shard count after `step`, and forget the measured costs."""
         if step < self._first:
             return  # this view already began with the new shard count
-        self._later, self._shards = among(self._able, deal(len(self._able), shards), len(self._workers)), shards
+        self._later, self._shards = (
+            among(self._able, even_assignment(len(self._able), shards), len(self._workers)),
+            shards,
+        )
         self._known, self._in_a_row, self._age, self._rest = frozenset(), 0, 0, SETTLED
 
     def applied(self, step: Step, costs: Sequence[int]) -> bool:
         """Record the members' pass `costs` from an applied step, and return whether the shard assignment changes."""
         if step < self._first:
             return False  # a step of an earlier view, which this member has caught up on
-        self._deals = {step: self.dealt(step)}
+        self._assignments = {step: self.dealt(step)}
         if len(self._able) == 1 or self._later == self._one_each:
             return False  # no other assignment is faster
         known = frozenset(i for i, cost in enumerate(costs) if cost)
-        self._met_anew = self._met_anew or not known <= self._known
+        self._has_new_cost = self._has_new_cost or not known <= self._known
         self._known, before = known, self._later
-        among_them = fluid(tuple(before[i] for i in self._able), [costs[i] for i in self._able], self._shards)
+        among_them = rebalanced(tuple(before[i] for i in self._able), [costs[i] for i in self._able], self._shards)
         wanted = among(self._able, among_them, len(self._workers))
         self._age += 1
         longest = max(range(len(costs)), key=lambda i: len(before[i]) * costs[i])
         self._in_a_row = 0 if wanted == before else self._in_a_row + 1 if longest == self._longest else 1
         self._longest = longest
-        if self._in_a_row < IN_A_ROW or not (self._met_anew or self._age >= self._rest):
+        if self._in_a_row < IN_A_ROW or not (self._has_new_cost or self._age >= self._rest):
             return False
-        self._later, self._met_anew, self._in_a_row = wanted, False, 0
+        self._later, self._has_new_cost, self._in_a_row = wanted, False, 0
         self._age, self._rest = 0, min(2 * self._rest, SETTLED_MAX)
         return True

@@ -32,7 +32,7 @@ class Mark(NamedTuple):
     """A resume point in a lane, from which a reader can start without reading the earlier samples."""
 
     at: int = 0  # samples before it
-    checksum: int = 0  # of these
+    checksum: int = 0  # of those samples
     state: str = ""  # the data set's own state at this point
 
 

@@ -38,10 +38,10 @@ from orch_core.protocol.sharding.shard_assignment import (
     ShardAssignment,
     ShardAssignments,
     among,
-    begun,
     carriers,
+    initial_assignment,
     moves_at_start,
-    redeal,
+    reassign_open_step,
     start_of,
 )
 
@@ -116,7 +116,7 @@ class Plan:
         """Return the indices of the given members in the view."""
         return tuple(self.view.workers.index(worker) for worker in workers)
 
-    def deals(self) -> ShardAssignments:
+    def shard_assignments(self) -> ShardAssignments:
         view = self.view
         return ShardAssignments(
             view.workers,
@@ -315,7 +315,7 @@ class Member:
     unreachable: tuple[WorkerId, ...] = ()
     leaving: bool = False
     returns: bool = False  # it was taken back after leaving, and has held no view's state since
-    has_followed: bool = False  # it caught up as a joiner, and has held no view's state since
+    has_caught_up: bool = False  # it caught up as a joiner, and has held no view's state since
     deadline: float | None = None
 
     _state: str = "idle"  # idle | catching | closing | greeting | open | broken | parting | over
@@ -352,16 +352,16 @@ class Member:
             return []
         match event:
             case ClusterStateSeen():
-                return self._read(event, now)
+                return self._on_cluster_state(event, now)
             case ViewSeen(view):
-                return self._see(view, now)
+                return self._on_view(view, now)
             case FormedSeen(number):
                 self._formed = max(self._formed, number)
                 return self._leave_if_free()
             case GroupClosed(position):
                 return self._greet(position, now)
             case HelloReceived(hello):
-                return self._hear(hello, now)
+                return self._on_hello(hello, now)
             case HelloDelivered(number, peer):
                 if self._state == "greeting" and self.view is not None and number == self.view.number:
                     self._greeted.add(peer)
@@ -371,14 +371,14 @@ class Member:
                 return self._break(number, peer, silent=silent)
             case StateHeld(number):
                 if self._state == "open" and self.view is not None and number == self.view.number:
-                    self.returns = self.has_followed = False
+                    self.returns = self.has_caught_up = False
                     self.opened, self.opened_step = number, self._begins
                     return [SendStatus()]
                 return []
             case Fed(applied):
                 if self.view is not None and self._fed is None:
                     return []  # its position is in a hello by now: it is a member like any other
-                self._fed, self.has_followed = applied, True
+                self._fed, self.has_caught_up = applied, True
                 return self._freeze_if_level()
             case Leave():
                 self.leaving = True
@@ -395,16 +395,16 @@ class Member:
             case Ended(done, gone):
                 return self._end(done=done, gone=gone)
             case Tick():
-                return self._complain(now)
+                return self._on_deadline(now)
 
     # cluster state updates
 
-    def _read(self, seen: ClusterStateSeen, now: float) -> list[Effect]:
+    def _on_cluster_state(self, seen: ClusterStateSeen, now: float) -> list[Effect]:
         cluster_state, effects = seen.cluster_state, list[Effect]()
-        place = next((place for place in cluster_state.places if place.worker == self.me), None)
-        state = None if place is None else place.state
-        out = "" if place is None else f"{self.me} is not part of the job any more: {place.why}"
-        if place is not None and state is IncarnationState.GONE and place.ended is not Ending.LEFT:
+        slot = next((slot for slot in cluster_state.places if slot.worker == self.me), None)
+        state = None if slot is None else slot.state
+        out = "" if slot is None else f"{self.me} is not part of the job any more: {slot.why}"
+        if slot is not None and state is IncarnationState.GONE and slot.ended is not Ending.LEFT:
             return self._exit(EVICTED, out)  # even if it wanted to leave
         if state is IncarnationState.LEAVING and self.view is not None and not self.leaving:
             effects += self.handle(Leave(), now)  # first, so that a view without this worker is not an eviction
@@ -430,7 +430,7 @@ class Member:
 
     # view changes
 
-    def _see(self, view: View, now: float) -> list[Effect]:
+    def _on_view(self, view: View, now: float) -> list[Effect]:
         newest = self._left_out or self.view
         if newest is not None and view.number <= newest.number:
             return []
@@ -499,7 +499,7 @@ class Member:
         early, self._early = self._early, {}
         effects: list[Effect] = [Greet(hello, peers)]
         for other in early.values():
-            effects += self._hear(other, now)
+            effects += self._on_hello(other, now)
         return effects + self._open_if_complete()
 
     def _go_alone(self, position: Position) -> list[Effect]:
@@ -517,10 +517,10 @@ class Member:
         self._state = "over"
         return [OpenGroup(replace(plan, stores=(self.store,), alone=True))]
 
-    def _hear(self, hello: Hello, now: float) -> list[Effect]:
+    def _on_hello(self, hello: Hello, now: float) -> list[Effect]:
         effects: list[Effect] = []
         if self.view is None or hello.view.number > self.view.number:
-            effects = self._see(hello.view, now)
+            effects = self._on_view(hello.view, now)
         if self.view is None or self._state == "over" or hello.view.number != self.view.number:
             return effects
         if hello.sender == self.me or hello.sender not in self.view.workers:
@@ -589,23 +589,23 @@ class Member:
             if lost(p.owned for p in ahead.values()) and not lost(p.owned for p in late.values()):
                 why = f"{self.me} has followed workers whose optimizer state died with them"
                 late = ahead
-            return self._give_way(why) if self.me in late else []
+            return self._exit_for_replacement(why) if self.me in late else []
         if view.rereads and all(position.applied is None for position in positions.values()):
-            return self._give_way("no worker has a state: new workers start from a checkpoint")
+            return self._exit_for_replacement("no worker has a state: new workers start from a checkpoint")
         if start_of(positions, fresh=view.fresh) not in (None, BEFORE_FIRST_STEP) and (
             gone := lost(p.owned for p in positions.values() if p.applied is not None)
         ):
             why = f"no worker has the optimizer state of {gone} parameters: new workers start from a checkpoint"
-            return self._give_way(why)
+            return self._exit_for_replacement(why)
         plan = make_plan(view, self.me, positions, self.shards, self.min_workers)
         if plan is None:
             return []  # no member holds state, so only another view can help
-        plan = replace(plan, returns=self.returns or (self.has_followed and view.fresh))
+        plan = replace(plan, returns=self.returns or (self.has_caught_up and view.fresh))
         plan = replace(plan, stores=tuple(self.store if w == self.me else self._hellos[w].store for w in view.workers))
         self._state, self.deadline, self._begins = "open", None, plan.step
         return [OpenGroup(plan)]
 
-    def _give_way(self, why: str) -> list[Effect]:
+    def _exit_for_replacement(self, why: str) -> list[Effect]:
         """Close the group and exit with EVICTED, so that a new incarnation replaces this worker.
 
         A leaving worker does the same: if no leader knows that it is leaving, its agent would treat exit code 0 as an
@@ -640,7 +640,7 @@ class Member:
             return [SendStatus()]  # its position is not frozen yet, so it keeps receiving results
         return [CloseGroup(), SendStatus()] if first else [SendStatus()]
 
-    def _complain(self, now: float) -> list[Effect]:
+    def _on_deadline(self, now: float) -> list[Effect]:
         if self._state == "catching" and self.deadline is not None and now >= self.deadline:
             return self._freeze()  # send the hello anyway, so that peers stop reporting it as unreachable
         if self._state != "greeting" or self.deadline is None or now < self.deadline:
@@ -670,8 +670,8 @@ def make_plan(
     able = carriers(view.workers, view.leaving, view.hosts)
     busy = [member for member, p in enumerate(ordered) if p.applied == applied and p.has_begun]
     now = sorted({*able, *busy})  # servers that were alone finish what they have begun
-    first = among(now, redeal([ordered[member] for member in now], step, shards), len(ordered))
-    later = among(able, begun([ordered[member].cost for member in able], shards), len(ordered))
+    first = among(now, reassign_open_step([ordered[member] for member in now], step, shards), len(ordered))
+    later = among(able, initial_assignment([ordered[member].cost for member in able], shards), len(ordered))
     return Plan(
         view=view,
         me=me,

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TypeAlias
 
 from orch_core.contracts.ids import Step
-from orch_core.protocol.sharding.optimizer_holdings import Holdings, pack, speakers, unpack
+from orch_core.protocol.sharding.optimizer_holdings import Holdings, pack, unpack, value_senders
 from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.stepper import Stepper
 
@@ -51,11 +51,11 @@ class Ownership:
         `choose` maps the current holders of each parameter to its wanted owners. A leaving member keeps its state until
         it is gone, because another member may die first.
         """
-        said = [unpack(text) if text else frozenset[int]() for text in plan.owned]
+        reported = [unpack(text) if text else frozenset[int]() for text in plan.owned]
         at_once = plan.step == 0
-        everybody = range(len(said))
+        everybody = range(len(reported))
         held = [
-            frozenset(everybody if at_once else (member for member in everybody if index in said[member]))
+            frozenset(everybody if at_once else (member for member in everybody if index in reported[member]))
             for index in range(len(self._sizes))
         ]
         leaving = {member for member, worker in enumerate(plan.view.workers) if worker in plan.view.leaving}
@@ -122,12 +122,12 @@ class Ownership:
         me, holders = self._plan.index, self._holdings.holders
         sends: Routes = {}
         receives: Routes = {}
-        for index, speaker in speakers(holders, self._sizes, touched).items():
-            if speaker == me:
+        for index, sender in value_senders(holders, self._sizes, touched).items():
+            if sender == me:
                 for member in {*range(len(self._plan.view.members))} - holders[index]:
                     sends.setdefault(member, []).append(index)
             elif me not in holders[index]:
-                receives.setdefault(speaker, []).append(index)
+                receives.setdefault(sender, []).append(index)
         return sends, receives
 
     def to_write(self) -> list[int]:

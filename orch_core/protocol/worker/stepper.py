@@ -122,7 +122,7 @@ class SaveAlone:
     """The task of writing State(`step`) to a checkpoint and exiting, because no other worker can take it over.
 
     If saving fails, continue, and retry the next time `must_go` is set. See
-    :mod:`orch_core.protocol.worker.last_holder`.
+    :mod:`orch_core.protocol.worker.save_before_exit`.
     """
 
     step: Step
@@ -164,8 +164,8 @@ class Pass:
     """The task of running the script's forward and backward pass over a shard, then calling :meth:`Stepper.passed`.
 
     A rehearsal is a joiner's warm-up pass, whose gradient is discarded. A process's first pass takes several times as
-    long as later ones, and a worker that cannot run one (for lack of memory, say) should die before members wait for
-    it.
+    long as later ones, and a worker that cannot run one (for lack of memory, for example) should die before members
+    wait for it.
     """
 
     shard: Shard
@@ -297,7 +297,7 @@ class Stepper:
     owned: str = ""  # of which parameters the optimizer state is here: see `Position`
     settled: bool = True  # the present view's members have the optimizer state that they should have
     end_at: int | None = None  # the step count at which to end: agreed by all, or to redo a lost end
-    must_go: bool = False  # this process ends soon, and nobody can take its state over
+    must_go: bool = False  # this process ends soon, and no other worker can take over its state
     ended: bool = False
 
     _held: set[Shard] = field(default_factory=set)  # shards whose contributions to the open step are here
@@ -317,7 +317,7 @@ class Stepper:
     _received_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended that step
     _expected: Step = BEFORE_FIRST_STEP  # the newest one whose results are on their way
     _frozen: bool = False  # a hello has reported the position, so no more catch-up data is accepted
-    _followed_since: float | None = None  # when it applied its first step as a joiner
+    _catching_up_since: float | None = None  # when it applied its first step as a joiner
     _rehearsed: bool = False
     _learns: bool = True  # the open step has gradients: else it is an evaluation or an update
     _may_pause: bool = True
@@ -427,7 +427,9 @@ class Stepper:
         return self._deals.dealt(step)[self.plan.index]
 
     def reduce_after(self, shard: Shard) -> Reduce | None:
-        """Return the Reduce task that will follow the pass over `shard` if the view lasts; None unless it is the last.
+        """Return the Reduce task that follows the pass over `shard`, or None if that is not this member's last pass.
+
+        The result holds only if the view lasts until then.
         """
         step = self.next_step
         if self.plan is None or self._deals is None or self.missing(step) != (shard,):
@@ -469,13 +471,13 @@ class Stepper:
         if self.must_go and self._may_be_saved:
             self.must_go = False
             return SaveAlone(self.next_step)
-        self._find_out_whether_level(now)
+        self._check_caught_up(now)
         if self._offered is not None:
             return self._enter_view()
         if self._open and self.plan is not None:
             # otherwise no worker could resume from there
             is_through = self.plan.alone and self._may_be_saved and self._may_pause
-            return Wait() if is_through else self._go_on(self.plan)
+            return Wait() if is_through else self._next_in_view(self.plan)
         if self.stage is Stage.INNER and self._ahead:
             return self._begin_pass(self._ahead)
         if self.applied is None and self.restore and self.takes_more:
@@ -494,8 +496,7 @@ class Stepper:
 
     @property
     def is_held_up(self) -> bool:
-        """Whether the worker must exit but cannot save its state before finishing work that needs the missing members.
-        """
+        """Whether the worker must exit but cannot save its state until work that needs missing members is done."""
         waits = self.must_go and not self._open and self.stage in (Stage.BETWEEN, Stage.INNER)
         return waits and self.applied is not None and not self._may_end
 
@@ -519,7 +520,7 @@ class Stepper:
         assert self._offered is not None
         (plan, links), self._offered = self._offered, None
         self._looks_back = plan.returns
-        self.plan, self._deals, self._given = plan, plan.deals(), False
+        self.plan, self._deals, self._given = plan, plan.shard_assignments(), False
         mine = self.missing(self.next_step)
         self._ahead = tuple(shard for shard in self._ahead if shard in mine)  # their strategy state is here
         if self.applied is None and plan.me not in plan.without_state:  # the script's own State(0)
@@ -532,7 +533,7 @@ class Stepper:
             self._shard_state = tuple(shard for shard in self._shard_state if shard not in lost)  # it came too late
         return EnterView(plan, links, lost)
 
-    def _go_on(self, plan: Plan) -> Task:
+    def _next_in_view(self, plan: Plan) -> Task:
         """Return the next task in an open view: first serve other members, then catch up, then run the step."""
         step = self.next_step
         if self._looks_back:
@@ -691,9 +692,9 @@ class Stepper:
             self._took.append(max(1, took_us))
 
     def summed(self) -> bool:
-        """Record that all rounds of the open step are done, before joining its barrier.
+        """Record that the open step's rounds are done, before joining its barrier.
 
-        Return False if the view ended.
+        Return False if the view has ended.
         """
         if not self._is_open():
             return False
@@ -747,8 +748,8 @@ class Stepper:
 
         This is always allowed, because the position already includes those results.
         """
-        if self._followed_since is None:
-            self._followed_since = now
+        if self._catching_up_since is None:
+            self._catching_up_since = now
         self._shard_state, self.ended_in, self.keeps = (), ended_in, False
         self._leave_inner(step, costs, stop=stop, cut=cut)
 
@@ -871,14 +872,14 @@ class Stepper:
         """Record that the results of all steps up to `step` are in transit to this joiner."""
         self._expected = max(self._expected, step)
 
-    def _find_out_whether_level(self, now: float) -> None:
+    def _check_caught_up(self, now: float) -> None:
         """Set `level` if this joiner has caught up with the members.
 
         It must have applied at least one step and everything received, with nothing in transit for which the members
         would have to wait. If sending results takes nearly as long as a step, something is always in transit, so after
         APPROACH_S one step's results are tolerated.
         """
-        if self.level or self.held_back or self._followed_since is None or self._received is None:
+        if self.level or self.held_back or self._catching_up_since is None or self._received is None:
             return
         missing = self._expected - self._received
-        self.level = missing <= 0 or (missing == 1 and now >= self._followed_since + APPROACH_S)
+        self.level = missing <= 0 or (missing == 1 and now >= self._catching_up_since + APPROACH_S)

@@ -31,7 +31,6 @@ from orch_core.local.priority import raise_priority
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.protocol.sharding.shard_assignment import Position
 from orch_core.protocol.worker.catch_up import Joiner
-from orch_core.protocol.worker.last_holder import LastHours, has_successor
 from orch_core.protocol.worker.member import (
     EVICTED,
     CloseGroup,
@@ -55,6 +54,7 @@ from orch_core.protocol.worker.member import (
     StateHeld,
     Tick,
 )
+from orch_core.protocol.worker.save_before_exit import LastHours, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
 from orch_core.protocol.worker.stepper import Instructions
 from orch_core.rpc.stream import LeaderStream

@@ -1,6 +1,6 @@
 import pytest
 
-from orch_core.protocol.leader.judge import JudgeClock
+from orch_core.protocol.leader.leader_state import JudgeClock
 
 
 def test_a_stalled_judge_advances_its_clock_by_a_tenth_of_a_second() -> None:

@@ -31,7 +31,7 @@ AGAIN_S = 1.0  # between two attempts to save the state
 def has_successor(cluster_state: ClusterState, me: WorkerId) -> bool:
     """Return whether another worker is starting that could take over the training state."""
     waits = (IncarnationState.STARTING, IncarnationState.READY)
-    return any(place.worker != me and place.pid is not None and place.state in waits for place in cluster_state.places)
+    return any(slot.worker != me and slot.pid is not None and slot.state in waits for slot in cluster_state.places)
 
 
 def saves_alone_at(

@@ -3,7 +3,8 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.ids import GlobalStep, JobName, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.protocol.worker.last_holder import (
+from orch_core.protocol.worker.member import Member
+from orch_core.protocol.worker.save_before_exit import (
     LEADERLESS_S,
     STAGGER_S,
     SUCCESSOR_S,
@@ -12,7 +13,6 @@ from orch_core.protocol.worker.last_holder import (
     has_successor,
     saves_alone_at,
 )
-from orch_core.protocol.worker.member import Member
 
 W0, W1 = WorkerId("w0.1"), WorkerId("w1.1")
 TOLD_AT = 100.0
