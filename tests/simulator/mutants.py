@@ -20,10 +20,9 @@ from unittest import mock
 # An indented line belongs to the mutant above it, and one that is indented further continues the last one.
 _EDITS = """
 # how a job ends on a host
-ends-without-time-to-save: a step that takes longer than half of the grace is not waited for: workers save the state
-        from before it
+ends-without-time-to-save: if a step outlasts half of the grace period, workers save the state from before it
     agent.shutdown.Closing.intent: self.grace_s / 2 => self.grace_s
-interrupted-trains-on: a job that is told to end starts no worker and ends after its step
+interrupted-trains-on: an interrupted job starts no worker and ends after its current step
     agent.shutdown.Closing.intent: if not self._signals: => if True:
 
 # the position and the hello
@@ -31,13 +30,13 @@ hello-amended: a member plans with the position that its hello names
     worker.member.Member._greet: Hello(view, self.me, position, => Hello(view, self.me, Position(position.applied),
 applied-while-frozen: nothing is applied once the position is in a hello
     worker.stepper.Stepper.apply: if not self._is_open(): => if False:
-state-taken-while-frozen: no state is taken once the position is in a hello
+state-taken-while-frozen: no state is accepted once the position is in a hello
     worker.stepper.Stepper.take: if not self._is_open(): => if False:
-fed-after-the-hello: a follower accepts nothing more once its position is in a hello
+fed-after-the-hello: a joiner accepts no more data once its position is in a hello
     worker.stepper.Stepper.arrive_results: if not self.takes_more: => if False:
-follower-for-ever: a former follower sends its hello like any other member
+follower-for-ever: a former joiner sends its hello like any other member
     worker.member.Member.handle: if self.view is not None and self._fed is None: => if False:
-outer-body-not-applied: a step whose gradient went to the outer body counts as applied
+outer-body-not-applied: a step whose gradient went to the post-backward code counts as applied
     worker.stepper.Stepper.position: applied=self.applied,
         => applied=Step(self.applied - 1) if self.stage is Stage.OUTER else self.applied,
 computing-unsaid: a hello names the shard that is being computed
@@ -60,73 +59,73 @@ no-complaint: after the forming deadline a member reports which hellos are missi
 state-zero-forgotten: a member of view 1 holds State(0) even if it skipped view 1
     leader.views.install: origin = begins if fresh => origin = () if fresh
 
-# going on from the most advanced
+# resuming from the most advanced member
 any-holder-donates: the donor is a member at the highest applied step
     worker.member.make_plan: donor=holders[0] => donor=next(w for w in view.workers if positions[w].applied is not None)
 wrong-step-fed: the donor feeds the results of the last applied step
     worker.stepper.Stepper._next_in_view: return Give(plan.step, => return Give(Step(plan.step - 1),
-state-without-stop: a state says whether it is the last one
+state-without-stop: a transferred state records whether it is the final one
     worker.stepper.Stepper.go_on_from: stateful, over => stateful, ""
-behind-not-fed: members a step behind are told what its barrier decided
+behind-not-fed: members that are a step behind receive that step's barrier result
     worker.member.make_plan: behind=standing.behind => behind=()
-sums-that-nobody-keeps: a follower gets the sums of a step from a member that has them
+sums-that-nobody-keeps: a joiner gets the sums of a step from a member that has them
     worker.member.stand: if p.keeps => if True
-leaves-with-strategy-state: who leaves hands the strategy's state of its shards over first
+leaves-with-strategy-state: a leaving member first hands over the strategy state of its shards
     leader.views._hands_over_until: until if now < until else None => None
 evaluations-make-strategy-state: an evaluation leaves strategy state as it is
     sharding.shard_assignment._state_at: or not position.learns =>
 lost-state-claimed: strategy state that a view has declared lost is gone, also if it has arrived since
     worker.stepper.Stepper._enter_view: if shard not in lost) => )
 
-# the deal
-redeal-by-own-claims: all members compute the deal from all hellos
+# the shard assignment
+redeal-by-own-claims: all members compute the shard assignment from all hellos
     worker.member.make_plan: [positions[w] for w in view.workers]
         => [positions[w] if w == me else Position(positions[w].applied) for w in view.workers]
 deal-overlaps: every shard is carried by exactly one member
     sharding.shard_assignment._ranges: range(at, at + count) => range(max(0, at - 1), at + count)
-partials-dealt-away: partials stay with who holds them
+partials-dealt-away: partial sums stay with their holder
     sharding.shard_assignment.reassign_open_step: owner.setdefault(shard, i) => None
 computing-dealt-away: a shard being computed stays with its worker
     sharding.shard_assignment.reassign_open_step: () if position.computing is None else (position.computing,) => ()
 promised-dealt-away: a shard that is promised stays with its worker
     sharding.shard_assignment.reassign_open_step: *position.promised =>
-fed-state-forgotten: a member that is fed holds the strategy state of the shards that it computed
+fed-state-forgotten: a member that receives a step's results holds the strategy state of the shards that it computed
     sharding.shard_assignment._state_at: return tuple(shard for partial in position.partials for shard in partial)
         => return ()
 
 # a step
 no-barrier: every member takes part in the barrier, with or without shards
     worker.stepper.Stepper._next_in_view: step), plan.index) => step), plan.index) if self._held else Wait()
-sums-kept-after-a-loss: if strategy state was lost in the open step, all survivors make its sums anew
+sums-kept-after-a-loss: if strategy state was lost in the open step, all survivors recompute its sums
     worker.stepper.Stepper._enter_view: plan.lost if self.stateful and => () if self.stateful and
-another-feeder: where strategy state can be lost with its feeder, a follower asks no other member
+another-feeder: if strategy state can be lost with its feeder, a joiner asks no other member
     worker.catch_up.Joiner.ask: stateful and self.had is not None => False
-end-kept-local: a member that has not heard where training ended before ends there with the others
+end-kept-local: a member that does not know where training ended before still ends there with the others
     worker.stepper.Stepper.ends: self.next_step + 1 >= self.end_at => False
-stop-kept-local: the members end at the step at which the barrier says so
+stop-kept-local: the members end at the step that the barrier decides
     worker.stepper.Stepper._leave_inner: if stop: => if stop and self.stop_asked:
-cut-by-own-order: batches are cut anew once all members have heard the order
+cut-by-own-order: the shard count changes only once all members have received the request
     worker.stepper.Stepper._leave_inner: cut is not None and cut.number > self.cut
         => (cut := self.ordered).number > self.cut
 deal-by-own-clock: all members know the same costs
     worker.stepper.Stepper._leave_inner: applied(step, costs) => applied(step, (self.cost,) * len(costs))
-deal-flaps: a deal changes when some barriers in a row agree to it
+deal-flaps: the shard assignment changes only after several consecutive barriers favour it
     sharding.shard_assignment.ShardAssignments.applied: if self._in_a_row < IN_A_ROW or not (self._has_new_cost or
         self._age >= self._rest):
         => if wanted == before:
-changed-deal-moves-nothing: strategy state moves with the shards when the deal changes
+changed-deal-moves-nothing: strategy state moves with the shards when their assignment changes
     sharding.shard_assignment.ShardAssignments.moves: return moves_between( => return () and moves_between(
 
-# following
-follower-greets-at-once: a follower that is admitted goes on receiving results until it is near enough
+# catching up
+follower-greets-at-once: an admitted joiner keeps receiving results until it is close enough to the members
     worker.member.Member._freeze_if_level: if len(positions) < len(others) or => if False and
-fed-with-a-gap: a follower gets the results of every step
+fed-with-a-gap: a joiner gets the results of every step
     worker.catch_up.need: missing <= 0 => missing <= 1
-fed-what-nobody-keeps: a follower that lacks more than a member keeps gives way
+fed-what-nobody-keeps: a joiner that lacks more than a member keeps exits to be replaced
     worker.catch_up.need: missing == 1 => missing >= 1
-forsaken-for-ever: a follower that no member can feed gives way while others go on
+forsaken-for-ever: a joiner that no member can serve exits while the others continue
     worker.catch_up.Joiner.is_forsaken: if view is None or view.number != formed: => if True:
-never-told-to-join: a place that can never keep up joins without following
+never-told-to-join: a slot whose joiners can never keep up joins without catching up
     worker.catch_up.Drops.outpaced: >= TRIES => < 0
 rest-without-membership: a worker that is not a member does not run the code after the loops
     worker.member.Member._end: if follows and not gone: => if False:
@@ -134,13 +133,13 @@ taken-in-without-a-state: a joining worker is admitted when it has caught up
     leader.admission.ready: (Phase.READY,) if train else => (Phase.READY, Phase.FOLLOWING) or
 joins-unreached: a joining worker can reach all others in the next view
     leader.admission._in_reach: return status is not None and other in status.reached => return True
-joins-at-once: a place whose links flap waits until they are steady
+joins-at-once: a slot whose links flap waits until they are stable
     leader.admission.hold_s: return 0.0 if times < 2 else => return 0.0 if True else
-follower-waits-for-ever: where too few members train, a joining worker is admitted without following
+follower-waits-for-ever: if too few members are left to train, a joiner is admitted without catching up
     leader.admission.ready: (Phase.READY,) if train else (Phase.READY, Phase.FOLLOWING, Phase.DONE) => (Phase.READY,)
 
 # decide
-pair-drops-the-keeper: one of a pair whose loss leaves no formed member stays
+pair-drops-the-keeper: of a broken pair, the last member of the formed view stays
     leader.views._pair_losers: next((w for w in order if w in may_go and survivors - {w}), None) => order[0]
 pair-by-seniority-only: of a pair the stopped or stale one goes first
     leader.views._pair_losers: not is_stale(w, observed, now), =>
@@ -155,7 +154,7 @@ last-formed-evicted: if only silent formed members are left, they stay
     leader.views._removals: set(silent) if restart or not survivors - set(silent) else set() => set()
 last-holder-leaves: the last member with the state cannot leave
     leader.views._removals: status.leaving and others => status.leaving
-leavers-by-age: if all leave, the first to go is the one for whose next life the others wait
+leavers-by-age: if all members leave, the first to go is one whose replacement the others wait for
     leader.views._has_successor: in cluster_state.seats => is None
 leaver-gone-at-once: a leaving worker exits when the view without it is formed
     worker.member.Member._leave_if_free: if self._formed < self._left_out.number: => if False:
@@ -165,22 +164,22 @@ gone-before-formed: a leaving worker is gone once the view without it is formed
     leader.incarnations._updated_slot: cluster_state.formed != cluster_state.view.number => False
 leaver-not-taken-back: a leaving worker comes back if nobody in the view holds a state
     leader.views.next_view: (change.restart or lacking) and (back => False and (back
-unheard-parted-from-who-came-back: ... and then no member goes that has not reported what it holds
+unheard-parted-from-who-came-back: after a leaving worker returns, no member is removed before it reports what it holds
     leader.views._removals: set(living) - heard_in if restarting else set() => set()
-overtaken-goes-on: a worker that came back and is more than a step behind gives way
+overtaken-goes-on: a worker that returned and is more than a step behind exits to be replaced
     worker.member.stand: if w not in behind and w not in lagging) => if False)
-drained-place-filled: a drained place stays empty
+drained-place-filled: a drained slot stays empty
     leader.decision.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.seats => False
     leader.commands._with_slots: drained=drained => drained=()
-last-place-kept: a leaving member takes no seat from a worker that waits
+last-place-kept: a leaving member does not keep a waiting worker out of the view
     leader.views.next_view: sum(not leaves(m.worker, cluster_state, observed) for m in stay) => len(stay)
 formed-on-arrival: a view is formed when each member holds the state
     leader.views.form: if not (first or reported or => if False and not (first or reported or
-restart-parts-the-unheard: in a restart one of a pair leaves only if it was heard in this view
+restart-parts-the-unheard: in a restart, a member of a broken pair is removed only if it has reported in this view
     leader.views._removals: may_go = heard_in if restart else set(living) => may_go = set(living)
-restart-evicts-the-silent: without a known holder, nobody leaves for being silent
+restart-evicts-the-silent: without a known holder of the state, no member is removed for silence
     leader.views._removals: if restart or not survivors - set(silent) => if not survivors - set(silent)
-later-life-proves-nothing: a later life of a place proves the earlier one dead
+later-life-proves-nothing: a later incarnation of a slot proves the earlier one dead
     leader.incarnations._record_incarnations: dead.append(known.worker) => pass
 holders-forgotten: a restart view keeps a member that reports holding the state
     leader.views._removals: {w for w in living if holds_state(w, observed)} => set()
@@ -195,39 +194,39 @@ stalled-judge-accuses: the judge's clock advances by at most 100 ms per wake-up
     leader.leader_state.JudgeClock.wake: min(max(present - self._last, 0.0), JUDGE_LIMIT_S) => present - self._last
 busy-is-silent: while its agent reports a process as running, it may be silent for longer
     leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
-death-said-once: deaths are repeated until the document says gone
+death-said-once: an agent reports a death until the cluster state shows the worker as gone
     agent.children.unburied: return process.alive or incarnation == newest[slot] or not gone(process.worker)
         => return process.alive
-broken-view-stays: a broken view with nobody to blame is followed by one with the same members
+broken-view-stays: a broken view with no member at fault is followed by one with the same members
     leader.views._blameless: if not since: => if True:
-first-word-on-a-link-counts: a broken view waits until it is clear that nobody is to blame
+first-word-on-a-link-counts: a broken view is replaced only once it is clear that no member is at fault
     leader.views._blameless: accused or _unheard_ends(view, observed) => False
 lost-steps-unsaid: lost steps are counted
     leader.views.form: lost_steps=cluster_state.lost_steps + lost => lost_steps=cluster_state.lost_steps
-lost-steps-said-twice: ... and counted once
+lost-steps-said-twice: lost steps are counted only once
     leader.views.form: lost, stands = max(0, stands.made - begins.made), begins
         => lost = max(0, stands.made - begins.made)
 number-used-twice: one view per number
     leader.views.install: _next_number(cluster_state) => cluster_state.view.number if cluster_state.view else 1
 
-# who is stuck
+# hang detection
 last-holder-killed: a member is called stuck only if others that hold the state wait for it
     leader.hang_detector._waited_for: if waiting: => if True:
-mute-is-not-stuck: a running worker that sends no status is in the user's code, whatever its last status says
+mute-is-not-stuck: a running worker that sends no status is in user code, whatever its last status shows
     leader.hang_detector.where: and not _is_unresponsive(status.worker, observed, now) =>
 
 # several agents
 life-started-twice: a number that a lost agent may have used is skipped
     leader.slot_assignment.assign: skipped = held[slot].life if slot in held else 0 => skipped = 0
-superseded-heard: a worker that is heard under a skipped number does not belong to the job
+superseded-heard: a worker that reports under a skipped incarnation number does not belong to the job
     leader.incarnations._record_incarnations: or is_superseded( => or False and is_superseded(
     agent.children._superseded: if cluster_state is None or not => if True or not
-silent-holder-replaced: a lost agent keeps a place as long as a member may live there
+silent-holder-replaced: a lost agent keeps a slot as long as a member may be alive in it
     leader.slot_assignment._is_free: waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
         => waits = True
-lost-place-kept: a lost agent's place goes to another one
+lost-place-kept: a lost agent's slot moves to another agent
     leader.slot_assignment._is_free: lost = now > _lost_at(current.agent, observed) => lost = False
-main-worker-waits-for-nobody: the main worker's place waits for another host before a worker makes room for it
+main-worker-waits-for-nobody: the main worker's slot waits for another host before a worker makes room for it
     leader.slot_assignment._main_waits_until: + MAIN_S =>
 ends-without-the-main-worker: after training a worker makes room for the main one, whose script may have more to do
     leader.decision._is_main_expected: or can_make_room(cluster_state, observed, now) =>
@@ -237,61 +236,60 @@ parts-by-the-latest-view: the barrier that agrees on a checkpoint fixes who writ
     checkpoint.parts.SaveAgreement.decide: self._writers.get(ended_in) => self._writers[max(self._writers)]
 part-forgotten: a member that is behind writes its part, however many views have broken since the barrier
     checkpoint.parts.SaveAgreement.decide: view >= ended_in => view > max(self._writers) - 4
-no-order-after-a-death: if somebody has gone whose part may be missing, the next checkpoint is ordered at once
+no-order-after-a-death: if a member whose part may be missing is gone, the next checkpoint is requested at once
     leader.checkpoint_schedule._has_member_left: not {*before.workers} <= {*after.workers} => False
-checkpoint-unread: if nobody lives who has the state, a worker reads a checkpoint before it is admitted
+checkpoint-unread: if no live worker holds the state, a worker reads a checkpoint before it is admitted
     leader.admission.ready: status.applied is not None or status.starts_anew => True
-begins-anew-too-soon: training begins anew only if no worker can read a checkpoint
+begins-anew-too-soon: training starts from scratch only if no worker can read a checkpoint
     leader.views._start: return (cluster_state, tell_at) if now < tell_at else (_waiting_for_all(cluster_state, wall),
         None) => pass
 silence-taken-for-nothing: a store that does not answer may have a checkpoint
     leader.views._start: if unread or => if
 goes-back-too-soon: a host that may have a newer checkpoint gets the time to boot
     leader.views._start: patience += NEWEST_PATIENCE_S => pass
-begins-anew-without-a-look: if the last state dies with its holder, the others give way to lives that read a checkpoint
+begins-anew-without-a-look: if the last holder of the state dies, the others exit so that new workers read a checkpoint
     worker.member.Member._open_if_complete: view.rereads => False
-checkpoint-after-the-hello: what a worker has read counts only if its hello has not said that it has no state
+checkpoint-after-the-hello: a checkpoint is discarded if the worker's hello has already reported that it has no state
     worker.stepper.Stepper.restored: not self.takes_more or self.follows => False
-old-checkpoint-kept: who waits with the state of a checkpoint gives way when there is a newer one
+old-checkpoint-kept: a waiting worker that has restored a checkpoint exits when there is a newer one
     worker.stepper.Stepper.is_outdated: self.looked not in checkpoints[-1:] => False
-looks-for-ever: where nobody could read a checkpoint, training begins anew whatever happens to the first view
+looks-for-ever: if no worker could read a checkpoint, training starts from scratch whatever happens to the first view
     leader.views.next_view: and not nobody_found_one =>
-resumed-from-nothing: who begins a resumed job without its checkpoint does not hold State(0)
+resumed-from-nothing: a worker that starts a resumed job without its checkpoint does not hold State(0)
     leader.views.install: number == 1 and not stands.step => number == 1
-last-state-not-saved: whoever holds the state last saves it before it goes
+last-state-not-saved: the last holder of the state saves it before it exits
     worker.save_before_exit.saves_alone_at: if len(members) > 1: => if True:
-left-out-until-killed: who is told to end, and left out of a view that does not form, saves the state
+left-out-until-killed: a terminating worker that is left out of a view that does not form saves the state
     worker.save_before_exit.saves_alone_at: if left_out: => if False:
-turn-comes-too-late: without a leader nobody waits for its turn longer than half of its time
+turn-comes-too-late: without a leader, no member waits for its turn to save longer than half of the grace period
     worker.save_before_exit.saves_alone_at: min(first + turn_s, max(first, half)) => first + turn_s
 too-few-killed-early: members of a job that pauses have as much time to save the state as others
     agent.children.reconcile: if holds_state else => if False else
-saved-without-need: while a successor may come, training goes on
+saved-without-need: training continues while a successor may arrive
     worker.save_before_exit.saves_alone_at: half if has_successor else told_at + min( => told_at + 0 * min(
-unheard-not-looked-for: the last member may have saved the state without a leader that hears of it
+unheard-not-looked-for: the last member may have saved the state without any leader learning of it
     leader.checkpoint_schedule.take_in: checkpoints=(UNHEARD,) => checkpoints=()
-gives-way-without-a-reason: who gives way is no failure of the script, also if no leader knows that it was about to
-        leave
+gives-way-without-a-reason: an exit to be replaced is not a failure, even if no leader knows that the worker was leaving
     worker.member.Member._exit_for_replacement: Exit(EVICTED, why) => Exit(0 if self.leaving else EVICTED, why)
-owners-die-unsaved: members that are told to end, and of which none can leave, write checkpoints until they are killed
+owners-die-unsaved: terminating members of which none can leave write checkpoints until they are killed
     leader.checkpoint_schedule._all_leave: len(cluster_state.living_members) > 1 => False
-follower-before-a-newer-checkpoint: a follower that is left alone looks whether a newer state was saved
+follower-before-a-newer-checkpoint: a joiner that is left alone checks whether a newer state was saved
     worker.member.Member._open_if_complete: self.returns or (self.has_caught_up and view.fresh) => self.returns
-comes-back-without-looking: who is taken back looks whether a newer state was saved meanwhile
+comes-back-without-looking: a worker that is taken back checks whether a newer state was saved meanwhile
     worker.member.Member._open_if_complete: returns=self.returns or => returns=False and
-looks-in-a-fresh-view-only: ... also if another view has followed the one that took it back
+looks-in-a-fresh-view-only: that check also happens if another view has followed the one that took the worker back
     worker.member.Member._open_if_complete: returns=self.returns or => returns=(self.returns and view.fresh) or
-waits-for-the-dead-until-it-is-killed: who has to end finishes alone what has to be over before its state can be saved
+waits-for-the-dead-until-it-is-killed: a terminating worker finishes alone whatever keeps it from saving the state
     worker.stepper.Stepper.is_held_up: not self._may_end => False
-left-out-in-an-evaluation: ... also if there is a view without it already
+left-out-in-an-evaluation: a terminating worker also finishes alone if there is already a view without it
     worker.member.Member.handle: and not self.is_left_out =>
-alone-without-a-store: ... but not if its state can be saved nowhere: then others have to take that over
+alone-without-a-store: a worker without a checkpoint store does not finish alone: others must take over its state
     worker.member.Member.handle: or not self.store =>
-last-part-dies-with-its-writer: the living write what the dead have left undone of the last checkpoint
+last-part-dies-with-its-writer: live members write the parts of the final checkpoint that dead members left undone
     checkpoint.parts.left_to: if index in gone) => if False)
 last-checkpoint-dies-with-the-first: if the first member is dead, the next one completes the last checkpoint
     checkpoint.parts.left_to: if any(index not in gone for index in range(writers.index)): => if writers.index:
-last-state-has-no-heir: who has joined after the last step writes its state if nobody else can
+last-state-has-no-heir: a worker that joined after the last step writes the final state if no other can
     checkpoint.parts.SaveAgreement.heir: if not ended_in or => if True or
 
 # parameters with owners
@@ -306,64 +304,62 @@ moves-where-a-view-begins: optimizer state moves before steps that all members b
     worker.optimizer_ownership.Ownership.begin_step: max(plan.step, self._begun) => self._begun
 values-from-anybody: a parameter's new value comes from a member that has its optimizer state
     sharding.optimizer_holdings.value_senders: min(holders[index], key= => min(range(9), key=
-leaves-with-a-copy: who leaves waits until the others have as many copies of its optimizer state as there should be
+leaves-with-a-copy: a leaving member waits until the others have the full number of copies of its optimizer state
     leader.failure_detector.can_be_spared: worker in view.leaving or mine.owned == nothing(mine.owned) => True
-leaver-drops-at-once: who leaves keeps its optimizer state until it has gone
+leaver-drops-at-once: a leaving member keeps its optimizer state until it is gone
     worker.optimizer_ownership.Ownership.enter: {*owners, *holders & leaving} => {*owners}
-leaver-with-the-only-copy-stays-away: who has not left yet comes back if the others lack optimizer state that it has
+leaver-with-the-only-copy-stays-away: a leaving worker returns if the others lack optimizer state that it has
     leader.views.next_view: (change.restart or lacking) => change.restart
-goes-on-with-less: if nobody has the optimizer state of some parameter, all members go back to a checkpoint
+goes-on-with-less: if no member has the optimizer state of some parameter, training returns to a checkpoint
     worker.member.Member._open_if_complete: gone := lost( => gone := 0 * lost(
-follower-before-checkpoint: a follower without optimizer state gives way to those that have read all of it
+follower-before-checkpoint: a joiner without optimizer state exits in favour of workers that have read all of it
     worker.member.Member._open_if_complete: if lost(p.owned for p in ahead.values()) and => if False and
 servers-forget: servers that were alone finish what they have begun
     worker.member.make_plan: sorted({*able, *busy}) => able
 
 # the log of the only coordinator is lost
-lost-log-unnoticed: a leader that has begun anew hears what the clients know before it decides
+lost-log-unnoticed: a leader with a new log collects the clients' cluster states before it decides
     leader.log_recovery.Memory.hear: if not self.alone or knows( => if True or knows(
 decides-before-it-listens: no first view begins while a worker is in one
     leader.log_recovery.Memory.listens: return any( => return False and any(
-old-log-decides-at-once: the only coordinator decides nothing before clients had the time to say that its log is an
-        older one
+old-log-decides-at-once: the only coordinator decides nothing until clients have had time to show that its log is old
     leader.log_recovery.Memory.listens: or now < LISTEN_S =>
 known-by-revision: a leader without the log of the one before it is not believed, however high its revision
     leader.log_recovery.knows: dict(mine).get(name, -1) => mine[-1][1]
 known-by-name: a leader that knows the one before it only up to an older revision is not believed
     leader.log_recovery.knows: >= revision => >= 0
-longest-wait-counts: of two documents that went different ways, the one in which workers went on counts
+longest-wait-counts: of two cluster states that have diverged, the one in which workers continued counts
     leader.log_recovery._newest: d.forgotten is None, => d.forgotten is not None,
-silent-may-train-elsewhere: after the log was lost, nobody is put out for silence before all are in the next view
+silent-may-train-elsewhere: after a lost log, no member is removed for silence before all are in the next view
     leader.decision.decide: elif new.forgotten is not None and => elif False and
 dead-may-have-gone-over: a member that has died is left out if it is known that it had seen no forgotten view
     leader.incarnations._may_know_forgotten_view: return report.saw is None or => return False and
-later-life-proves-a-death: while views may be forgotten, a later life does not prove that a member has left the job
+later-life-proves-a-death: while views may be forgotten, a later incarnation does not prove that a member has left
     leader.incarnations._record_incarnations: if cluster_state.forgotten is not None and known => if False and known
-forgotten-numbers-used-again: numbers of views go on above all that may have been used
+forgotten-numbers-used-again: view numbers continue above all that may have been used
     leader.views._next_number: cluster_state.forgotten[1] if => 0 if
 
 # passes
-another-shard-first: shards are computed in the order in which they are dealt: a loop over run.loader has the first one
-        ready
+another-shard-first: shards are computed in the order assigned, because a loop over run.loader has the first one ready
     worker.stepper.Stepper._begin_pass: self._computing, => missing = missing[::-1]; self._computing,
 
 # the end
 first-done-ends: the end is committed when all members are done
     leader.decision._all_done: None not in steps and len(steps) == 1 => bool(steps - {None})
-admitted-after-the-end: once a worker has exited with 0 nobody is admitted
+admitted-after-the-end: no worker is admitted once one has exited with 0
     leader.admission.ready: if cluster_state.ended or cluster_state.finished is not None: => if False:
     leader.decision.decide: new.finished is not None or (_all_done => new.finished is None and (_all_done
 stop-of-one-counts: run.stop() ends training with its step only if all members call it there
     leader.decision._stop: if all( => if any(
-stop-of-a-follower-counts: what a worker has asked before it was a member says nothing of the members' last step
+stop-of-a-follower-counts: a stop that a worker requested before it was a member does not set the members' last step
     leader.decision._stop: s.opened == view.number => True
-moves-in-silence: who waits for optimizer state says that it goes on, because its holder may wait for that
+moves-in-silence: a member waiting for optimizer state reports that it continues, because the holder may wait for that
     worker.optimizer_ownership.Ownership.begin_step: machine.exchange(step) => pass
-wants-a-step-in-silence: who waits for strategy state says that it goes on, because its holder may wait for that
+wants-a-step-in-silence: a member waiting for strategy state reports that it continues, as the holder may wait for that
     worker.stepper.Stepper.begun: self._exchanges if => None if
-end-not-taken-back: if all holders of the end die, the job trains again
+end-not-taken-back: if all holders of the final state die, the job trains again
     leader.decision._finish: and _end_is_lost(cluster_state) => and False
-end-taken-back-late: an end is not taken back once a worker has run the rest of the script
+end-taken-back-late: the end of training is not revoked once a worker has run the rest of the script
     leader.decision._end_is_lost: and not cluster_state.ended =>
 end-before-commit: the rest of the script runs once the end is committed
     worker.stepper.Stepper.next: if self.ended: => if self.ended or self.stage is Stage.DONE:
