@@ -3,13 +3,25 @@
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from enum import IntEnum
 
 from orch_core.contracts.ids import GlobalStep, Step
 
-EVALUATION = -1  # in place of a trip through a batch: an exchange between two steps, which is none itself
-UPDATE = -2  # the same: an optimizer has updated parameters that have owners
-GATHERING = -3  # the same: each worker's script says something to all others
-SURVEY = -4  # the same: the members look into the lanes of a stream
+
+class ExchangeKind(IntEnum):
+    """The purpose of a protocol step. Only `STEP` is a training step that the script counts.
+
+    The negative values are stored and sent in :attr:`Cursor.trip`, so they must not change.
+    """
+
+    STEP = 0
+    EVALUATION = -1  # run.evaluate()
+    UPDATE = -2  # the owners of parameters send the values that their optimizer has computed
+    GATHERING = -3  # every member sends a string to all others, for run.sum() or run.gather()
+    SURVEY = -4  # the members read ahead in the lanes of a stream and share what they find
+
+
+_KINDS: dict[int, ExchangeKind] = {kind.value: kind for kind in ExchangeKind}
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,9 +51,14 @@ class Cursor:
         return Step(made + self.evaluations)
 
     @property
+    def kind(self) -> ExchangeKind:
+        """The kind of protocol step that takes place at this cursor."""
+        return _KINDS.get(self.trip, ExchangeKind.STEP)
+
+    @property
     def row(self) -> list[int]:
         """As JSON."""
-        place = [self.shards, self.epoch, self.batch, self.trip, self.samples, self.reads, self.evaluations]
+        place = [self.shards, self.epoch, self.batch, int(self.trip), self.samples, self.reads, self.evaluations]
         return [*place, self.offset, self.size]
 
     @property
@@ -75,13 +92,13 @@ class Cursor:
         return cls(*(int(number) for number in row))
 
     def __str__(self) -> str:
-        if self.trip == EVALUATION:
+        if self.kind is ExchangeKind.EVALUATION:
             return f"an evaluation in epoch {self.epoch}"
-        if self.trip == UPDATE:
+        if self.kind is ExchangeKind.UPDATE:
             return f"an optimizer's step after batch {self.batch} of epoch {self.epoch}"
-        if self.trip == GATHERING:
+        if self.kind is ExchangeKind.GATHERING:
             return f"run.sum() or run.gather() in epoch {self.epoch}"
-        if self.trip == SURVEY:
+        if self.kind is ExchangeKind.SURVEY:
             return f"a look into the stream before batch {self.batch} of epoch {self.epoch}"
         trip = f"trip {self.trip} through " if self.trip else ""
         return f"{trip}batch {self.batch} of epoch {self.epoch}"

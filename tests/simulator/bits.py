@@ -8,7 +8,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from orch_core.contracts.cursor import NO_CUT, UPDATE, Resharding
+from orch_core.contracts.cursor import NO_CUT, ExchangeKind, Resharding
 from orch_core.contracts.ids import Shard, Step, ViewNumber
 from tests.simulator.course import STEP, Course
 from tests.simulator.weights import Digest, Weights
@@ -111,7 +111,7 @@ class Bits:
                 result = self.undisturbed_result(at)
                 self._weights.step(range(len(self._weights.values)), result)
                 state = self.next(state, result)
-            elif trip == UPDATE:
+            elif trip == ExchangeKind.UPDATE:
                 state = self.next(state, self._weights.digest)
             self._states.append(state)
             self._kept.append(dict(self._weights.kept))

@@ -3,7 +3,7 @@
 from functools import cached_property
 from itertools import accumulate
 
-from orch_core.contracts.cursor import EVALUATION, UPDATE, Cursor
+from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.ids import GlobalStep, Step
 
 STEP = 0  # as trips through a batch are counted
@@ -18,9 +18,9 @@ class Course:
         for step in range(1, steps + 1):
             self.trips.append(STEP)
             if updates:
-                self.trips.append(UPDATE)
+                self.trips.append(ExchangeKind.UPDATE)
             if evaluate_every and step % evaluate_every == 0:
-                self.trips.append(EVALUATION)
+                self.trips.append(ExchangeKind.EVALUATION)
 
     @cached_property
     def _cursors(self) -> list[Cursor]:

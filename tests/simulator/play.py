@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import Cause, ClusterState
-from orch_core.contracts.cursor import EVALUATION
+from orch_core.contracts.cursor import ExchangeKind
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.protocol.worker.member import Plan
@@ -138,7 +138,7 @@ class Play:
 
         def check() -> bool:
             step = self.worker(name).script.steps.next_step if self.living(name) else -1
-            return step > after and self.simulation.course.trip(step) == EVALUATION
+            return step > after and self.simulation.course.trip(step) == ExchangeKind.EVALUATION
 
         return check
 

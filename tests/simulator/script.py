@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from orch_core.contracts.cursor import UPDATE, Resharding
+from orch_core.contracts.cursor import ExchangeKind, Resharding
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.status import Phase
 from orch_core.protocol.worker import stepper
@@ -188,7 +188,7 @@ class Script:
             self.checks.updates(self.worker, self.steps.next_step)
             self.weights.step(self.ownership.held, self.kept.digest)
         self.worker.point("outer body")
-        while (trip := self.course.trip(self.steps.next_step)) == UPDATE or (trip and not self.steps.over):
+        while (trip := self.course.trip(self.steps.next_step)) == ExchangeKind.UPDATE or (trip and not self.steps.over):
             yield from self._go_through(trip)
 
     def _go_through(self, trip: int) -> Incarnation:
@@ -385,7 +385,7 @@ class Script:
         self.steps.exchanged(task.step, tuple(sorted(self.shard_state)))
 
     def _pass(self, shard: Shard, *, rehearsal: bool) -> Incarnation:
-        took = 0.0 if self._trip == UPDATE else self._pass_s()
+        took = 0.0 if self._trip == ExchangeKind.UPDATE else self._pass_s()
         ready, self._ready = self._ready, None
         if rehearsal:
             yield took
@@ -412,7 +412,7 @@ class Script:
         self.checks.nothing_in_vain(self.worker, step, set(self._contributions) - set(mine))
         self._contributions = {shard: self._contributions[shard] for shard in mine}
         self.worker.point("contributed")
-        if self._trip == UPDATE:
+        if self._trip == ExchangeKind.UPDATE:
             yield from self._exchange_values(group, step)
         elif not self._trip:
             parts, others = tuple(self._contributions.values()), self._others(group)
@@ -474,7 +474,7 @@ class Script:
 
     @property
     def _new_values(self) -> tuple[Digest, ...]:
-        return tuple(self.weights.values) if self._trip == UPDATE else ()
+        return tuple(self.weights.values) if self._trip == ExchangeKind.UPDATE else ()
 
     # the end of a step
 
@@ -492,7 +492,7 @@ class Script:
             self.worker.point("applied")
 
     def _applied(self, results: Results, carried: Collection[Shard], shards: int, *, keeps: bool = False) -> None:
-        if self._trip == UPDATE:
+        if self._trip == ExchangeKind.UPDATE:
             self.weights.values = list(results.values)
             self.state = self.bits.next(self.state, self.weights.digest)
         self.kept, self._keeps_sums = results, keeps

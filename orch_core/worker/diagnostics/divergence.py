@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from orch_core.contracts.cursor import EVALUATION, Cursor
+from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.dataplane.step.step_results import Decision
@@ -38,7 +38,7 @@ def who_strays(results: Decision, workers: Sequence[WorkerId], step: GlobalStep)
 
 
 def _why(*places: Cursor | None) -> str:
-    return EVALUATES if any(place is not None and place.trip == EVALUATION for place in places) else CAUSES
+    return EVALUATES if any(place is not None and place.kind is ExchangeKind.EVALUATION for place in places) else CAUSES
 
 
 def what_differs(

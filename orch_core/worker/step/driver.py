@@ -28,7 +28,7 @@ from torch import Tensor
 
 from orch_core import failpoints
 from orch_core.contracts.cluster_state import Finished, Training
-from orch_core.contracts.cursor import EVALUATION, GATHERING, SURVEY, UPDATE, Cursor
+from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import GlobalStep, Shard, Step, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
@@ -317,26 +317,26 @@ class StepDriver:
         other member, or it is not known where the members are."""
         if self.applied is None or self.over or self.epoch.is_told:
             return False
-        self._begin_exchange(EVALUATION, reads, size)
+        self._begin_exchange(ExchangeKind.EVALUATION, reads, size)
         return True
 
     def update(self) -> None:
         """An optimizer was stepped: bring the parameters up to date that others have updated."""
         if self.applied is None or self.epoch.is_told:
             return  # what it has made is replaced when the first step begins
-        self._begin_exchange(UPDATE, zlib.crc32(str(self._state.owners.touched).encode()))
+        self._begin_exchange(ExchangeKind.UPDATE, zlib.crc32(str(self._state.owners.touched).encode()))
         self._pass_nothing()
 
     def gather(self, said: str) -> Sequence[str]:
         """What the scripts of all members say at this place, `said` among it."""
-        self._begin_exchange(GATHERING, 0)
+        self._begin_exchange(ExchangeKind.GATHERING, 0)
         self.work.said = said
         self._pass_nothing()
         return self.work.gathered
 
     def survey(self, look: Callable[[Shard], None]) -> Sequence[str]:
         """What the readers of all members find in a stream. `look` is called for this member's shards."""
-        self._begin_exchange(SURVEY, 0)
+        self._begin_exchange(ExchangeKind.SURVEY, 0)
         self._pass_nothing(look)
         return self.work.gathered
 
@@ -347,16 +347,16 @@ class StepDriver:
             self.work.passes -= 1
             self._report(shard, Totals())
 
-    def _begin_exchange(self, trip: int, reads: int, size: int = 0) -> None:
+    def _begin_exchange(self, kind: ExchangeKind, reads: int, size: int = 0) -> None:
         before = self.cursor
-        self.history.cursor = replace(before, epoch=self.epoch.number, trip=trip, reads=reads, size=size)
+        self.history.cursor = replace(before, epoch=self.epoch.number, trip=kind.value, reads=reads, size=size)
         with self._bridge as stepper:
             stepper.begin(entrance=False, may_end=False)
         task = self._advance()
         assert isinstance(task, Open), "training ends between two batches only"
         if task.results is not None and task.results.parts[0].cursor not in (None, self.cursor):
             self.give_way(f"it is at {self.cursor}, the members at {task.results.parts[0].cursor}")
-        if trip == EVALUATION:
+        if kind is ExchangeKind.EVALUATION:
             self.work = Work()
             self._state.begin(task.step, sums=False)
         else:  # in a step's outer body, whose work goes on
@@ -542,7 +542,7 @@ class StepDriver:
         plan, applied = self._stepper.plan, self.applied
         if self._stepper.entered is None or plan is None or applied is None or applied < 0 or self.gradients.stepped:
             return
-        if self.cursor.trip >= 0 and self._state.is_open_to_others and not self._state.owners.names:
+        if self.cursor.kind is ExchangeKind.STEP and self._state.is_open_to_others and not self._state.owners.names:
             self._checkpoints.save_alone(alone(plan.me, plan.view.number), self._state.snapshot, shares=True)
 
     def end(self, why: str, cursor: Cursor) -> None:

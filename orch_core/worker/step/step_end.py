@@ -10,7 +10,7 @@ import time
 from dataclasses import replace
 
 from orch_core import failpoints, telemetry
-from orch_core.contracts.cursor import EVALUATION, GATHERING, SURVEY, UPDATE, Resharding
+from orch_core.contracts.cursor import ExchangeKind, Resharding
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobSpec
@@ -62,7 +62,7 @@ class StepEnd:
         plan, group, state = self._stepper.plan, self._links.group, self._state
         assert plan is not None
         digests, cursor, irregular = None, state.cursor, state.history.irregular
-        is_step = cursor.trip >= 0
+        is_step = cursor.kind is ExchangeKind.STEP
         if is_step and state.made % self._spec.check_every == 0 and len(plan.view.members) > 1:
             captured = state.capture()
             digests = [*captured.digests(), *state.owners.digests()]
@@ -72,7 +72,8 @@ class StepEnd:
             task.deal,
             task.index,
             group,
-            stop=cursor.trip != SURVEY and self._stepper.ends(wanted=stop),  # a script expects a step in each epoch
+            stop=cursor.kind is not ExchangeKind.SURVEY
+            and self._stepper.ends(wanted=stop),  # a script expects a step in each epoch
             digests=digests,
             cursor=cursor,
             cut=self._stepper.ordered,
@@ -80,22 +81,22 @@ class StepEnd:
             taste=work.taste,
             learnt=state.exactness.learnt,
             inexact=state.exactness.found,
-            said="\n".join(work.found) if is_step or cursor.trip == SURVEY else work.said,
+            said="\n".join(work.found) if is_step or cursor.kind is ExchangeKind.SURVEY else work.said,
             saves=self._checkpoints.willing(
                 self._stepper.save,
                 state.made + is_step,
-                evaluates=cursor.trip == EVALUATION,
+                evaluates=cursor.kind is ExchangeKind.EVALUATION,
                 ends_epoch=is_step and work.ends_epoch and not irregular,
                 awaits_epoch=irregular,
             ),
             ended_in=plan.view.number,
-            summed=self._bring_up_to_date if cursor.trip == UPDATE else self._say_summed,
+            summed=self._bring_up_to_date if cursor.kind is ExchangeKind.UPDATE else self._say_summed,
             keep=keep,
         )
         if group is not None:
             work.bytes_sent += group.bytes_sent - before
             work.waits += group.take_waits()
-        if keep and cursor.trip == UPDATE:
+        if keep and cursor.kind is ExchangeKind.UPDATE:
             results = self._with_values(results)
         self._apply(results, work, keep=keep)
 
@@ -117,7 +118,7 @@ class StepEnd:
             results = engine.finish_from(Results.decode(blob))
         else:
             results = engine.finish_by(Decision.decode(blob))
-            if (keep or task.on_to) and self._state.cursor.trip == UPDATE:
+            if (keep or task.on_to) and self._state.cursor.kind is ExchangeKind.UPDATE:
                 results = self._with_values(results)
             if task.on_to:
                 state_transfers.pass_on(links, task.step, results, task.on_to)
@@ -164,13 +165,13 @@ class StepEnd:
                 return
         self._links.agree()
         evaluated, work.gathered = None, [part.said for part in results.parts]
-        if state.cursor.trip == EVALUATION:
+        if state.cursor.kind is ExchangeKind.EVALUATION:
             evaluated = work.evaluated = Totals(results.totals).means
             self._end_exchange(work)
             state.remember(evaluated)
-        elif state.cursor.trip in (GATHERING, SURVEY):
+        elif state.cursor.kind in (ExchangeKind.GATHERING, ExchangeKind.SURVEY):
             self._end_exchange(work)
-        elif state.cursor.trip == UPDATE:
+        elif state.cursor.kind is ExchangeKind.UPDATE:
             if isinstance(results, Results) and isinstance(values := results.rounds.get(VALUES), tuple):
                 state.owners.take(values)
             self._end_exchange(work)
@@ -226,7 +227,7 @@ class StepEnd:
     def _cut_after(self, results: Decision) -> Resharding:
         """Into how many shards the next batch is cut: as the job's options say, else by the newest order that all
         members have received."""
-        planned = dict(self._spec.cuts).get(self._state.made + (self._state.cursor.trip >= 0))
+        planned = dict(self._spec.cuts).get(self._state.made + (self._state.cursor.kind is ExchangeKind.STEP))
         return results.cut if planned is None else Resharding(self._stepper.cut + 1, planned)
 
     def _report_deal(self, results: Decision) -> None:

@@ -2,7 +2,7 @@ from types import SimpleNamespace
 
 import torch
 
-from orch_core.contracts.cursor import UPDATE, Cursor
+from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.ids import Step
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.protocol.worker.stepper import Fetch
@@ -21,7 +21,7 @@ def test_who_is_a_step_behind_passes_the_new_values_of_an_update_on_to_a_followe
     end._apply = lambda *_, **__: None
     end._links = SimpleNamespace(to_others=SimpleNamespace(exchange_blobs=exchange_blobs))
     end._state = SimpleNamespace(
-        cursor=Cursor(1, trip=UPDATE),
+        cursor=Cursor(1, trip=ExchangeKind.UPDATE),
         wants_results=False,
         engine=SimpleNamespace(finish_by=lambda decision: Results.of(decision, (), {})),
         owners=SimpleNamespace(values=lambda: (value,)),
