@@ -7,6 +7,7 @@ import torch
 
 from orch_core.contracts.cursor import Cursor
 from orch_core.dataplane.device.transport import TransportOptions
+from orch_core.dataplane.step.barrier import MemberReport
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.tensors.layout import Layout
 from orch_core.testing.sync import connect, side_by_side
@@ -69,7 +70,7 @@ class Hosted:
     def finish(self):
         def finish(me):
             try:
-                return self.engines[me].finish(self.deal, me, self.groups[me], cursor=Cursor(self.shards))
+                return self.engines[me].finish(self.deal, me, self.groups[me], MemberReport(cursor=Cursor(self.shards)))
             except Exception:
                 self.groups[me].abort()
                 raise

@@ -22,6 +22,27 @@ NOT_HERE = -1  # in place of a digest
 STATE_LOST = "the sync strategy lost some of its state"
 
 
+class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The values that a worker adds to its barrier part, besides those that follow from its shards.
+
+    :class:`BarrierPart` describes each value; the comments here give its name there.
+    """
+
+    stop: bool = False
+    digests: tuple[int, ...] | None = None
+    cursor: Cursor | None = None
+    resharding: Resharding = NO_CUT  # cut
+    pass_us: int = 0  # cost
+    data_checksum: int = 0  # taste
+    gradient_checksum: int = 0  # learnt
+    inexact: str = ""
+    payload: str = ""  # said
+    saves: int = 0
+
+
+EMPTY_REPORT = MemberReport()
+
+
 class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     """What one member reports. Each step makes one for every member, which a dataclass is too slow for."""
 

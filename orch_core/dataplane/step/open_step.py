@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from torch import Tensor
 
@@ -10,7 +9,7 @@ from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import GlobalStep, Shard, Step
 from orch_core.dataplane.device.transport import Transport
 from orch_core.dataplane.reduce.rounds import RoundContext
-from orch_core.dataplane.step.barrier import BarrierPart
+from orch_core.dataplane.step.barrier import BarrierPart, MemberReport
 from orch_core.dataplane.step.mean_round import MeanRound
 from orch_core.dataplane.strategy.bucket_rounds import BucketRounds
 from orch_core.dataplane.strategy.comm import Reducer
@@ -97,9 +96,10 @@ class OpenStep:
         if carriers.group is not None:
             carriers.group.run(go_on=self._go_on, to_come=self._to_come)
 
-    def part(self, member: int, state: Collection[Shard], **more: Any) -> BarrierPart:
-        """What this member reports in the barrier. `state`: shards whose strategy state it has. `more`: the
-        fields that do not follow from its contributions."""
+    def part(
+        self, member: int, state: Collection[Shard], report: MemberReport, *, forms: str, misled: bool
+    ) -> BarrierPart:
+        """Build this member's barrier part. `state` lists the shards whose strategy state this member holds."""
         shards, logged, shares, counts = tuple(sorted(self.contributions)), {}, {}, {}
         weighed, bits = False, 0
         for shard in shards:
@@ -112,7 +112,28 @@ class OpenStep:
             if one.counts is not None:
                 counts[shard] = one.counts
         reset = tuple(sorted(self.contributions.keys() - state))
-        return BarrierPart(member, shards, logged, shares, counts, weighed, bits, reset=reset, **more)
+        return BarrierPart(
+            member,
+            shards,
+            logged,
+            shares,
+            counts,
+            weighed,
+            bits,
+            stop=report.stop,
+            digests=report.digests,
+            reset=reset,
+            cost=report.pass_us,
+            cursor=report.cursor,
+            cut=report.resharding,
+            saves=report.saves,
+            taste=report.data_checksum,
+            learnt=report.gradient_checksum,
+            inexact=report.inexact,
+            said=report.payload,
+            forms=forms,
+            misled=misled,
+        )
 
     def close(self) -> None:
         self.failures.clear()

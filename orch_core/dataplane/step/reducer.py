@@ -54,14 +54,14 @@ import torch
 from torch import Tensor
 
 from orch_core import failpoints
-from orch_core.contracts.cursor import NO_CUT, Cursor, Resharding
+from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, GlobalStep, Shard, Step
 from orch_core.contracts.sync import GradientSync
 from orch_core.dataplane.device.transport import Transport, TransportOptions
 from orch_core.dataplane.reduce.rounds import CursorMismatch, RoundContext, ShardAssignment
 from orch_core.dataplane.step import barrier
-from orch_core.dataplane.step.barrier import BarrierPart
+from orch_core.dataplane.step.barrier import EMPTY_REPORT, BarrierPart, MemberReport
 from orch_core.dataplane.step.mean_round import MeanRound
 from orch_core.dataplane.step.open_step import Contribution, OpenStep
 from orch_core.dataplane.step.overlap import LastPass, Overlap
@@ -242,17 +242,8 @@ class GradientReducer:
         deal: ShardAssignment,
         me: int,
         group: Group | None = None,
+        report: MemberReport = EMPTY_REPORT,
         *,
-        stop: bool = False,
-        digests: Sequence[int] | None = None,
-        cursor: Cursor | None = None,
-        cut: Resharding = NO_CUT,
-        cost: int = 0,
-        taste: int = 0,
-        learnt: int = 0,
-        inexact: str = "",
-        said: str = "",
-        saves: int = 0,
         ended_in: int = 0,
         summed: Callable[[], None] = lambda: None,
         keep: bool = False,
@@ -274,23 +265,10 @@ class GradientReducer:
         self._open.keep(deal[me])
         try:
             if self._waiting is None:
-                self._run_rounds(self._carriers(deal, me, cursor))
+                self._run_rounds(self._carriers(deal, me, report.cursor))
             summed()
             part = self._open.part(
-                me,
-                self.state_shards,
-                stop=stop,
-                digests=None if digests is None else tuple(digests),
-                cursor=cursor,
-                cut=cut,
-                cost=cost,
-                taste=taste,
-                saves=saves,
-                learnt=learnt,
-                inexact=inexact,
-                said=said,
-                forms=self.transport.say(),
-                misled=self.overlap.has_misled,
+                me, self.state_shards, report, forms=self.transport.say(), misled=self.overlap.has_misled
             )
             parts = self._run_barrier(part, group)
             self.transport.hear([one.forms for one in parts])

@@ -14,7 +14,7 @@ from orch_core.contracts.cursor import ExchangeKind, Resharding
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobSpec
-from orch_core.dataplane.step.barrier import means_of
+from orch_core.dataplane.step.barrier import MemberReport, means_of
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.protocol.worker.stepper import Fetch, Reduce, Stepper
 from orch_core.worker.checkpoint.writer import Checkpoints
@@ -65,29 +65,31 @@ class StepEnd:
         is_step = cursor.kind is ExchangeKind.STEP
         if is_step and state.made % self._spec.check_every == 0 and len(plan.view.members) > 1:
             captured = state.capture()
-            digests = [*captured.digests(), *state.owners.digests()]
+            digests = (*captured.digests(), *state.owners.digests())
             work.compared = [*captured.entries(), *state.owners.entries()], plan.view.workers
         before, keep = 0 if group is None else group.bytes_sent, state.wants_results
         results = state.engine.finish(
             task.deal,
             task.index,
             group,
-            stop=cursor.kind is not ExchangeKind.SURVEY
-            and self._stepper.ends(wanted=stop),  # a script expects a step in each epoch
-            digests=digests,
-            cursor=cursor,
-            cut=self._stepper.ordered,
-            cost=self._stepper.cost,
-            taste=work.taste,
-            learnt=state.exactness.learnt,
-            inexact=state.exactness.found,
-            said="\n".join(work.found) if is_step or cursor.kind is ExchangeKind.SURVEY else work.said,
-            saves=self._checkpoints.willing(
-                self._stepper.save,
-                state.made + is_step,
-                evaluates=cursor.kind is ExchangeKind.EVALUATION,
-                ends_epoch=is_step and work.ends_epoch and not irregular,
-                awaits_epoch=irregular,
+            MemberReport(
+                stop=cursor.kind is not ExchangeKind.SURVEY
+                and self._stepper.ends(wanted=stop),  # a script expects a step in each epoch
+                digests=digests,
+                cursor=cursor,
+                resharding=self._stepper.ordered,
+                pass_us=self._stepper.cost,
+                data_checksum=work.taste,
+                gradient_checksum=state.exactness.learnt,
+                inexact=state.exactness.found,
+                payload="\n".join(work.found) if is_step or cursor.kind is ExchangeKind.SURVEY else work.said,
+                saves=self._checkpoints.willing(
+                    self._stepper.save,
+                    state.made + is_step,
+                    evaluates=cursor.kind is ExchangeKind.EVALUATION,
+                    ends_epoch=is_step and work.ends_epoch and not irregular,
+                    awaits_epoch=irregular,
+                ),
             ),
             ended_in=plan.view.number,
             summed=self._bring_up_to_date if cursor.kind is ExchangeKind.UPDATE else self._say_summed,
