@@ -13,22 +13,19 @@ workers) makes its trip with two samples, whose gradient does not count. So does
 before the backward pass, if other shards had a gradient.
 """
 
-import functools
 import sys
-import threading
 import time
-import weakref
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from enum import Enum
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import LoopError
 from orch_core.worker.internals import frames
+from orch_core.worker.internals.backward_patch import intercept_backward
 from orch_core.worker.internals.loop_body import OTHER_LOOP, Body, Done, variables_again
 from orch_core.worker.loops.iterables import Batch
 from orch_core.worker.loops.passes import Passes
@@ -63,8 +60,7 @@ class Iterations:
         self._stage = IterationStage.OVER
         self._iteration: _Iteration | None = None
         self._computed: Sequence[Tensor | None] = []  # by the body, when it has run again
-        _OPEN.iterations = weakref.ref(self)
-        _watch_backward()
+        intercept_backward(self)
 
     def __iter__(self) -> "Iterations":
         return self
@@ -258,36 +254,3 @@ class _Iteration:
             before.__exit__(None, None, None)
         if watched is not None:
             watched.__enter__()
-
-
-# ---------------------------------------------------------------- torch.autograd.backward
-
-
-class _Open(threading.local):
-    """The loop that the script's thread is in."""
-
-    iterations: Callable[[], Iterations | None] = staticmethod(lambda: None)
-
-
-_OPEN = _Open()
-
-
-def _watch_backward() -> None:
-    """torch has no hook for the beginning of a backward pass. So the function that a tensor's method calls is replaced,
-    once. Outside of these loops it does what it did."""
-    plain: Callable[..., None] = torch.autograd.backward
-    if hasattr(plain, "is_watched"):
-        return
-
-    @functools.wraps(plain)
-    def backward(tensors: Tensor | Sequence[Tensor], *args: Any, **options: Any) -> None:
-        iterations = _OPEN.iterations()
-        if iterations is None:
-            plain(tensors, *args, **options)
-        else:
-            iterations.backward(tensors, lambda: plain(tensors, *args, **options))
-
-    # Inside a compiled function Dynamo would trace every frame of orch that this one calls.
-    untraced: Any = torch.compiler.disable(backward)
-    untraced.is_watched = True
-    torch.autograd.backward = untraced

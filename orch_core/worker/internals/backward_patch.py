@@ -1,0 +1,52 @@
+"""The replacement of ``torch.autograd.backward``, through which a loop over ``run.loader`` sees ``loss.backward()``.
+
+PyTorch has no hook for the start of a backward pass, so orch replaces the function that ``Tensor.backward`` calls. The
+patch is installed when the first such loop begins, and stays for the life of the process. It calls the original
+function directly in every thread that has no live interceptor. ``torch.autograd.grad`` is not patched.
+"""
+
+import functools
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+
+class BackwardInterceptor(Protocol):
+    """An object that handles the calls of ``torch.autograd.backward`` in one thread."""
+
+    def backward(self, loss: Tensor | Sequence[Tensor], run: Callable[[], None]) -> None:
+        """Handle one call. `run` calls PyTorch's own function with the original arguments."""
+
+
+class _ThreadState(threading.local):
+    """A weak reference to the interceptor of the current thread."""
+
+    interceptor: Callable[[], BackwardInterceptor | None] = staticmethod(lambda: None)
+
+
+_THREAD = _ThreadState()
+
+
+def intercept_backward(interceptor: BackwardInterceptor) -> None:
+    """Send this thread's backward calls to `interceptor`, until it is garbage-collected or another one replaces it."""
+    _THREAD.interceptor = weakref.ref(interceptor)
+    original: Callable[..., None] = torch.autograd.backward
+    if hasattr(original, "is_watched"):
+        return
+
+    @functools.wraps(original)
+    def backward(tensors: Tensor | Sequence[Tensor], *args: Any, **options: Any) -> None:
+        current = _THREAD.interceptor()
+        if current is None:
+            original(tensors, *args, **options)
+        else:
+            current.backward(tensors, lambda: original(tensors, *args, **options))
+
+    # Inside a compiled function Dynamo would trace every frame of orch that this one calls.
+    untraced: Any = torch.compiler.disable(backward)
+    untraced.is_watched = True
+    torch.autograd.backward = untraced
