@@ -196,7 +196,7 @@ class OwnLoop(Iterations):
         passes, training, has_run = trip.passes, self._training, False
         if self._loss is not None:
             training.run.log(loss=self._shown * float(self._loss.detach()))
-        while passes.next() is not None:
+        for _ in passes.run_step():
             assert self._steps.work.task is not None
             if has_run:
                 self._steps.give_way("it would have to repeat a backward pass")
@@ -209,6 +209,7 @@ class OwnLoop(Iterations):
                 self._loss.backward(retain_graph=True)
             trip.watch(None)
             passes.end()
+        passes.advance_loader()
         trip.watch(None)
         self._carried.leave()
         self._loops.end_pass()
@@ -235,26 +236,27 @@ class OwnLoop(Iterations):
         if not is_own:
             trip.watch(None)
             passes.drop()
-        shard = passes.next()
-        if is_own and shard == trip.shard:
-            passes.count(trip.began)
-            pieces, weight = training.weigh([self._data])
-            run()
-            trip.watch(None)
-            training.send(pieces, [self._counted(pieces[0])], weight, self._shown)
-            self._undo()
+        for shard in passes.run_step():
+            if is_own and shard == trip.shard:
+                passes.count(trip.began)
+                pieces, weight = training.weigh([self._data])
+                run()
+                trip.watch(None)
+                training.send(pieces, [self._counted(pieces[0])], weight, self._shown)
+                self._undo()
+            else:
+                trip.watch(None)
+                self._undo()
+                data = passes.begin(shard)
+                pieces, weight = training.weigh([data])
+                with passes.watched(data):
+                    outcome = self._replay(pieces[0], is_trial=False)
+                training.send(pieces, [outcome], weight, self._shown)
             passes.end()
-            shard = passes.next()
+            is_own = False
+        passes.advance_loader()
         trip.watch(None)
         self._undo()
-        while shard is not None:
-            data = passes.begin(shard)
-            pieces, weight = training.weigh([data])
-            with passes.watched(data):
-                outcome = self._replay(pieces[0], is_trial=False)
-            training.send(pieces, [outcome], weight, self._shown)
-            passes.end()
-            shard = passes.next()
         self._end(trip)
         (self._merged,) = training.receive(self._samples, self._try)
         training.apply(self._merged)

@@ -45,7 +45,7 @@ def counting(rounds: int, then: Callable[[], object] = lambda: None) -> Reduce:
 def test_alone_thousands_of_rounds_run_at_once() -> None:
     one = bucket(0, 1)
     one.contribute(Shard(0), counting(2000))
-    OpenStep(Step(0), buckets=[one]).run(RoundContext(0, [[Shard(0)]], 0, None, 1), LINKS)
+    OpenStep(Step(0), buckets=[one]).run_rounds(RoundContext(0, [[Shard(0)]], 0, None, 1), LINKS)
     assert len(one.results) == 2000
 
 
@@ -101,4 +101,4 @@ def test_a_round_that_only_some_shards_ask_for_is_an_error() -> None:
     for shard in range(2):
         one.contribute(Shard(shard), counting(1 + shard))
     with pytest.raises(StrategyError, match="shard 0, step 0: it returned after 1 round, but shard 1 goes on"):
-        OpenStep(Step(0), buckets=[one]).run(RoundContext(0, [[Shard(0), Shard(1)]], 0, None, 2), LINKS)
+        OpenStep(Step(0), buckets=[one]).run_rounds(RoundContext(0, [[Shard(0), Shard(1)]], 0, None, 2), LINKS)

@@ -88,7 +88,7 @@ def test_a_gradient_that_changes_after_it_was_sent_ends_the_view_and_is_sent_aga
 
         def finish_rounds(*_, **__):
             """The worst case: the other member has the wrong sums, and waits in the barrier."""
-            step.run(step._begun, job.engines[1].transport)
+            step.run_rounds(step._begun, job.engines[1].transport)
             raise failure
 
         job.engines[1].finish = finish_rounds

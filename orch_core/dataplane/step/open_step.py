@@ -79,7 +79,7 @@ class OpenStep:
         self.failures.clear()
         transport.begin(carriers, [bucket.layout.index for bucket in self.means])
 
-    def run(self, carriers: RoundContext, transport: Transport) -> None:
+    def run_rounds(self, carriers: RoundContext, transport: Transport) -> None:
         """All rounds of all buckets, or what is left of them. Raises ViewBroken, UnexpectedFrame, StrategyError."""
         begun = self._begun
         if begun is None or begun.group is None or begun.group is not carriers.group:

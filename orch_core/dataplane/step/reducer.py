@@ -265,7 +265,13 @@ class GradientReducer:
         self._open.keep(deal[me])
         try:
             if self._waiting is None:
-                self._run_rounds(self._carriers(deal, me, report.cursor))
+                context = self._carriers(deal, me, report.cursor)
+                self._open.stand_in(self._reduces(None, {}))
+                is_timed = len(context.hosts) > 1 and self._open.means
+                began = (time.perf_counter(), time.thread_time()) if is_timed else None
+                self._open.run_rounds(context, self.transport)
+                if began is not None:
+                    self.overlap.measured(time.perf_counter() - began[0], time.thread_time() - began[1])
             summed()
             part = self._open.part(
                 me, self.state_shards, report, forms=self.transport.say(), misled=self.overlap.has_misled
@@ -287,13 +293,6 @@ class GradientReducer:
     def _carriers(self, deal: ShardAssignment, me: int, cursor: Cursor | None) -> RoundContext:
         transport, mark = self.transport, 0 if cursor is None else cursor.mark
         return RoundContext(self.step, deal, me, transport.group, self.shards, mark, self._open.made, transport.hosts)
-
-    def _run_rounds(self, carriers: RoundContext) -> None:
-        self._open.stand_in(self._reduces(None, {}))
-        began = (time.perf_counter(), time.thread_time()) if len(carriers.hosts) > 1 and self._open.means else None
-        self._open.run(carriers, self.transport)
-        if began is not None:
-            self.overlap.measured(time.perf_counter() - began[0], time.thread_time() - began[1])
 
     @in_plain_mode
     def finish_by(self, decision: Decision) -> Results:

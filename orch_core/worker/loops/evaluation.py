@@ -60,7 +60,7 @@ class Evaluation:
             known = steps.epoch.recall()
             if known is None and loops.in_epochs and steps.begin_evaluation(loader.order.checksum, loader.order.usual):
                 loops.partial_values.check_loop("run.evaluate()")
-                while (shard := steps.next_pass()) is not None:
+                for shard in steps.run_step():
                     totals, shards = Totals(), steps.cursor.shards
                     first, last = (len(loader) * at // shards for at in (shard, shard + 1))
                     yield from self._batches(shard, range(first, last), totals)

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from torch import Tensor
 
 from orch_core.contracts.errors import LoopError
+from orch_core.contracts.ids import Shard
 from orch_core.worker.internals import frames
 from orch_core.worker.internals.backward_patch import intercept_backward
 from orch_core.worker.internals.loop_body import OTHER_LOOP, Body, Done, variables_again
@@ -94,10 +95,14 @@ class Iterations:
         try:
             return act(*arguments)
         except BaseException as error:
-            if not isinstance(error, StopIteration):
-                self._loops.remember(error)
-            self._stage = IterationStage.OVER  # the error may keep this object alive
+            self._fail(error)
             raise
+
+    def _fail(self, error: BaseException) -> None:
+        """End the iteration, and remember `error` unless it is the normal end of the loop."""
+        if not isinstance(error, StopIteration):
+            self._loops.remember(error)
+        self._stage = IterationStage.OVER  # the error may keep this object alive
 
     def __del__(self) -> None:
         if self._iteration is not None:
@@ -160,8 +165,12 @@ class Iterations:
                 run()
                 self._loops.log_loss(loss)
 
-            self._act(self._check_line)
-            self._act(self._compute, trip, compute)
+            try:
+                self._check_line()
+                self._compute(trip, compute)
+            except BaseException as error:
+                self._fail(error)
+                raise
 
     def _check_line(self) -> None:
         """Of the script's backward pass: the body can run up to there again."""
@@ -188,28 +197,32 @@ class Iterations:
         if not is_own:
             trip.watch(None)
             passes.drop()
-        shard = passes.next()
-        if is_own and shard == trip.shard:
-            passes.count(trip.began)
-            run()
-            trip.watch(None)
-            if self._carried.variables and self._body is not None:
-                self._carried.take_variables(self._body.variables)
+        for shard in passes.run_step():
+            if is_own and shard == trip.shard:
+                passes.count(trip.began)
+                run()
+                trip.watch(None)
+                if self._carried.variables and self._body is not None:
+                    self._carried.take_variables(self._body.variables)
+            else:
+                trip.watch(None)
+                self._replay_pass(passes, shard)
             passes.end()
-            shard = passes.next()
+            is_own = False  # any later pass finds the script's forward pass used up or overwritten
+        passes.advance_loader()
         trip.watch(None)
-        while shard is not None:
-            assert self._body is not None
-            data = passes.begin(shard)
-            self._stage = IterationStage.AGAIN
-            with suppress(Done), passes.watched(data):
-                self._body.run(data, self._carried.give_variables())
-            if self._computed:
-                self._steps.gradients.put(self._computed)
-                self._computed = []  # gradients to which anything else refers have to be copied
-            passes.end()
-            shard = passes.next()
         self._end(trip)
+
+    def _replay_pass(self, passes: Passes, shard: Shard) -> None:
+        """Run the loop body on `shard` up to its backward pass, and leave the gradients in `.grad`."""
+        assert self._body is not None
+        data = passes.begin(shard)
+        self._stage = IterationStage.AGAIN
+        with suppress(Done), passes.watched(data):
+            self._body.run(data, self._carried.give_variables())
+        if self._computed:
+            self._steps.gradients.put(self._computed)
+            self._computed = []  # gradients to which anything else refers have to be copied
 
     def _end(self, trip: "_Iteration") -> None:
         if self._carried.variables and self._body is not None:

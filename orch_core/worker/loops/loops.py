@@ -498,11 +498,12 @@ class Loops:
         self.partial_values.check_loop("run.batches()")
         passes = self.passes_of(batch)
         try:
-            while (shard := passes.next()) is not None:
+            for shard in passes.run_step():
                 data = passes.begin(shard)
                 with passes.watched(data):
                     yield data
                 passes.end()
+            passes.advance_loader()
         except GeneratorExit:
             self.steps.gradients.leave_pass()
             self.steps.carried.leave()

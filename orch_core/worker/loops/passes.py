@@ -9,7 +9,7 @@
         passes.end()
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
@@ -51,13 +51,13 @@ class Passes:
         self.read = 0  # samples, by this worker
         self.learnt = False  # a pass had a gradient
 
-    def next(self) -> Shard | None:
-        """The shard to compute next. None: the step is applied, and the mean gradient is in `.grad`."""
-        while (shard := self._steps.next_pass()) is not None and not self._share(shard):
-            self._steps.leave_empty(shard)
-        if shard is None:
-            self._loader.go_past(self._steps.work.gathered)
-        return shard
+    def run_step(self) -> Iterator[Shard]:
+        """Return :meth:`StepDriver.run_step` for this batch. Call :meth:`advance_loader` when it is exhausted."""
+        return self._steps.run_step(lambda shard: not self._share(shard))
+
+    def advance_loader(self) -> None:
+        """Move the loader past this batch, after its step is applied."""
+        self._loader.go_past(self._steps.work.gathered)
 
     def _share(self, shard: Shard) -> float:
         """Of the mean over the shards. 0: the batch has no sample for it."""

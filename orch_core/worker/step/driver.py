@@ -18,7 +18,7 @@ this one: `held_state.py` for State(s), `links.py` for the members of the view, 
 import logging
 import time
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -198,7 +198,7 @@ class StepDriver:
 
     def join(self) -> None:
         """Wait for the state of a job that runs. Raises Ended."""
-        self._advance(lambda: self.applied is not None)
+        self._run_between_steps(lambda: self.applied is not None)
 
     def begin_at(self, epoch: int, offset: int) -> None:
         """A new job begins in the middle: `offset` samples of this epoch were read before it. One that has a state
@@ -226,7 +226,7 @@ class StepDriver:
         self._bridge.tell_now(stops=self.applied)
         with self._bridge as stepper:
             stepper.begin(entrance=False, stops=True)
-        task = self._advance()
+        task = self._run_between_steps()
         self._bridge.tell(stops=None)
         return isinstance(task, Over)
 
@@ -255,10 +255,10 @@ class StepDriver:
         with self._bridge as stepper:
             stepper.held_back = stepper.held_back and not cursor.is_epoch_start
             stepper.begin(entrance=state.is_open_to_others, may_end=not cursor.trip)
-        while isinstance(task := self._advance(), Open):
+        while isinstance(task := self._run_between_steps(), Open):
             step, results = task.step, task.results
             state.install()
-            if results is None and not self._carry_out(partial(state.owners.begin_step, step, self._links.group)):
+            if results is None and not self._try_in_view(partial(state.owners.begin_step, step, self._links.group)):
                 continue  # another view comes first
             self.work = Work(ends_epoch=last, theirs=None if results is None else results.parts[0].cursor)
             state.begin(step)
@@ -306,7 +306,7 @@ class StepDriver:
                 stepper.serve()
             while self._checkpoints.needs_state():
                 if (task := self._bridge.next_within(LOOK_S)) is not None:
-                    self._carry_out(partial(self._do, task))
+                    self._try_in_view(partial(self._do, task))
             self._bridge.clear_doing()
         self._checkpoints.let_go()
 
@@ -342,7 +342,7 @@ class StepDriver:
 
     def _pass_nothing(self, look: Callable[[Shard], None] = lambda shard: None) -> None:
         """The exchange has no shards to compute."""
-        while (shard := self.next_pass()) is not None:
+        for shard in self.run_step():
             look(shard)
             self.work.passes -= 1
             self._report(shard, Totals())
@@ -352,7 +352,7 @@ class StepDriver:
         self.history.cursor = replace(before, epoch=self.epoch.number, trip=kind.value, reads=reads, size=size)
         with self._bridge as stepper:
             stepper.begin(entrance=False, may_end=False)
-        task = self._advance()
+        task = self._run_between_steps()
         assert isinstance(task, Open), "training ends between two batches only"
         if task.results is not None and task.results.parts[0].cursor not in (None, self.cursor):
             self.give_way(f"it is at {self.cursor}, the members at {task.results.parts[0].cursor}")
@@ -405,14 +405,48 @@ class StepDriver:
         with self._bridge as stepper:
             stepper.enter()
 
-    def next_pass(self) -> Shard | None:
-        """The shard to compute next. None: the step is applied, and the mean gradient is in `.grad`."""
-        task = self._advance(lambda: self._stepper.entered is None)
-        if not isinstance(task, Pass):
-            return None
-        self.work.task, self.work.began = task, time.perf_counter()
-        self.work.passes += 1
-        return task.shard
+    def run_step(self, is_empty: Callable[[Shard], bool] = lambda shard: False) -> Iterator[Shard]:
+        """Run the step that was entered: yield each shard to compute, then reduce, pass the barrier and apply.
+
+        The caller computes each shard and reports it, with :meth:`end_pass` in a training step. Shards for which
+        `is_empty` is true are not yielded and count as zeros. When the iteration ends, the step is applied; after a
+        training step `.grad` holds the mean gradient.
+
+        If the view ends at any point, the step continues in the next view. Finished passes are kept, the shards of
+        lost members may be yielded here, and the reduction runs again.
+        """
+        end, reducer = self._end, self._state.engine
+        while self._stepper.entered is not None:
+            task, work = self._wait_for_task(), self.work
+            try:
+                match task:
+                    # 1. Passes: one for each shard that is assigned to this worker.
+                    case Pass(shard) if is_empty(shard):
+                        self._contribute_zeros(task)
+                    case Pass(shard):
+                        work.task, work.began = task, time.perf_counter()
+                        work.passes += 1
+                        yield shard
+                    case Reduce(_, assignment, me):
+                        group, keep = self._links.group, self._state.wants_results
+                        report = end.barrier_report(work, stop=self.stop_wanted)
+                        sent_before = 0 if group is None else group.bytes_sent
+                        # 2. Reduce the gradients with all members. 3. Exchange the reports in the barrier.
+                        results = reducer.finish(
+                            assignment, me, group, report, ended_in=end.view, summed=end.before_barrier, keep=keep
+                        )
+                        work.count_traffic(group, sent_before)
+                        # 4. Apply: write the mean gradient to `.grad`, and advance the cursor.
+                        end.apply_reduced(results, work, keep=keep)
+                        del results  # if the view has ended, the sums must not stay in memory during further passes
+                    # 5. Recovery: other members passed this step's barrier in a view that has ended since.
+                    case Fetch():
+                        end.apply_fetched(task, work)
+                    # Enter a new view, transfer state, or on a joiner apply the results that a member has sent.
+                    case _:
+                        self._do(task)
+            except ViewBroken as error:
+                self._leave_view(error)
 
     def early(self, weight: Callable[[], float]) -> Callable[[int], None] | None:
         """Who wants to hear of each gradient of the pass that begins, to start rounds inside it."""
@@ -443,11 +477,10 @@ class StepDriver:
             stepper.passed(shard, int(1e6 * (time.perf_counter() - self.work.began)))
         failpoints.reach("contributed", self._state.engine.step)
 
-    def leave_empty(self, shard: Shard) -> None:
-        """The batch has no sample for this shard: nothing of the script runs, and it counts as zeros."""
-        assert self.work.task is not None
-        self.work.passes -= 1
-        if self.work.task.rehearsal:
+    def _contribute_zeros(self, task: Pass) -> None:
+        """Contribute zeros for a shard without samples. No code of the script runs."""
+        self.work.task, self.work.began, shard = task, time.perf_counter(), task.shard
+        if task.rehearsal:
             return
         nothing = [None] * len(self._prepared.parameters)
         self._state.engine.contribute(shard, nothing, self._state.engine.start_buffers, {}, 0.0)
@@ -464,29 +497,38 @@ class StepDriver:
 
     # ---------------------------------------------------------------- what the machine asks for
 
-    def _advance(self, is_enough: Callable[[], bool] = lambda: False) -> Open | Pass | Over | None:
-        """Do what the machine asks for until it is the script's turn, or until it `is_enough`. Raises Ended."""
-        while not is_enough():
-            began = time.perf_counter_ns()
-            task = self._bridge.next()
-            ended = time.perf_counter_ns()
-            if ended - began >= WAIT_NS and len(self.work.waits) < WAITS_LIMIT:
-                self.work.waits.append((began, ended))
+    def _wait_for_task(self) -> Task:
+        """Return the Stepper's next task, and record a long wait for it. Raises Ended."""
+        began = time.perf_counter_ns()
+        task = self._bridge.next()
+        ended = time.perf_counter_ns()
+        if ended - began >= WAIT_NS and len(self.work.waits) < WAITS_LIMIT:
+            self.work.waits.append((began, ended))
+        return task
+
+    def _run_between_steps(self, is_done: Callable[[], bool] = lambda: False) -> Open | Pass | Over | None:
+        """Run tasks until one needs the script, and return that task; None as soon as `is_done()`. Raises Ended."""
+        while not is_done():
+            task = self._wait_for_task()
             if isinstance(task, Open | Pass | Over):
                 return task
-            self._carry_out(partial(self._do, task))
+            self._try_in_view(partial(self._do, task))
         return None
 
-    def _carry_out(self, act: Callable[[], object]) -> bool:
-        """False: the view has ended, or another member is elsewhere. It is repeated in the next view."""
+    def _try_in_view(self, action: Callable[[], object]) -> bool:
+        """Call `action`, and return False if the view ends meanwhile. The next view then repeats the work."""
         try:
-            act()
+            action()
         except ViewBroken as error:
-            if isinstance(error, CursorMismatch):
-                self._links.report_astray(error, self.made, self.cursor)
-            self.work.waits += self._links.lose(error)
+            self._leave_view(error)
             return False
         return True
+
+    def _leave_view(self, error: ViewBroken) -> None:
+        """Report why the view has ended, and close its links."""
+        if isinstance(error, CursorMismatch):
+            self._links.report_astray(error, self.made, self.cursor)
+        self.work.waits += self._links.lose(error)
 
     def _do(self, task: Task) -> None:
         state, links = self._state, self._links
@@ -514,12 +556,8 @@ class StepDriver:
                     stepper.looked_back()
             case MoveState():
                 state.move(task, links.to_others)
-            case Reduce():
-                self._end.reduce(task, self.work, stop=self.stop_wanted)
-            case Fetch():
-                self._end.fetch(task, self.work)
             case ApplyBeside(_, results):
-                self._end.follow(results, self.work)
+                self._end.apply_received(results, self.work)
             case _:
                 raise AssertionError(f"{task} came to a script that is {self._stepper.stage.value}")
 
@@ -557,7 +595,7 @@ class StepDriver:
         self.history.cursor = self.cursor.entrance(self.cursor.epoch)  # a worker that joins now makes no more steps
         self._bridge.tell_now(done=self.finished(), left=self.applied)
         with suppress(Ended):
-            self._advance()
+            self._run_between_steps()
         self._bridge.tell_now(doing="writing the last checkpoint")
         self._checkpoints.close()
         self._links.close()

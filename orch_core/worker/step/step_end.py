@@ -16,7 +16,7 @@ from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobSpec
 from orch_core.dataplane.step.barrier import MemberReport, means_of
 from orch_core.dataplane.step.step_results import Decision, Results
-from orch_core.protocol.worker.stepper import Fetch, Reduce, Stepper
+from orch_core.protocol.worker.stepper import Fetch, Stepper
 from orch_core.worker.checkpoint.writer import Checkpoints
 from orch_core.worker.diagnostics.divergence import StatesDiffer, what_differs, who_strays
 from orch_core.worker.state.prepared import Prepared
@@ -55,63 +55,64 @@ class StepEnd:
         self._checkpoints = checkpoints
         self._told_of_buffers = False
 
-    # ---------------------------------------------------------------- three ways to the results
+    # ---------------------------------------------------------------- around the reduction
 
-    def reduce(self, task: Reduce, work: Work, *, stop: bool) -> None:
-        """By all rounds of the step, and its barrier. `stop`: the script wants no further step. Raises ViewBroken."""
-        plan, group, state = self._stepper.plan, self._links.group, self._state
+    @property
+    def view(self) -> ViewNumber:
+        """The number of the current view."""
+        assert self._stepper.plan is not None
+        return self._stepper.plan.view.number
+
+    def barrier_report(self, work: Work, *, stop: bool) -> MemberReport:
+        """Collect the values that this member sends in the barrier. `stop`: the script has called ``run.stop()``."""
+        stepper, state, plan = self._stepper, self._state, self._stepper.plan
         assert plan is not None
-        digests, cursor, irregular = None, state.cursor, state.history.irregular
-        is_step = cursor.kind is ExchangeKind.STEP
+        digests, kind, irregular = None, state.cursor.kind, state.history.irregular
+        is_step, is_survey = kind is ExchangeKind.STEP, kind is ExchangeKind.SURVEY
         if is_step and state.made % self._spec.check_every == 0 and len(plan.view.members) > 1:
             captured = state.capture()
             digests = (*captured.digests(), *state.owners.digests())
             work.compared = [*captured.entries(), *state.owners.entries()], plan.view.workers
-        before, keep = 0 if group is None else group.bytes_sent, state.wants_results
-        results = state.engine.finish(
-            task.deal,
-            task.index,
-            group,
-            MemberReport(
-                stop=cursor.kind is not ExchangeKind.SURVEY
-                and self._stepper.ends(wanted=stop),  # a script expects a step in each epoch
-                digests=digests,
-                cursor=cursor,
-                resharding=self._stepper.ordered,
-                pass_us=self._stepper.cost,
-                data_checksum=work.taste,
-                gradient_checksum=state.exactness.learnt,
-                inexact=state.exactness.found,
-                payload="\n".join(work.found) if is_step or cursor.kind is ExchangeKind.SURVEY else work.said,
-                saves=self._checkpoints.willing(
-                    self._stepper.save,
-                    state.made + is_step,
-                    evaluates=cursor.kind is ExchangeKind.EVALUATION,
-                    ends_epoch=is_step and work.ends_epoch and not irregular,
-                    awaits_epoch=irregular,
-                ),
+        return MemberReport(
+            stop=not is_survey and stepper.ends(wanted=stop),  # a script expects a step in each epoch
+            digests=digests,
+            cursor=state.cursor,
+            resharding=stepper.ordered,
+            pass_us=stepper.cost,
+            data_checksum=work.taste,
+            gradient_checksum=state.exactness.learnt,
+            inexact=state.exactness.found,
+            payload="\n".join(work.found) if is_step or is_survey else work.said,
+            saves=self._checkpoints.willing(
+                stepper.save,
+                state.made + is_step,
+                evaluates=kind is ExchangeKind.EVALUATION,
+                ends_epoch=is_step and work.ends_epoch and not irregular,
+                awaits_epoch=irregular,
             ),
-            ended_in=plan.view.number,
-            summed=self._bring_up_to_date if cursor.kind is ExchangeKind.UPDATE else self._say_summed,
-            keep=keep,
         )
-        if group is not None:
-            work.bytes_sent += group.bytes_sent - before
-            work.waits += group.take_waits()
-        if keep and cursor.kind is ExchangeKind.UPDATE:
-            results = self._with_values(results)
-        self._apply(results, work, keep=keep)
 
-    def _bring_up_to_date(self) -> None:
-        self._state.owners.exchange(self._links.group, self._stepper.next_step, self._state.cursor.mark)
-        self._say_summed()
+    def before_barrier(self) -> None:
+        """Report to the Stepper that all sums are here; in an update, exchange the new parameter values first.
 
-    def _say_summed(self) -> None:
+        Raises ViewBroken if the view has ended, so that this member sends no barrier part.
+        """
+        cursor = self._state.cursor
+        if cursor.kind is ExchangeKind.UPDATE:
+            self._state.owners.exchange(self._links.group, self._stepper.next_step, cursor.mark)
         with self._bridge as stepper:
             if not stepper.summed():
                 raise ViewBroken("the view has ended before the barrier")
 
-    def fetch(self, task: Fetch, work: Work) -> None:
+    # ---------------------------------------------------------------- three sources of results
+
+    def apply_reduced(self, results: Decision, work: Work, *, keep: bool) -> None:
+        """Apply the results of this view's own reduction. `keep`: a joiner needs them afterwards."""
+        if keep and self._state.cursor.kind is ExchangeKind.UPDATE:
+            results = self._with_values(results)
+        self._apply(results, work, keep=keep)
+
+    def apply_fetched(self, task: Fetch, work: Work) -> None:
         """From a member that has applied the step already. Raises ViewBroken."""
         links, engine = self._links.to_others, self._state.engine
         blob = state_transfers.fetch(links, task.step, task.donor)
@@ -126,7 +127,7 @@ class StepEnd:
                 state_transfers.pass_on(links, task.step, results, task.on_to)
         self._apply(results, work, keep=keep)
 
-    def follow(self, results: Results, work: Work) -> None:
+    def apply_received(self, results: Results, work: Work) -> None:
         """From the member that feeds this worker."""
         if work.rehearsed:
             self._compare_rehearsal(results, work)

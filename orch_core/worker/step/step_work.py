@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import WorkerId
+from orch_core.dataplane.wire.group import Group
 from orch_core.protocol.worker.stepper import REHEARSED, Pass
 
 
@@ -27,6 +28,12 @@ class Work:
     passes: int = 0
     bytes_sent: int = 0
     waits: list[tuple[int, int]] = field(default_factory=list)  # for other members: time.perf_counter_ns()
+
+    def count_traffic(self, group: Group | None, sent_before: int) -> None:
+        """Add the group's waits, and the bytes that it has sent since its counter stood at `sent_before`."""
+        if group is not None:
+            self.bytes_sent += group.bytes_sent - sent_before
+            self.waits += group.take_waits()
 
     def has_read(self, taste: int) -> None:
         assert self.task is not None
