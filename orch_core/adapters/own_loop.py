@@ -44,7 +44,7 @@ class OwnLoop(Iterations):
     def __init__(
         self, training: Training, loader: MicroBatchLoader, name: str, *, joins_within: bool, loss_factor: float = 1.0
     ) -> None:
-        super().__init__(training.session.loops, loader, shares=True)
+        super().__init__(training.session.loops.batch_loop, loader, training.session.variables, shares=True)
         self._training, self._micro_batches, self._name = training, loader, name
         self._joins_within, self._loss_factor = joins_within, loss_factor
         self._has_begun = False
@@ -100,7 +100,7 @@ class OwnLoop(Iterations):
     @property
     def is_last(self) -> bool:
         """Whether no batch follows the present one."""
-        return self._loops.is_last_batch
+        return self._context.position.is_last_batch
 
     @property
     def is_repeated(self) -> bool:
@@ -184,7 +184,7 @@ class OwnLoop(Iterations):
             before.restore(self._observed.changes if completely else undoable(self._observed.changes))
 
     def _compute(self, trip: _Iteration, run: Callable[[], None]) -> None:
-        self._loops.enter(trip.batch)
+        self._batch_loop.enter(trip.batch)
         if self._training.division is Division.NONE:
             self._compute_whole(trip, run)
         else:
@@ -212,7 +212,7 @@ class OwnLoop(Iterations):
         passes.advance_loader()
         trip.watch(None)
         self._carried.leave()
-        self._loops.end_pass()
+        self._context.current_pass.end()
         self._end(trip)
         training.close_step()
         if self._samples and self._loss is not None:

@@ -166,7 +166,7 @@ class Training:
     def batches(self, loader: MicroBatchLoader) -> Generator[Batch]:
         """Yield the steps of the present epoch."""
         self.state.begin_loop()
-        found: Any = self.session.loops.batches(loader)
+        found: Any = self.session.loops.batch_loop.batches(loader)
         try:
             for batch in found:
                 self.open_step(loader)
@@ -195,7 +195,7 @@ class Training:
     def sizes(self) -> Sequence[int]:
         """The sizes of the present step's micro-batches."""
         assert self._loader is not None
-        return self._loader.sizes(self.session.loops.start)
+        return self._loader.sizes(self.session.loops.position.start)
 
     @property
     def micro_batches(self) -> int:
@@ -205,11 +205,11 @@ class Training:
     @property
     def division(self) -> Division:
         assert self._loader is not None
-        return self._loader.division(self.session.loops.start, self.run.shards)
+        return self._loader.division(self.session.loops.position.start, self.run.shards)
 
     def _spans(self) -> list[list[Span]]:
         assert self._loader is not None
-        return self._loader.spans(self.session.loops.start, self.run.shards)
+        return self._loader.spans(self.session.loops.position.start, self.run.shards)
 
     def compute(self, batch: Batch, compute: Compute) -> list[Outcome]:
         """Run this worker's passes and exchange the results. Return the outcome of each micro-batch."""
@@ -221,7 +221,7 @@ class Training:
 
     def weigh(self, inputs: Sequence[Any]) -> tuple[list[Piece], float]:
         """Return the pieces of the present pass with their scales, and the weight that it was given in the mean."""
-        part, division = self.session.loops.part, self.division
+        part, division = self.session.loops.batch_loop.part, self.division
         spans = [span for own in self._spans() for span in own if span.positions.start in part]
         pieces = [
             self._piece(one, len(span.positions), span.micro_batch) for one, span in zip(inputs, spans, strict=True)
@@ -369,7 +369,7 @@ class Training:
         sizes = [len(span.positions) for span in self._spans()[0]] if self.ranks else self.sizes
         if len(sizes := sizes[:2]) < min(2, loader.accumulation):
             return []
-        samples = loader.samples(self.session.loops.start, sum(sizes))
+        samples = loader.samples(self.session.loops.position.start, sum(sizes))
         return [own for own in (samples[: sizes[0]], samples[sizes[0] :]) if own]
 
     def run_trial(self, samples: Sequence[Sequence[Any]], run_pieces: RunPieces) -> None:

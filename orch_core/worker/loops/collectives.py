@@ -73,7 +73,7 @@ class Gathering:
         """With random numbers that do not depend on the worker. The script's own go on as if nothing had happened."""
         before, before_there = Generators.now(), accelerator.generator_state()
         try:
-            seed_all(seed_of("map", self._loops.seed, self._steps.made, index))
+            seed_all(seed_of("map", self._loops.context.seed, self._steps.made, index))
             return act(item)
         finally:
             before.put_back()

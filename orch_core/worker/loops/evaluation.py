@@ -9,18 +9,17 @@ Before the first step, after the last one, and on a worker that has just joined 
 evaluates the whole data set.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
 
 from orch_core.contracts.ids import Shard
 from orch_core.worker import accelerator
 from orch_core.worker.data.loader import Loader
+from orch_core.worker.loops.guard import LoopGuard
+from orch_core.worker.loops.passes import PassContext
 from orch_core.worker.seeds import Generators, seed_all, seed_of
 from orch_core.worker.state.carried import Values
 from orch_core.worker.step.logged_totals import Totals
-
-if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import Loops
 
 WHOLE = Shard(0)  # a batch is not cut
 
@@ -28,8 +27,8 @@ WHOLE = Shard(0)  # a batch is not cut
 class Evaluation:
     """``for x, y in run.evaluate(dataset, 256)``: this worker's batches. :attr:`means` are those of all samples."""
 
-    def __init__(self, loops: "Loops", loader: Loader) -> None:
-        self._loops = loops
+    def __init__(self, loop: "EvaluationLoop", loader: Loader, guard: LoopGuard) -> None:
+        self._loop, self._guard = loop, guard
         self._loader = loader
         self._means: Mapping[str, float] | None = None
 
@@ -39,61 +38,96 @@ class Evaluation:
 
     def __iter__(self) -> Iterator[Any]:
         self._means = None
-        return self._loops.evaluate(self)
+        return self._loop.run(self._loader, self._store)
+
+    def _store(self, means: Mapping[str, float]) -> None:
+        self._means = means
 
     @property
     def means(self) -> Mapping[str, float]:
         """Of what `run.log` was given, over all samples; the same bits on every worker."""
-        self._loops.check()
+        self._guard.check()
         if self._means is None:
-            raise self._loops.wrong(
+            raise self._guard.wrong(
                 "means of run.evaluate() before its end: loop over it first, and read them after it"
             )
         return self._means
 
-    def go_through(self) -> Iterator[Any]:
-        """The batches that the script's loop gets. Called by :class:`Loops`."""
-        loops, loader = self._loops, self._loader
-        steps, before, before_there = loops.steps, Generators.now(), accelerator.generator_state()
+
+class EvaluationLoop:
+    """The script's loops over ``run.evaluate``, one at a time."""
+
+    def __init__(self, context: PassContext) -> None:
+        self._context = context
+        self._is_open = False
+
+    def run(self, loader: Loader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
+        """Yield this worker's batches of `loader`, then call `store` with the means over all samples."""
+        guard = self._context.guard
+        guard.check()
+        if self._context.current_pass.report is not None or self._is_open:
+            raise guard.wrong("run.evaluate() in a pass: call it in the outer body, or between two epochs")
+        self._is_open = True
+        try:
+            yield from self._evaluate(loader, store)
+        except GeneratorExit:
+            guard.wrong(
+                "the loop over run.evaluate() was left early: all workers share it, so it must run to its end; to "
+                "evaluate on fewer samples, give it a torch.utils.data.Subset"
+            )
+            raise
+        except BaseException as error:
+            guard.remember(error)
+            raise
+        self._context.current_pass.clear_note()
+        self._is_open = False
+
+    def _evaluate(self, loader: Loader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
+        context = self._context
+        steps, before, before_there = context.steps, Generators.now(), accelerator.generator_state()
         loader.begin(0)
         try:
             known = steps.epoch.recall()
-            if known is None and loops.in_epochs and steps.begin_evaluation(loader.order.checksum, loader.order.usual):
-                loops.partial_values.check_loop("run.evaluate()")
+            if (
+                known is None
+                and context.position.in_epochs
+                and steps.begin_evaluation(loader.order.checksum, loader.order.usual)
+            ):
+                context.partial_values.check_loop("run.evaluate()")
                 for shard in steps.run_step():
                     totals, shards = Totals(), steps.cursor.shards
                     first, last = (len(loader) * at // shards for at in (shard, shard + 1))
-                    yield from self._batches(shard, range(first, last), totals)
+                    yield from self._batches(loader, shard, range(first, last), totals)
                     steps.end_evaluated(shard, totals)
                 known = steps.evaluated
             elif known is None:
                 totals = Totals()
-                yield from self._batches(WHOLE, range(len(loader)), totals)
+                yield from self._batches(loader, WHOLE, range(len(loader)), totals)
                 known = totals.means
-                if loops.in_epochs:
+                if context.position.in_epochs:
                     steps.remember(known)
                 else:
                     steps.show_evaluated(known)
-            self._means = {name: float(value) for name, value in known.items()}
+            store({name: float(value) for name, value in known.items()})
         finally:
             loader.close()
             steps.carried.leave()
             before.put_back()
             accelerator.set_generator_state(before_there)
 
-    def _batches(self, shard: Shard, batches: range, totals: Totals) -> Iterator[Any]:
-        loops, loader, carried = self._loops, self._loader, self._loops.steps.carried
+    def _batches(self, loader: Loader, shard: Shard, batches: range, totals: Totals) -> Iterator[Any]:
+        context, carried = self._context, self._context.steps.carried
         values: Values = {}
         size = loader.order.usual
         for batch in batches:
             ahead = range(batch, min(batch + loader.ahead, batches.stop))
             loader.expect([(size * index, WHOLE) for index in ahead], 1)
             task = loader.task(size * batch, 1, WHOLE)
-            said = loops.begin_pass(shard, task.samples)
-            seed_all(seed_of("evaluation", loops.seed, batch))
+            said = context.current_pass.begin(shard, task.samples)
+            seed_all(seed_of("evaluation", context.seed, batch))
             carried.begin(values)
             yield loader.load(task)
-            loops.check()
+            context.guard.check()
             values = {**values, **carried.end()}
             totals.log(said.logged, len(task.samples) if said.weight is None else said.weight)
-            loops.end_pass()
+            context.current_pass.end()

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from enum import Enum
 from types import FrameType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from torch import Tensor
 
@@ -28,12 +28,12 @@ from orch_core.contracts.ids import Shard
 from orch_core.worker.internals import frames
 from orch_core.worker.internals.backward_patch import intercept_backward
 from orch_core.worker.internals.loop_body import OTHER_LOOP, Body, Done, variables_again
+from orch_core.worker.loops.batch_loop import BatchLoop
 from orch_core.worker.loops.iterables import Batch
 from orch_core.worker.loops.passes import Passes
+from orch_core.worker.loops.position import AnyLoader
+from orch_core.worker.state.variables import LoopVariables
 from orch_core.worker.step.gradients import Gradients
-
-if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import AnyLoader, Loops
 
 T = TypeVar("T")
 
@@ -51,10 +51,11 @@ class IterationStage(Enum):
 class Iterations:
     """The iterator of one such loop. `shares`: this worker may have to compute more than one shard of a batch."""
 
-    def __init__(self, loops: "Loops", loader: "AnyLoader", *, shares: bool) -> None:
-        self._loops, self._steps, self._loader = loops, loops.steps, loader
-        self._batches = loops.batches(loader, "run.loader()")
-        self._variables, self._carried = loops.variables, self._steps.carried
+    def __init__(self, batch_loop: BatchLoop, loader: AnyLoader, variables: LoopVariables, *, shares: bool) -> None:
+        self._batch_loop, self._context, self._loader = batch_loop, batch_loop.context, loader
+        self._steps = self._context.steps
+        self._batches = batch_loop.batches(loader, "run.loader()")
+        self._variables, self._carried = variables, self._steps.carried
         self._shares = shares
         self._body: Body | None = None
         self._given = 0  # trips, as an enumerate() around this counts them
@@ -86,7 +87,7 @@ class Iterations:
             is_named = self._variables.names or self._carried.variables
             self._body.begin({**self._variables.take_arrived(), **self._carried.give_variables()} if is_named else {})
         if not self._given:
-            self._loops.partial_values.check_loop("run.loader()")
+            self._context.partial_values.check_loop("run.loader()")
         self._count(frame)
         return data
 
@@ -101,7 +102,7 @@ class Iterations:
     def _fail(self, error: BaseException) -> None:
         """End the iteration, and remember `error` unless it is the normal end of the loop."""
         if not isinstance(error, StopIteration):
-            self._loops.remember(error)
+            self._context.guard.remember(error)
         self._stage = IterationStage.OVER  # the error may keep this object alive
 
     def __del__(self) -> None:
@@ -116,7 +117,7 @@ class Iterations:
                     f"the script has left two trips through batch {self._steps.cursor.batch} before loss.backward(), "
                     f"while other workers have a gradient for it: give every batch a loss, {OTHER_LOOP}"
                 )
-            if not any(model.training for model in self._loops.models):
+            if not any(model.training for model in self._context.prepared.models):
                 raise LoopError(
                     "a loop over run.loader() without loss.backward(), while the model is in eval(): put it under "
                     "`with torch.no_grad():`, where each worker gets all samples, or loop over run.evaluate()"
@@ -130,7 +131,7 @@ class Iterations:
             self._steps.gradients.put(left)
         self._stage = IterationStage.OVER
         batch = next(self._batches)
-        self._iteration = trip = _Iteration(batch, self._loops.passes_of(batch), self._steps.gradients)
+        self._iteration = trip = _Iteration(batch, self._batch_loop.passes_of(batch), self._steps.gradients)
         self._stage = IterationStage.PASS
         return trip.begin()
 
@@ -153,7 +154,7 @@ class Iterations:
         elif self._stage is IterationStage.AGAIN:
             self._stage = IterationStage.OUTER  # an autograd function may call it, too
             run()
-            self._loops.log_loss(loss)
+            self._context.current_pass.log_loss(loss)
             if self._carried.variables:
                 self._carried.take_variables(variables_again(sys._getframe(1)))
             self._computed = self._steps.gradients.take()  # before a `finally` of the script's clears them
@@ -163,7 +164,7 @@ class Iterations:
             def compute() -> None:
                 self._stage = IterationStage.OUTER
                 run()
-                self._loops.log_loss(loss)
+                self._context.current_pass.log_loss(loss)
 
             try:
                 self._check_line()
@@ -192,7 +193,7 @@ class Iterations:
     def _compute(self, trip: "_Iteration", run: Callable[[], None]) -> None:
         """The trip's own shard, and all others of this worker. Then the step is applied."""
         passes = trip.passes
-        self._loops.enter(trip.batch)
+        self._batch_loop.enter(trip.batch)
         is_own = trip.shard is not None and trip.shard == passes.expected
         if not is_own:
             trip.watch(None)
@@ -227,7 +228,7 @@ class Iterations:
     def _end(self, trip: "_Iteration") -> None:
         if self._carried.variables and self._body is not None:
             self._carried.leave_variables(self._body.variables)
-        self._loops.leave(trip.passes)
+        self._batch_loop.leave(trip.passes)
         self._stage = IterationStage.OUTER
 
 

@@ -14,16 +14,21 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor
+from torch import Generator, Tensor
 
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.local.journal import DATA, FORWARD, SYNC
 from orch_core.worker.data.samples import FEW, NO_SHARD, ShardSamples
+from orch_core.worker.loops.guard import LoopGuard
+from orch_core.worker.loops.position import AnyLoader, LoopPosition
 from orch_core.worker.seeds import pass_seed, seed_all
-from orch_core.worker.step.stopwatch import Stopwatch
+from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.step.driver import StepDriver
+from orch_core.worker.step.stopwatch import LOSS, Stopwatch
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import AnyLoader, Loops
+    from orch_core.worker.diagnostics.partial_values import PartialValues
+    from orch_core.worker.session import Session
 
 
 @dataclass(slots=True)
@@ -37,19 +42,62 @@ class PassReport:
     weight: float | None = None
 
 
-class Passes:
-    """Each step has new ones, from the script's inner loop to its end. `start`: where its batch begins."""
+class CurrentPass:
+    """The training or evaluation pass that the script is in, if any."""
 
-    def __init__(self, loops: "Loops", loader: "AnyLoader", watch: Stopwatch, step: GlobalStep, start: int) -> None:
-        self._loops, self._steps, self._loader, self._watch = loops, loops.steps, loader, watch
+    def __init__(self, session: "Session", partial_values: "PartialValues") -> None:
+        self._session, self._partial_values = session, partial_values
+        self.report: PassReport | None = None  # None outside a pass
+
+    def begin(self, shard: Shard, samples: Sequence[Any]) -> PassReport:
+        """Start the report of a pass, and write the crash note that names its step, shard and samples."""
+        self.report = PassReport(shard, [sample for sample in samples if type(sample) is int])
+        self._session.note(self._session.steps.made, shard, self.report.samples)
+        return self.report
+
+    def end(self) -> None:
+        self._partial_values.end_pass()
+        self.report = None
+
+    def clear_note(self) -> None:
+        """Remove the last pass from the crash note."""
+        self._session.note(None)
+
+    def log_loss(self, loss: Tensor | Sequence[Tensor]) -> None:
+        """Log a scalar `loss` for the current pass, without the loss scale, unless the script has logged a loss."""
+        logged = {LOSS: 0.0} if self.report is None else self.report.logged
+        if LOSS not in logged and isinstance(loss, Tensor) and loss.numel() == 1:
+            logged[LOSS] = float(loss.item()) / self._session.loss_scale
+
+
+@dataclass(frozen=True, slots=True)
+class PassContext:
+    """The long-lived objects that every pass of a worker uses, in training and in evaluation."""
+
+    steps: StepDriver
+    prepared: Prepared
+    seed: int
+    generator: Generator
+    guard: LoopGuard
+    position: LoopPosition
+    current_pass: CurrentPass
+    partial_values: "PartialValues"
+    stopwatch: Stopwatch
+
+
+class Passes:
+    """This worker's passes in one training step. `start` is the start of the step's batch in its loop."""
+
+    def __init__(self, context: PassContext, loader: AnyLoader, step: GlobalStep, start: int) -> None:
+        self._context, self._steps, self._loader, self._watch = context, context.steps, loader, context.stopwatch
         self.step, self.start = step, start
         self._shards = self._steps.cursor.shards
         self._cuts = loader.cuts(start, self._shards)
         self._task: ShardSamples | None = None  # the present pass
         self._said: PassReport | None = None
         self._taste = 0  # of its samples
-        self.read = 0  # samples, by this worker
-        self.learnt = False  # a pass had a gradient
+        self.samples_read = 0  # samples, by this worker
+        self.had_gradient = False  # a pass had a gradient
 
     def run_step(self) -> Iterator[Shard]:
         """Return :meth:`StepDriver.run_step` for this batch. Call :meth:`advance_loader` when it is exhausted."""
@@ -94,32 +142,32 @@ class Passes:
         return self._load(task, spare=True, late=late)
 
     def copy_buffers(self) -> list[Tensor]:
-        return [buffer.tensor.clone() for buffer in self._loops.buffers]
+        return [buffer.tensor.clone() for buffer in self._context.prepared.buffers]
 
     def put_buffers(self, values: Sequence[Tensor]) -> None:
-        for buffer, value in zip(self._loops.buffers, values, strict=True):
+        for buffer, value in zip(self._context.prepared.buffers, values, strict=True):
             buffer.put(value)
 
     def drop(self) -> None:
         """What was loaded is not computed by this worker."""
         self._steps.restore_buffers()
         self._steps.carried.leave()
-        self._loops.end_pass()
+        self._context.current_pass.end()
 
     def _load(self, task: ShardSamples, *, spare: bool = False, late: bool = False) -> Any:
         self._watch.enter(DATA)
         steps, loader = self._steps, self._loader
-        self._task, self._said = task, self._loops.begin_pass(task.shard, task.samples)
+        self._task, self._said = task, self._context.current_pass.begin(task.shard, task.samples)
         if task.shard != NO_SHARD:
             self._said.part = range(self._cuts[task.shard], self._cuts[task.shard + 1])
         if loader.ahead:
-            self._loops.load_ahead()
+            self._context.position.prefetch()
         data = loader.load_spare(task, other=late) if spare else loader.load(task)
         self._taste = loader.taste
         if not late:
             steps.restore_buffers()
         steps.carried.begin_pass(max(task.shard, Shard(0)))
-        seed_all(pass_seed(self._loops.seed, self.step, task.shard), self._loops.generator)
+        seed_all(pass_seed(self._context.seed, self.step, task.shard), self._context.generator)
         self._watch.enter(FORWARD)
         return data
 
@@ -137,7 +185,7 @@ class Passes:
 
     def watched(self, data: Any) -> AbstractContextManager[object]:
         """While the script computes."""
-        observe = self._loops.partial_values.watch_loss(self.step, data, self._said)
+        observe = self._context.partial_values.watch_loss(self.step, data, self._said)
         return self._steps.exactness.watch(self.step, data, observe)
 
     def end(self) -> None:
@@ -146,13 +194,13 @@ class Passes:
         assert task is not None
         assert said is not None
         shard = task.shard
-        self._loops.check()
+        self._context.guard.check()
         weight = None if said.weight is None else self._weight()
         gradients = steps.gradients.end_pass()
         steps.carried.end_pass(shard)
         steps.exactness.end_pass(shard, gradients)
-        self.learnt = self.learnt or any(gradient is not None for gradient in gradients)
+        self.had_gradient = self.had_gradient or any(gradient is not None for gradient in gradients)
         steps.end_pass(shard, gradients, said.logged, self._share(shard), weight)
-        self.read += len(task.samples)
-        self._loops.end_pass()
+        self.samples_read += len(task.samples)
+        self._context.current_pass.end()
         self._watch.enter(SYNC)

@@ -19,7 +19,8 @@ from orch_core.contracts.ids import Shard
 from orch_core.worker.data.loader import Loader
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import AnyLoader, Loops
+    from orch_core.worker.loops.loops import Loops
+    from orch_core.worker.loops.position import AnyLoader
 
 WHOLE = Shard(0)  # a batch is not cut
 NO_SIZE = "run.loader() needs a batch_size, because all workers share each batch: let the data set give single samples"
@@ -74,7 +75,7 @@ class TrainingLoader:
     @property
     def is_last(self) -> bool:
         """In a trip: no other batch follows in this loop."""
-        return self._loops.is_last_batch
+        return self._loops.position.is_last_batch
 
     # ---------------------------------------------------------------- as a DataLoader has them
 

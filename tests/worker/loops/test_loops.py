@@ -741,7 +741,7 @@ def read_by(run, **options):
 
 
 def batch_of(run, batch):
-    samples = run._session.loops._loader.whole(run._session.loops.start)
+    samples = run._session.loops.position.loader.whole(run._session.loops.position.start)
     assert len(samples) == batch.size
     return [samples[position] for position in batch.part]
 

@@ -143,7 +143,7 @@ def test_an_error_of_the_data_set_names_the_sample(alone, processes):
     run = alone(shards=1)
     with pytest.raises(ZeroDivisionError, match=r"sample \d0 in lane 0"):
         batches_of(run, Broken(99), 4, num_workers=processes)
-    run._session.loops._loader.close()
+    run._session.loops.position.loader.close()
 
 
 def test_what_cannot_work_is_refused(alone):

@@ -1,0 +1,41 @@
+"""The check with which a script's calls to orch begin.
+
+A script may catch an error and continue, but this worker's weights would then differ from those of the other workers.
+So the first error is remembered, and the script's next call raises it again.
+"""
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from orch_core.contracts.errors import LoopError
+
+
+class LoopGuard:
+    """The first error in the script's loops, and the end of training if it is still to be awaited."""
+
+    def __init__(self) -> None:
+        self.fault: BaseException | None = None
+        self.pending_end: Callable[[], None] | None = None  # set if the script has left its loop over epochs early
+
+    def wrong(self, sentence: str) -> LoopError:
+        """Remember a LoopError with this message and return it. An earlier LoopError is returned instead."""
+        first = self.remember(LoopError(sentence))
+        return first if isinstance(first, LoopError) else LoopError(sentence)
+
+    def remember(self, error: BaseException) -> Any:
+        """Store `error` unless an earlier one is stored, and return the stored error: the first causes the others."""
+        if self.fault is None:
+            self.fault = error
+        return self.fault
+
+    def check(self) -> None:
+        """Raise the remembered error, if any. Otherwise wait for the end of training if the loops were left.
+
+        There is no wait while an exception is being handled: this script may be about to fail, while the other
+        workers continue to train and wait for it.
+        """
+        if self.fault is not None:
+            raise self.fault
+        if self.pending_end is not None and sys.exc_info()[1] is None:
+            self.pending_end()
