@@ -1,4 +1,4 @@
-"""Where a step stands in the training script, and how its batch is cut into shards."""
+"""The position of a step in the training script, and the number of shards into which its batch is divided."""
 
 import zlib
 from collections.abc import Iterable
@@ -26,28 +26,28 @@ _KINDS: dict[int, ExchangeKind] = {kind.value: kind for kind in ExchangeKind}
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
-    """Equal on all members. Everything else that is known of a step's place follows from it, not from its number.
+    """The position of a protocol step in the script's loops, equal on all members.
 
-    The place in an epoch is `offset`, a number of samples, because a job may go on there with another batch size.
-    `batch` is for people.
+    The position does not follow from the step number, because the script controls its loops. Within an epoch it is
+    `offset`, a number of samples, because a job may resume there with another batch size. `batch` is for display.
     """
 
-    shards: int  # into which its batch is cut
+    shards: int  # the number of shards into which the batch is divided
     epoch: int = 0
-    batch: int = 0  # of the epoch, if all were as large as this one
-    trip: int = 0  # through the batch
-    samples: int = 0  # read by all steps before it
+    batch: int = 0  # the batch's index in the epoch, if all batches were as large as this one
+    trip: int = 0  # earlier steps on this batch; if negative, the value of an ExchangeKind
+    samples: int = 0  # samples read by all earlier steps
     reads: int = 0  # a checksum of what the epoch reads: which samples, in which order
-    evaluations: int = 0  # before it, and updates: the protocol counts them as steps, the script does not
-    offset: int = 0  # samples of the epoch that come before its batch
-    size: int = 0  # of its batch, in samples. 0: not known, see :mod:`orch_core.worker.resume.partial_epoch`
+    evaluations: int = 0  # earlier protocol steps that were not training steps, of any ExchangeKind
+    offset: int = 0  # samples of the epoch before this batch
+    size: int = 0  # samples in the batch; 0 if unknown, see :mod:`orch_core.worker.resume.partial_epoch`
 
     def made(self, step: Step) -> GlobalStep:
-        """How many steps the script has made before this one of the protocol, which stands here."""
+        """Convert the number of the protocol step at this cursor to the number of training steps before it."""
         return GlobalStep(step - self.evaluations)
 
     def step(self, made: int) -> Step:
-        """The inverse of :meth:`made`."""
+        """Convert a global step at this cursor to its protocol step; the inverse of :meth:`made`."""
         return Step(made + self.evaluations)
 
     @property
@@ -57,30 +57,35 @@ class Cursor:
 
     @property
     def row(self) -> list[int]:
-        """As JSON."""
-        place = [self.shards, self.epoch, self.batch, int(self.trip), self.samples, self.reads, self.evaluations]
-        return [*place, self.offset, self.size]
+        """The cursor's fields as a list of integers, as they are stored in JSON."""
+        position = [self.shards, self.epoch, self.batch, int(self.trip), self.samples, self.reads, self.evaluations]
+        return [*position, self.offset, self.size]
 
     @property
     def mark(self) -> int:
-        """A checksum, which travels with a step's sums: they are of one place only."""
+        """A checksum of the cursor, sent with gradients to detect workers that are at different positions."""
         return zlib.crc32(str(self.row).encode())
 
     @property
     def is_epoch_start(self) -> bool:
-        """Whoever begins here has seen the epoch's data and all of its batches."""
+        """Whether the cursor is at the first step of an epoch, so that a worker that starts here misses none of it."""
         return not (self.batch or self.offset or self.trip)
 
     def entrance(self, epoch: int) -> "Cursor":
-        """The beginning of that epoch, if it comes next."""
+        """Return a copy of this cursor that points to the start of `epoch`."""
         return replace(self, epoch=epoch, batch=0, offset=0, trip=0)
 
     def at(self, epoch: int, batch: int, trip: int, reads: int, offset: int, size: int) -> "Cursor":
-        """Another place, after the same steps. Each step asks, and `replace` would take three times as long."""
+        """Return a cursor at another position, with the same shard count and totals of earlier steps.
+
+        Every step calls this method, and `dataclasses.replace` would take three times as long.
+        """
         return Cursor(self.shards, epoch, batch, trip, self.samples, reads, self.evaluations, offset, size)
 
     def after_iteration(self) -> "Cursor":
-        """When its step is applied."""
+        """Return the cursor after this step is applied: the same batch, with one more iteration and its samples
+        counted.
+        """
         trip, samples = self.trip + 1, self.samples + self.size
         return Cursor(
             self.shards, self.epoch, self.batch, trip, samples, self.reads, self.evaluations, self.offset, self.size
@@ -88,7 +93,7 @@ class Cursor:
 
     @classmethod
     def of(cls, row: Iterable[int]) -> "Cursor":
-        """The inverse of :attr:`row`. Rows of older checkpoints are shorter. Raises TypeError, ValueError."""
+        """Build a cursor from its :attr:`row`. Rows of older checkpoints are shorter. Raises TypeError, ValueError."""
         return cls(*(int(number) for number in row))
 
     def __str__(self) -> str:
@@ -99,25 +104,28 @@ class Cursor:
         if self.kind is ExchangeKind.GATHERING:
             return f"run.sum() or run.gather() in epoch {self.epoch}"
         if self.kind is ExchangeKind.SURVEY:
-            return f"a look into the stream before batch {self.batch} of epoch {self.epoch}"
-        trip = f"trip {self.trip} through " if self.trip else ""
-        return f"{trip}batch {self.batch} of epoch {self.epoch}"
+            return f"a read-ahead in the stream before batch {self.batch} of epoch {self.epoch}"
+        prefix = f"iteration {self.trip} over " if self.trip else ""
+        return f"{prefix}batch {self.batch} of epoch {self.epoch}"
 
 
 @dataclass(frozen=True, slots=True)
 class Resharding:
-    """An order to cut each batch into another number of shards. The one with the highest number is the newest."""
+    """A request to divide each batch into another number of shards.
+
+    The request with the highest number is the newest.
+    """
 
     number: int = 0
     shards: int = 0
 
 
 NO_CUT = Resharding()
-Reshardings = tuple[tuple[int, int], ...]  # (step, shards): from this step on each batch is cut into so many
+Reshardings = tuple[tuple[int, int], ...]  # (step, shards): from that step on, each batch has that many shards
 
 
 def read_cuts(text: str) -> Reshardings:
-    """The inverse of :func:`shown`. Raises ValueError."""
+    """Parse a value of ``--shards``, such as ``3,5@120``, into (step, shards) pairs. Raises ValueError."""
     found = []
     for index, part in enumerate(text.split(",")):
         shards, at, step = part.partition("@")
@@ -132,5 +140,5 @@ def read_cuts(text: str) -> Reshardings:
 
 
 def shown(cuts: Reshardings) -> str:
-    """As ``--shards`` takes it: ``3,5@120``."""
+    """Format a history of shard counts as ``--shards`` accepts it, such as ``3,5@120``."""
     return ",".join(f"{shards}@{step}" if step else str(shards) for step, shards in cuts)

@@ -446,7 +446,7 @@ class TestBreakingTheRules:
             contribute(one, 0, {0: torch.ones(40)})
         with pytest.raises(StrategyError, match=r"shards \[1\] have not contributed"):
             one.finish(shards_of([[0, 1]]), 0)
-        with pytest.raises(StrategyError, match="is not one of 2 shards"):
+        with pytest.raises(StrategyError, match="does not match 2 shards"):
             one.finish(shards_of([[0]]), 0)
 
 
@@ -582,7 +582,7 @@ class TestDeaths:
         results = self.undisturbed(Mean, 2)[1]
         one = engine(Mean(), self.shards, self.shape)
         contribute(one, 0, dict(enumerate(self.grads(0))))
-        with pytest.raises(StrategyError, match="results of step 1 were fed to a member that is at step 0"):
+        with pytest.raises(StrategyError, match="results of step 1 were given to a member that is at step 0"):
             one.finish_from(results)
 
     def test_a_member_without_shards_can_be_fed(self) -> None:

@@ -54,4 +54,4 @@ for _ in run.epochs(steps=steps):
         optimizer.step()
         if steps > 10**6 and not run._session.steps._stepper.has_to_catch_up:  # until it is stopped
             time.sleep(0.03)
-print("rounds begun early:", run._session.steps._state.engine.overlap.begun)
+print("rounds begun early:", run._session.steps._state.reducer.overlap.begun)

@@ -1,7 +1,7 @@
-"""The barrier: the last exchange of every step, in which every member reports what its shards did.
+"""The barrier: the last exchange of every step, in which every member reports on its shards.
 
 Everything that a step decides is a pure function of *all* parts, so every member decides the same. A part is sent only
-from inside its step; so a member that has applied a step knows that every member has finished the one before.
+from inside its step, so a member that has applied a step knows that every member has finished the previous one.
 """
 
 import json
@@ -18,14 +18,14 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
 from orch_core.protocol.sharding.summation_tree import combine, leaf
 
-NOT_HERE = -1  # in place of a digest
+NOT_HERE = -1  # the digest of a tensor that this member does not hold
 STATE_LOST = "the sync strategy lost some of its state"
 
 
 class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     """The values that a worker adds to its barrier part, besides those that follow from its shards.
 
-    :class:`BarrierPart` describes each value; the comments here give its name there.
+    :class:`BarrierPart` describes each value; a comment here gives its field name there, if that differs.
     """
 
     stop: bool = False
@@ -44,33 +44,34 @@ EMPTY_REPORT = MemberReport()
 
 
 class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
-    """What one member reports. Each step makes one for every member, which a dataclass is too slow for."""
+    """One member's report in a barrier. It is a Struct because a dataclass is too slow to build in every step."""
 
     member: int  # its index in the view
-    shards: tuple[Shard, ...]  # that it carried
+    shards: tuple[Shard, ...]  # the shards that it has computed
     logged: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)
-    shares: Mapping[Shard, float] = field(default_factory=dict)  # of those that count more or less than 1 in a mean
-    counts: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)  # what each logged value is a sum of
-    weighed: bool = False  # by the script: then the step's shares add up to any number, not to that of the shards
+    shares: Mapping[Shard, float] = field(default_factory=dict)  # the weights in the mean that are not 1
+    # in an evaluation, the weight of each sum
+    counts: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)
+    weighed: bool = False  # the script has called run.weigh(), so the shares need not add up to the shard count
     presence: int = 0  # bit i: parameter i of the layout had a gradient in one of its shards
     stop: bool = False
     digests: tuple[int, ...] | None = None  # crc32 of each tensor of State(step), when this step is checked
     reset: tuple[Shard, ...] = ()  # shards whose strategy state was lost
-    cost: int = 0  # of one of its passes, microseconds; 0: not known
+    cost: int = 0  # the duration of one of its passes, in microseconds; 0 if unknown
     cursor: Cursor | None = None  # where its script is
-    cut: Resharding = NO_CUT  # the newest order to cut batches anew that it has heard
-    saves: int = 0  # the newest order to write a checkpoint that it would follow now
-    taste: int = 0  # a checksum of some of what it has read for shard 0; 0: not known
-    learnt: int = 0  # the same of shard 0's gradient, while a worker is awaited
+    cut: Resharding = NO_CUT  # the newest resharding request that it has received
+    saves: int = 0  # the number of the newest checkpoint request that it can follow now
+    taste: int = 0  # a checksum of part of the data that it has read for shard 0; 0 if unknown
+    learnt: int = 0  # a checksum of part of shard 0's gradient, while a joiner is expected; else 0
     inexact: str = ""  # why the weights depend on the workers, as far as it knows
-    said: str = ""  # what its script says to all others
-    forms: str = ""  # how far it is with a collective: see `transport.py`
+    said: str = ""  # its payload in a gather, or the findings of its stream readers
+    forms: str = ""  # its progress in forming a process group: see `transport.py`
     misled: bool = False  # it has once sent a gradient too early: see `overlap.py`
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """States that drifted apart."""
+    """The first point at which the members' state digests differ, and which members agree with each other."""
 
     index: int | None  # of the first digest that differs; None: they differ in number
     groups: tuple[tuple[int, ...], ...]  # members that agree with each other, largest group first
@@ -80,16 +81,20 @@ Parts = Sequence[BarrierPart]
 
 
 def means(parts: Parts, shards: int) -> dict[str, float]:
-    """Per name the canonical mean, in float64, over the samples of the shards that logged it. NaN and inf pass."""
+    """Return the weighted mean of each logged name over the shards that logged it. NaN and infinities propagate.
+
+    The sums are computed in float64 and in a fixed order, so every member gets the same bits.
+    """
     return means_of(totals(parts, shards))
 
 
 def means_of(totals: Mapping[str, tuple[float, float]]) -> dict[str, float]:
+    """Divide each weighted sum by its total weight; NaN if that weight is zero."""
     return {name: total * (1.0 / count) if count else math.nan for name, (total, count) in totals.items()}
 
 
 def totals(parts: Parts, shards: int) -> dict[str, tuple[float, float]]:
-    """Per name the canonical sum of what was logged, each value times its weight, and the sum of the weights."""
+    """Return each logged name's weighted sum, added in a fixed order, and the sum of its weights."""
     shares = {shard: share for part in parts for shard, share in part.shares.items()}
     counts = {shard: count for part in parts for shard, count in part.counts.items()}
     sums: dict[str, dict[Shard, float]] = {}
@@ -103,7 +108,7 @@ def totals(parts: Parts, shards: int) -> dict[str, tuple[float, float]]:
 
 
 def correction(parts: Parts, shards: int) -> float:
-    """What makes means over the shards those over what the script has weighed. 1 if it has not."""
+    """Return the factor that turns a mean over shards into a mean over the ``run.weigh`` weights; 1 without those."""
     if not any(part.weighed for part in parts):
         return 1.0
     shares = sorted((shard, part.shares.get(shard, 1.0)) for part in parts for shard in part.shards)
@@ -112,7 +117,7 @@ def correction(parts: Parts, shards: int) -> float:
 
 
 def presence(parts: Parts) -> int:
-    """Bit i: parameter i had a gradient in some shard."""
+    """Return a bit mask in which bit i is set if parameter i had a gradient in any shard."""
     bits = 0
     for part in parts:
         bits |= part.presence
@@ -124,67 +129,69 @@ def stop(parts: Parts) -> bool:
 
 
 def reset(parts: Parts) -> tuple[Shard, ...]:
-    """All shards whose strategy state was lost in this step."""
+    """Return the shards whose strategy state was lost in this step."""
     return tuple(sorted(shard for part in parts for shard in part.reset))
 
 
 def strays(parts: Parts) -> tuple[int, ...]:
-    """Members whose scripts are at another place than the first member's. Empty unless the scripts differ."""
+    """Return the members whose cursors differ from the first member's, which happens only if their scripts diverge."""
     return tuple(part.member for part in parts if part.cursor != parts[0].cursor)
 
 
 def taste(parts: Parts) -> int:
-    """A checksum of what shard 0 has read; 0: not known."""
+    """Return the checksum of the data that were read for shard 0; 0 if unknown."""
     return max(part.taste for part in parts)
 
 
 def learnt(parts: Parts) -> int:
-    """A checksum of shard 0's gradient; 0: not known."""
+    """Return the checksum of shard 0's gradient; 0 if unknown."""
     return max(part.learnt for part in parts)
 
 
 def inexact(parts: Parts) -> str:
-    """Why the weights depend on the workers from this step on; "" if they do not."""
+    """Return why the weights depend on which workers computed them from this step on, or "" if they do not."""
     return next((part.inexact for part in parts if part.inexact), STATE_LOST if reset(parts) else "")
 
 
 def cut(parts: Parts) -> Resharding:
-    """The newest order that all members have heard."""
+    """Return the newest resharding request that all members have received."""
     return min((part.cut for part in parts), key=lambda cut: cut.number)
 
 
 def uncovered(parts: Parts, shards: int) -> tuple[int, ...]:
-    """Shards that no member or several members have carried. Empty unless there is a bug in orch."""
+    """Return the shards that were not computed by exactly one member. The result is empty unless orch has a bug."""
     carried = [shard for part in parts for shard in part.shards]
     return tuple(shard for shard in range(shards) if carried.count(Shard(shard)) != 1)
 
 
 def difference(parts: Parts) -> Difference | None:
-    """The first digest in which members differ; None if none does, or if this step is not checked. Who has digested
-    nothing there (NOT_HERE) does not differ."""
-    told = {part.member: part.digests for part in parts if part.digests is not None}
-    if len({len(digests) for digests in told.values()}) > 1:
-        return Difference(None, _grouped({member: len(digests) for member, digests in told.items()}))
-    for index, column in enumerate(zip(*told.values(), strict=True)):
-        here = {member: digest for member, digest in zip(told, column, strict=True) if digest != NOT_HERE}
+    """Return the first state digest on which members differ; None if all agree or this step is not checked.
+
+    A digest of `NOT_HERE` agrees with every other one.
+    """
+    reported = {part.member: part.digests for part in parts if part.digests is not None}
+    if len({len(digests) for digests in reported.values()}) > 1:
+        return Difference(None, _grouped({member: len(digests) for member, digests in reported.items()}))
+    for index, column in enumerate(zip(*reported.values(), strict=True)):
+        here = {member: digest for member, digest in zip(reported, column, strict=True) if digest != NOT_HERE}
         if len({*here.values()}) > 1:
             return Difference(index, _grouped(here))
     return None
 
 
-_WIRE = msgspec.msgpack.Decoder(tuple[str, BarrierPart])  # `presence` apart: MessagePack's numbers end at 64 bits
+_WIRE = msgspec.msgpack.Decoder(tuple[str, BarrierPart])  # `presence` is sent as text: MessagePack stops at 64 bits
 
 
 def pack(part: BarrierPart) -> bytes:
-    """For the barrier itself."""
+    """Serialize a part for the barrier exchange: as MessagePack, or as JSON if MessagePack cannot hold it."""
     try:
         return msgspec.msgpack.encode((f"{part.presence:x}", msgspec.structs.replace(part, presence=0)))
-    except (UnicodeEncodeError, OverflowError):  # such as a file's name that is no UTF-8
+    except (UnicodeEncodeError, OverflowError):  # such as a file name that is not UTF-8
         return json.dumps(encode(part)).encode()
 
 
 def unpack(packed: bytes | bytearray) -> BarrierPart:
-    """The inverse of :func:`pack`. Raises MalformedMessage."""
+    """Parse a barrier part that :func:`pack` has serialized. Raises MalformedMessage."""
     try:
         if packed.startswith(b"{"):
             return decode(json.loads(packed))
@@ -195,7 +202,7 @@ def unpack(packed: bytes | bytearray) -> BarrierPart:
 
 
 def encode(part: BarrierPart) -> dict[str, Any]:
-    """As JSON, for results that are fed or stored. Python's JSON keeps every float64, NaN and infinities too."""
+    """Convert a part to JSON data, for results that are forwarded or stored. Python's JSON preserves every float64."""
     return {
         "version": 1,
         "member": part.member,
@@ -222,10 +229,10 @@ def encode(part: BarrierPart) -> dict[str, Any]:
 
 
 def decode(raw: Any) -> BarrierPart:
-    """The inverse of :func:`encode`. Raises MalformedMessage."""
+    """Build a barrier part from the JSON data that :func:`encode` returns. Raises MalformedMessage."""
     try:
         if raw["version"] != 1:
-            raise MalformedMessage(f"a barrier part has version {raw['version']}; this program speaks version 1")
+            raise MalformedMessage(f"a barrier part has version {raw['version']}; this program supports version 1")
         return BarrierPart(
             member=int(raw["member"]),
             shards=tuple(Shard(int(shard)) for shard in raw["shards"]),

@@ -1,8 +1,11 @@
-"""The one round of a bucket whose strategy is a plain mean. No coroutine runs, and its sum is made where the gradients
-are. To the open step it is what :class:`BucketRounds` is for other strategies.
+"""The single round of a bucket whose strategy is a plain mean.
 
-Its result is never carried into another view: it may be of partials that were sent too early, or of a collective that
-was aborted. Neither happens in a view's first step, and a member to which it has happened takes no part in the barrier.
+No coroutine runs, and the sum is computed on the gradients' device. :class:`MeanRound` has the role in the open step
+that :class:`BucketRounds` has for other strategies.
+
+A round's result is never reused in another view: it may come from partial sums that were sent too early, or from an
+aborted collective. Neither happens in a view's first step, and a member to which it has happened does not take part in
+the barrier.
 """
 
 import functools
@@ -27,48 +30,51 @@ _operation = functools.lru_cache(maxsize=1024)(Operation)  # each step has the s
 
 
 class MeanRound:
-    """`dtype`: in which it is added."""
+    """One bucket's partial sums, and the round that averages them over all members. Sums are added in `dtype`."""
 
     stages_shard_state = False
 
     def __init__(self, layout: BucketLayout, strategy: str, dtype: torch.dtype, shards: int) -> None:
         self.layout, self.dtype, self._strategy, self._shards = layout, dtype, strategy, shards
         self.partials = Partials(shards)
-        self._round: Round | DeviceRound | None = None  # peers may read its sum until the barrier is through
-        self._carriers: RoundContext | None = None  # of that
+        self._round: Round | DeviceRound | None = None  # peers may read its sum until the barrier has ended
+        self._context: RoundContext | None = None  # the context of that round
         self._through = False
         self._result: Tensor | None = None
 
     def keep(self, shards: Collection[Shard]) -> None:
+        """Drop the contributions of all shards but `shards`."""
         self.partials.keep(shards)
 
     def close(self) -> None:
         self._round = self._result = None
         self.partials = Partials(self._shards)
 
-    def has_begun(self, carriers: RoundContext) -> bool:
-        return self._carriers is carriers
+    def has_begun(self, context: RoundContext) -> bool:
+        return self._context is context
 
     def prepare(
-        self, carriers: RoundContext, transport: Transport, partials: Mapping[Subtree, Value]
+        self, context: RoundContext, transport: Transport, partials: Mapping[Subtree, Value]
     ) -> Callable[[], None]:
-        """What starts its round."""
+        """Set up the round over `partials`, and return the function that starts it."""
         is_narrow = self.dtype != self.layout.dtype
         operation = _operation("sum" if is_narrow else "mean", self.dtype, (self.layout.size,), widens=False)
         call = Call(self._strategy, self.layout.index, 0, operation, dict(partials))
-        self._round, self._carriers, self._through = transport.round(call, carriers, self._end), carriers, False
+        self._round, self._context, self._through = transport.round(call, context, self._end), context, False
         return self._round.start
 
     def _end(self, result: Tensor) -> None:
         self._result, self._through = result, True
 
     def may_expect(self, index: int) -> bool:
+        """Return whether a frame of round `index` may still arrive for this bucket."""
         return not index and not self._through
 
     def finish_from(self, results: Mapping[tuple[int, int], Result]) -> None:
+        """Take this bucket's result from the results of a whole step. Raises StrategyError if it is missing."""
         result = results.get((self.layout.index, 0))
         if not isinstance(result, Tensor) or result.shape != (self.layout.size,):
-            raise StrategyError(f"strategy {self._strategy}: the results that were fed lack bucket {self.layout.index}")
+            raise StrategyError(f"strategy {self._strategy}: the received results lack bucket {self.layout.index}")
         self._result = result
 
     @property
@@ -83,4 +89,5 @@ class MeanRound:
         return self._result if self.dtype == layout.dtype else self._result.to(layout.dtype).mul_(1.0 / self._shards)
 
     def is_sum(self, gradient: Tensor) -> bool:
+        """Return True: the gradient is always memory of this round, which the script may take over."""
         return True

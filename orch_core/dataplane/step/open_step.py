@@ -1,4 +1,4 @@
-"""The open step on one member: its shards' contributions, and the rounds of all buckets. Dropped once it is applied."""
+"""The open step on one member: its shards' contributions and the rounds of all buckets, until the step is applied."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,18 +18,18 @@ from orch_core.dataplane.wire.tcp import Key, Kind
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """What one shard brought to the step."""
+    """The record of one shard's part in a step: its logged values, its weight and which parameters had gradients."""
 
     logged: Mapping[str, float]
     presence: int  # bit i: parameter i of the layout had a gradient
-    reduces: Sequence[Reducer]  # by bucket, with gradients and buffers; empty if they will not have to run again
-    share: float = 1.0  # of the mean over the shards
-    weighed: bool = False  # by the script
-    counts: Mapping[str, float] | None = None  # of an evaluation: what each logged value is a sum of
+    reduces: Sequence[Reducer]  # by bucket; kept only if the strategy may have to run again
+    share: float = 1.0  # the shard's weight in the mean
+    weighed: bool = False  # the script has called run.weigh()
+    counts: Mapping[str, float] | None = None  # in an evaluation, the weight of each logged sum
 
 
 class OpenStep:
-    """Contributions are immutable until the step is applied."""
+    """The contributions and rounds of a step that is not applied yet. A contribution never changes once it is added."""
 
     def __init__(
         self,
@@ -38,20 +38,23 @@ class OpenStep:
         buckets: Sequence[BucketRounds | MeanRound] = (),
         made: GlobalStep | None = None,
     ) -> None:
-        """`made`: the steps of the script before it."""
+        """Create protocol step `step`.
+
+        `start` holds the model's buffers at its start, and `made` is its global step.
+        """
         self.step = step
         self.made = GlobalStep(step) if made is None else made
         self.start = start  # buffers
-        self.buckets = buckets  # of gradients, then one per group of buffers
+        self.buckets = buckets  # gradient buckets, then one per group of buffers, then carried values
         self.means = [bucket for bucket in buckets if isinstance(bucket, MeanRound)]
         self._coroutines = [bucket for bucket in buckets if isinstance(bucket, BucketRounds)]
-        self.failures: list[Exception] = []  # of rounds that have begun inside the last pass
+        self.failures: list[Exception] = []  # errors of rounds that began during the last backward pass
         self._begun: RoundContext | None = None
         self.contributions: dict[Shard, Contribution] = {}
         self._ended: list[BucketRounds] = []  # their round has a result that the coroutines have not seen
 
     def contribute(self, shard: Shard, contribution: Contribution, reduces: Iterable[Reducer]) -> None:
-        """Begin what the shard does in each bucket that is no plain mean. Raises StrategyError."""
+        """Record a shard, and start its coroutine in each bucket that is not a plain mean. Raises StrategyError."""
         if shard in self.contributions:
             raise StrategyError(f"shard {shard} has contributed to step {self.made} already")
         for bucket, reduce in zip(self._coroutines, reduces, strict=True):
@@ -59,13 +62,13 @@ class OpenStep:
         self.contributions[shard] = contribution
 
     def stand_in(self, reduces: Iterable[Reducer]) -> None:
-        """A member without shards runs every bucket for a phantom shard, which counts nowhere."""
+        """Run every bucket's coroutine for a phantom shard that counts nowhere, if this member has no shard."""
         if not self.contributions:
             for bucket, reduce in zip(self._coroutines, reduces, strict=True):
                 bucket.stand_in(reduce)
 
     def keep(self, shards: Collection[Shard]) -> None:
-        """Forget the contributions of other shards. Raises StrategyError for a part of a partial."""
+        """Drop the contributions of all shards but `shards`. Raises StrategyError if that would split a partial sum."""
         if not (others := self.contributions.keys() - shards):
             return
         for shard in others:
@@ -73,17 +76,17 @@ class OpenStep:
         for bucket in self.buckets:
             bucket.keep(shards)
 
-    def begin(self, carriers: RoundContext, transport: Transport) -> None:
-        """Before the first round in a view."""
-        self._begun = carriers
+    def begin(self, context: RoundContext, transport: Transport) -> None:
+        """Prepare the transport for this step's rounds, before the first of them starts in a view."""
+        self._begun = context
         self.failures.clear()
-        transport.begin(carriers, [bucket.layout.index for bucket in self.means])
+        transport.begin(context, [bucket.layout.index for bucket in self.means])
 
-    def run_rounds(self, carriers: RoundContext, transport: Transport) -> None:
-        """All rounds of all buckets, or what is left of them. Raises ViewBroken, UnexpectedFrame, StrategyError."""
+    def run_rounds(self, context: RoundContext, transport: Transport) -> None:
+        """Run all remaining rounds of all buckets. Raises ViewBroken, UnexpectedFrame, StrategyError."""
         begun = self._begun
-        if begun is None or begun.group is None or begun.group is not carriers.group:
-            self.begin(begun := carriers, transport)
+        if begun is None or begun.group is None or begun.group is not context.group:
+            self.begin(begun := context, transport)
         if self.failures:
             raise self.failures.pop()
         for mean in self.means:
@@ -91,10 +94,10 @@ class OpenStep:
                 mean.prepare(begun, transport, mean.partials.sums)()
         self._ended.clear()
         for bucket in self._coroutines:
-            bucket.begin(carriers, self._ended.append)
-        self._go_on()
-        if carriers.group is not None:
-            carriers.group.run(go_on=self._go_on, to_come=self._to_come)
+            bucket.begin(context, self._ended.append)
+        self._advance_buckets()
+        if context.group is not None:
+            context.group.run(go_on=self._advance_buckets, to_come=self._to_come)
 
     def part(
         self, member: int, state: Collection[Shard], report: MemberReport, *, forms: str, misled: bool
@@ -140,10 +143,11 @@ class OpenStep:
         for bucket in self.buckets:
             bucket.close()
 
-    def _go_on(self) -> None:
-        """Every bucket whose round has ended goes on, without waiting for the others.
+    def _advance_buckets(self) -> None:
+        """Start the next round of every bucket whose round has ended, without waiting for the other buckets.
 
-        What ended at the same time does so side by side: the same code for many buckets, while it is in the cache.
+        Buckets that ended together advance together, so that the same code runs for many of them while it is in the
+        cache.
         """
         while self._ended:
             ended = tuple(self._ended)
@@ -154,6 +158,6 @@ class OpenStep:
                 bucket.start_round()
 
     def _to_come(self, key: Key) -> bool:
-        """Whether an unexpected frame is only early, because its bucket is not that far on this member."""
+        """Return whether an unexpected frame is merely early, because its bucket has not reached that round here."""
         of_round = key.kind in (Kind.PARTIALS, Kind.SUM) and key.step == self.step and key.bucket < len(self.buckets)
         return of_round and self.buckets[key.bucket].may_expect(key.round)

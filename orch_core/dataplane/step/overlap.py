@@ -1,12 +1,12 @@
-"""Rounds that begin inside a member's last backward pass of a step, bucket by bucket.
+"""The overlap of communication with a member's last backward pass of a step: rounds start bucket by bucket.
 
-Nobody can know that a gradient is final before the pass has ended: the script may call backward again, change `.grad`,
-or weigh the pass. So it is a guess, which is checked. A bucket is taken when it has got as many gradients as in the
-step before, and compared bit by bit when the pass has ended. Nothing is sent before a guess was right once. After a
-wrong one there are no more; if it was sent, the view ends before the barrier, and the next one makes the sums again.
+A gradient is not known to be final before the pass has ended: the script may call backward again, change `.grad`, or
+weigh the pass. So orch guesses, and checks the guess. A bucket is copied when it has received as many gradients as in
+the previous step, and compared bit by bit when the pass has ended. Nothing is sent until a guess has been right once. A
+wrong guess turns overlap off; if it was sent, the view ends before the barrier, and the next view reduces again.
 
-Each member decides for itself: a frame that comes early waits on its link. While the script computes, a thread drives
-the links.
+Each member decides for itself, because a frame that arrives early waits on its connection. While the script computes, a
+background thread drives the connections.
 """
 
 import logging
@@ -30,17 +30,19 @@ from orch_core.dataplane.tensors.side_stream import has_room
 from orch_core.dataplane.tensors.torch_modes import in_plain_mode
 from orch_core.dataplane.wire.group import Group
 
-SLOW_S = 0.02  # of waiting in a step's rounds, and
-SLOW_TIMES = 3  # so many times what they took of the processor: the links are slow
+SLOW_S = 0.02  # links are slow if a step's rounds wait longer than this,
+SLOW_TIMES = 3  # and this many times their CPU time, in this many steps in a row
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class LastPass:
+    """The state of overlap during a member's last pass of a step."""
+
     step: OpenStep
     shard: Shard
-    carriers: RoundContext
+    context: RoundContext
     transport: Transport
     take: Callable[[MeanRound], Tensor]  # what the shard would contribute if the pass ended now
     counts: Counter[int] = field(default_factory=Counter)  # gradients so far, by bucket
@@ -49,26 +51,26 @@ class LastPass:
 
 
 class Overlap:
-    """One per engine. `wish`: `--overlap`."""
+    """The policy and mechanism that start a step's rounds during its last backward pass. `mode` is ``--overlap``."""
 
-    def __init__(self, layout: Layout, wish: str) -> None:
+    def __init__(self, layout: Layout, mode: str) -> None:
         self._bucket_of = {slot.position: bucket.index for bucket in layout.buckets for slot in bucket.slots}
-        self._is_off = wish == "off" or len(layout.buckets) < 2
-        self._gains = wish == "on" or layout.device.type != "cpu"
+        self._is_off = mode == "off" or len(layout.buckets) < 2
+        self._gains = mode == "on" or layout.device.type != "cpu"
         self._slow_steps = 0  # in a row
         self._usual: Counter[int] = Counter()
         self._was_right = False
         self._pass: LastPass | None = None
-        self._layout, self._wish = layout, wish
-        self.has_misled = False  # others, by what it has sent
-        self.begun = 0  # rounds, inside backward passes
+        self._layout, self._mode = layout, mode
+        self.has_misled = False  # this member has sent a gradient that changed afterwards
+        self.begun = 0  # the number of rounds started during backward passes
 
     @property
     def is_wanted(self) -> bool:
         return self._gains and not self._is_off
 
     def measured(self, took_s: float, computed_s: float) -> None:
-        """The rounds of a step, between several hosts."""
+        """Record the wall and CPU time of a step's rounds between hosts, and enable overlap if the links prove slow."""
         is_slow = took_s - computed_s > max(SLOW_S, SLOW_TIMES * computed_s)
         self._slow_steps = self._slow_steps + 1 if is_slow else 0
         self._gains = self._gains or self._slow_steps >= SLOW_TIMES
@@ -77,11 +79,16 @@ class Overlap:
         self._pass = last
 
     def give_up(self) -> None:
-        """A member's guess has cost a view. Each of the others would cost one more."""
+        """Turn overlap off, because a member's wrong guess has cost a view, and each other member's would cost one
+        more.
+        """
         self._is_off = True
 
     def arrived(self, position: int) -> None:
-        """That parameter has got a gradient. In the thread that computes them."""
+        """Count a gradient of the parameter at `position`, and copy its bucket if that looks complete.
+
+        This runs in the thread that computes the gradients.
+        """
         last, index = self._pass, self._bucket_of[position]
         assert last is not None
         last.counts[index] += 1
@@ -92,22 +99,26 @@ class Overlap:
 
     @in_plain_mode
     def _guess(self, last: LastPass, index: int) -> None:
-        bucket, group = last.step.buckets[index], last.carriers.group
+        """Copy bucket `index` as it is now, and start its round if an earlier guess was right."""
+        bucket, group = last.step.buckets[index], last.context.group
         if not isinstance(bucket, MeanRound) or group is None or group.aborted:
             return
         last.guesses[index] = guess = last.take(bucket)
         if not self._was_right:
             return
         if last.driver is None:
-            last.step.begin(last.carriers, last.transport)
+            last.step.begin(last.context, last.transport)
             group.callbacks.listens = True
             last.driver = threading.Thread(target=_drive, args=(last, group), name="orch-overlaps", daemon=True)
             last.driver.start()
-        group.callbacks.post(bucket.prepare(last.carriers, last.transport, bucket.partials.with_(last.shard, guess)))
+        group.callbacks.post(bucket.prepare(last.context, last.transport, bucket.partials.with_(last.shard, guess)))
         self.begun += 1
 
     def checked(self, index: int, value: Value) -> Value:
-        """The pass has ended, and this is what it contributes to a bucket. Returns the same bits."""
+        """Compare a bucket's final `value` with its guess, and return a value with the same bits as `value`.
+
+        A mismatch turns overlap off, and ends the view if any guess has been sent.
+        """
         last = self._pass
         if last is None or (guess := last.guesses.get(index)) is None:
             return value
@@ -122,25 +133,29 @@ class Overlap:
         return value
 
     def end(self) -> None:
-        """All buckets are checked. The links are the script's again: it learns there if the view has ended."""
+        """Finish the pass after all buckets are checked, and stop the background thread.
+
+        The script's thread drives the connections again, and finds out there if the view has ended.
+        """
         last, self._pass = self._pass, None
         if last is None:
             return
-        self._is_off = self._is_off or (not self._was_right and self._wish == "auto" and _lacks_room(self._layout))
+        self._is_off = self._is_off or (not self._was_right and self._mode == "auto" and _lacks_room(self._layout))
         self._usual, self._was_right = last.counts, self._was_right or bool(last.guesses)
-        if last.driver is not None and (group := last.carriers.group) is not None:
+        if last.driver is not None and (group := last.context.group) is not None:
             group.callbacks.post(lambda: setattr(group.callbacks, "listens", False))
             last.driver.join()
         last.guesses.clear()
 
 
 def _lacks_room(layout: Layout) -> bool:
-    """Guesses and their sums are made while the pass still holds its activations."""
+    """Return whether an accelerator lacks memory for the guesses and sums while the pass holds its activations."""
     size = sum(bucket.size * bucket.dtype.itemsize for bucket in layout.buckets)
     return layout.device.type != "cpu" and not has_room(layout.device, size)
 
 
 def _drive(last: LastPass, group: Group) -> None:
+    """Drive the group's connections in the background thread until the pass ends, and record any error."""
     try:
         group.run(to_come=lambda key: True, is_enough=lambda: not group.callbacks.listens)
     except Exception as error:  # noqa: BLE001 - it is raised again in the script's thread

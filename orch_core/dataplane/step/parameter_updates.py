@@ -1,7 +1,7 @@
-"""New values of parameters, from the members that have updated them to those that have not.
+"""The transfer of new parameter values from the members that have updated them to those that have not.
 
-They are sent from where they lie, and arrive where they belong: a member writes them there even if the view ends before
-its barrier is through, because whoever sends them again sends the same bits.
+Contiguous CPU tensors are sent from and received into the parameters' own memory. A member may write them even if the
+view ends before the barrier, because any member that sends them again sends the same bits.
 """
 
 import functools
@@ -17,14 +17,17 @@ from orch_core.dataplane.tensors.buffer_pool import empty
 from orch_core.dataplane.wire.group import Group
 from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind, bytes_of
 
-Values = Mapping[int, Tensor]  # by parameter
+Values = Mapping[int, Tensor]  # by the index of the parameter
 
 
 def exchange(group: Group, step: int, mark: int, sends: Mapping[int, Values], receives: Mapping[int, Values]) -> None:
-    """`sends` and `receives`: by member. Returns when everything is there. `mark`: a checksum of where the script is.
-    Raises ViewBroken, Astray, UnexpectedFrame, StrategyError."""
+    """Send and receive parameter values, and return when all transfers are complete.
+
+    `sends` and `receives` are keyed by member index, and `mark` is the checksum of the cursor. Raises ViewBroken,
+    CursorMismatch, UnexpectedFrame, StrategyError.
+    """
     arrived: list[tuple[Tensor, Tensor]] = []
-    lasting: list[Tensor] = []  # until all frames are out
+    lasting: list[Tensor] = []  # kept alive until all frames are sent
     for member, values in receives.items():
         if values:
             fill = functools.partial(_fill, member=member, mark=mark, values=values, arrived=arrived)
@@ -43,6 +46,7 @@ def exchange(group: Group, step: int, mark: int, sends: Mapping[int, Values], re
 
 
 def _fill(header: Header, *, member: int, mark: int, values: Values, arrived: list[tuple[Tensor, Tensor]]) -> Fill:
+    """Check a frame's header, then yield the memory into which its values are received."""
     if header.mark != mark:
         raise CursorMismatch(member)
     if header.signature != _signature(values) or header.length != sum(tensor.nbytes for tensor in values.values()):
@@ -54,6 +58,7 @@ def _fill(header: Header, *, member: int, mark: int, values: Values, arrived: li
 
 
 def _targets(parameters: Iterable[Tensor], arrived: list[tuple[Tensor, Tensor]]) -> Iterable[memoryview]:
+    """Yield each parameter's own memory, or a temporary CPU tensor that is listed in `arrived` to be copied later."""
     for parameter in parameters:
         if parameter.device.type == "cpu" and parameter.is_contiguous():
             yield bytes_of(parameter)

@@ -1,44 +1,41 @@
-"""One worker's engine: contributions in, mean gradients out. Lives as long as the job, across views.
+"""One worker's gradient reducer: shard contributions in, mean gradients out. It lives across views, as long as the job.
 
 ::
 
-    engine = Engine(strategy, "topk", Layout.of(named_parameters, bucket_bytes), BufferLayout.of(named_buffers),
-                    seed=7, shards=12)
+    reducer = GradientReducer(strategy, "topk", Layout.of(named_parameters, bucket_bytes),
+                              BufferLayout.of(named_buffers), seed=7, shards=12)
 
-    engine.open(s, buffers)                                   # step s; every earlier contribution is forgotten
-    engine.restore_buffers(buffers)                           # before each pass: as at the step's start
-    engine.contribute(shard, grads, buffers, logged)          # after each pass; starts the strategy's coroutines
-    engine.held                                               # ((0, 1, 2, 3), (8,)): the partials, for the hello
-    results = engine.finish(deal, me, group, stop=False, digests=None, cursor=None)  # all rounds, then the barrier
-    results = engine.finish_by(decision)                      # instead: only the barrier was missing
-    results = engine.finish_from(results)                     # instead: everything came from another member
-    engine.open(s, buffers, sums=False); engine.report(shard, sums, counts)  # an evaluation: only logged values travel
-    engine.start_again(lost)                                  # a death has lost the strategy state of these shards
-    results.means, results.stop, results.difference, ...      # what the step decided, equal on all members
-    engine.write(results, parameters, left_grads, keep=False); engine.write_buffers(results, buffers)
-    engine.apply(results, keep=False)                         # staged values become state
-    engine.decision, engine.results                           # of the last applied step: what its barrier decided, and
-                                                              # the sums, too, if they were to be kept
+    reducer.open(s, buffers)                            # opens step s, and drops all earlier contributions
+    reducer.restore_buffers(buffers)                    # before each pass: as at the start of the step
+    reducer.contribute(shard, grads, buffers, logged)   # after each pass: starts the strategy's coroutines
+    results = reducer.finish(deal, me, group, report)   # runs all rounds, then the barrier
+    results = reducer.finish_by(decision)               # instead, if only the barrier's decision was missing
+    results = reducer.finish_from(results)              # instead, if everything came from another member
+    results.means, results.stop, results.difference     # what the step decided, equal on all members
+    reducer.write(results, parameters, left_grads)      # fills `.grad`
+    reducer.write_buffers(results, buffers)
+    reducer.apply(results)                              # commits the strategy's staged state
 
-* `deal` is one collection of shards per member of the view, `me` this member's index in it, `group` None for one
-  member. `finish` raises ViewBroken when the view ends, changes nothing then, and is called again with the next
-  view's deal and group (after the passes of shards that came to this member): all rounds run again, same bits. If
-  strategy state was lost, `start_again` comes before that, on every member.
-* `grads` is one entry per parameter of the layout, `.grad` or None; `model_buffers` one entry per buffer of the layout: its
-  present tensor, which may be another object than last time.
-* With `carries` each pass may have bytes for the next pass of its shard: `contribute(..., carried=...)`. Every member
-  gets them all with the step's sums: `engine.carried(results)`.
-* State of strategies: `engine.state_shards` for the hello (`state_shards_when_applied` for one that may follow before
-  `apply` has returned); `export_state()` / `import_state(blob)` for what all shards share (sent to a joining worker
-  with State(s)); `export_shard(shard)` / `import_shard(blob)` for moves, which may be left out while
-  `engine.has_shard_state` is False. A shard whose state is not here starts from zeros and is listed in `results.reset`.
+* `deal` is the shard assignment: one collection of shards per member of the view. `me` is this member's index in it,
+  and `group` is None in a view of one. If the view ends, `finish` raises ViewBroken and commits nothing. Call it again
+  with the next view's assignment and group, after the passes over newly assigned shards: all rounds run again and give
+  the same bits. If strategy state was lost, every member calls `start_again` first.
+* `grads` has one entry per parameter of the layout: its `.grad` or None. `buffers` has one entry per buffer of the
+  layout: its current tensor, which may be another object than last time.
+* An evaluation sends only logged values: `open(s, buffers, sums=False)`, then `report(shard, sums, counts)`.
+* With `carries`, each pass may leave bytes for the next pass over its shard: `contribute(..., carried=...)`. Every
+  member receives all of them with the step's sums: `carried(results)`.
+* Strategy state: `state_shards` lists the shards whose state is here. `export_state` and `import_state` transfer the
+  state that all shards share, which a joiner gets with the training state. `export_shard` and `import_shard` move one
+  shard's state, which is unnecessary while `has_shard_state` is False. A shard whose state is not here starts from
+  zeros, and is listed in `results.reset`.
 
-**Members without shards run a phantom shard** with zero gradients that counts nowhere. By the strategies' contract it
-issues the same rounds as every other shard, so nobody has to announce what a strategy will do.
+**A member without shards runs a phantom shard** with zero gradients that counts nowhere. By the strategies' contract it
+issues the same rounds as every other shard, so no member has to announce what a strategy will do.
 
-**Gradients are copied as seldom as possible.** Where the strategy is a plain mean, they stay on their device, large
-ones of the CPU are summed where backward has left them, and a job of one with one shard does nothing at all. The
-script's `.grad` is the memory in which the last round's result has arrived, unless a follower or the strategy needs it.
+**Gradients are copied as rarely as possible.** If the strategy is a plain mean, they stay on their device, large CPU
+gradients are summed where backward has left them, and a job with one worker and one shard does nothing at all. The
+script's `.grad` is the memory in which the last round's result has arrived, unless a joiner or the strategy needs it.
 
 **One mechanism compares states.** Digests travel in the barrier of step 0 and of every 100th step (`--check-every`). So
 the code that finds states that have drifted apart also finds workers that have built different models.
@@ -79,7 +76,10 @@ from orch_core.protocol.sharding.summation_tree import maximal
 
 
 class GradientReducer:
-    """See the top of this file. All methods are called from the script thread."""
+    """The object that turns the gradients of this worker's shards into the mean gradient of all members.
+
+    The module's docstring shows the order of calls. Call all methods from the script's thread.
+    """
 
     def __init__(
         self,
@@ -93,26 +93,29 @@ class GradientReducer:
         carries: bool = False,
         options: TransportOptions | None = None,
     ) -> None:
-        """`carries`: passes have something for the next ones, as bytes."""
+        """Create a reducer for `strategy`.
+
+        `carries` means that passes leave bytes for the next pass over their shard.
+        """
         self.layout = layout
         self.buffer_layout = buffer_layout or BufferLayout()
         self.shards = shards
         self.strategy = strategy
         self.name = name
         self.decision: Decision | None = None  # of the last applied step
-        self.results: Results | None = None  # the same with its sums, if they were to be kept
+        self.results: Results | None = None  # that decision with the sums, if they were to be kept
         self._seed = seed
         self._carries = carries
         self._state = StrategyState(shards)
         self._open = OpenStep(BEFORE_FIRST_STEP)
         self._flats: list[Tensor | None] = []  # by bucket: memory for the gradient of the present or the next pass
-        self._waiting: Callable[[], None] | None = None  # brings in the only shard, if a round is needed after all
+        self._waiting: Callable[[], None] | None = None  # contributes the only shard, if a round is needed after all
         self._options = options or TransportOptions()
         self.transport = Transport(None, layout.device, self._options)
         self.overlap = Overlap(layout, self._options.overlap)
 
     def enter_view(self, group: Group | None, addresses: Sequence[str] = ()) -> None:
-        """`addresses`: of its members, by which it is known who shares a host."""
+        """Switch to the connections of a new view. The members' `addresses` show which of them share a host."""
         options = self._options if self.strategy.is_mean else replace(self._options, transport="links")
         self.transport.close()
         self.transport = Transport(group, self.layout.device, options, addresses, self.transport)
@@ -121,29 +124,32 @@ class GradientReducer:
 
     @property
     def step(self) -> Step:
-        """The open one."""
+        """The number of the open protocol step, or between steps that of the last applied one."""
         return self._open.step
 
     @property
     def held(self) -> tuple[tuple[Shard, ...], ...]:
-        """The partials of the open step, each as the shards that are in it."""
+        """The partial sums of the open step that this member holds, each given as the shards that it covers."""
         subtrees = maximal(self._open.contributions, self.shards)
         return tuple(tuple(Shard(shard) for shard in range(one.lo, one.hi)) for one in subtrees)
 
     def open(
         self, step: Step, present_buffers: Sequence[Tensor] = (), made: GlobalStep | None = None, *, sums: bool = True
     ) -> None:
-        """Begin a step: `present_buffers` are the buffers as State(step) has them, and `made` is the number by which
-        the script and its strategy know it. Without `sums` it has no gradients, and is a barrier only."""
+        """Open protocol step `step`, and drop all earlier contributions.
+
+        `present_buffers` are the model's buffers at the start of the step, and `made` is the global step, which the
+        strategy sees. Without `sums` the step has no gradients, and consists only of a barrier.
+        """
         self._begin(step, model_buffers.capture(present_buffers), made, sums=sums)
 
     @property
     def start_buffers(self) -> Sequence[Tensor]:
-        """Buffers as they were when the open step began."""
+        """The model's buffers as they were when the open step began."""
         return self._open.start
 
     def restore_buffers(self, present_buffers: Sequence[Tensor]) -> None:
-        """Before a pass: buffers as they were at the step's start."""
+        """Reset `present_buffers` to their values at the start of the step, before a pass."""
         model_buffers.restore(self._open.start, present_buffers)
 
     def begin_last_pass(
@@ -155,15 +161,18 @@ class GradientReducer:
         parameters: Sequence[Tensor],
         weight: Callable[[], float],
     ) -> Callable[[int], None] | None:
-        """Rounds may begin inside it, but not in a view's first step. Returns what to tell the position of each
-        parameter that gets a gradient. `weight`: how much the shard counts, as far as the script has said."""
+        """Let rounds start during this member's last pass of the step, and return the callback that triggers them.
+
+        Call the callback with the index of each parameter that gets a gradient. The result is None if no overlap is
+        possible, as in a view's first step. `weight` returns the shard's weight, as far as the script has set it.
+        """
         if not (self._open.means and self.shards > 1 and self.transport.barriers and self.transport.group):
             return None
 
         def take(mean: MeanRound) -> Tensor:
             return self.layout.weighted_copy(mean.layout, [one.grad for one in parameters], weight(), mean.dtype)
 
-        self.overlap.begin(LastPass(self._open, shard, self._carriers(deal, me, cursor), self.transport, take))
+        self.overlap.begin(LastPass(self._open, shard, self._context(deal, me, cursor), self.transport, take))
         return self.overlap.arrived
 
     @in_plain_mode
@@ -177,17 +186,25 @@ class GradientReducer:
         weight: float | None = None,
         carried: Callable[[], Tensor] | None = None,
     ) -> None:
-        """Take what a pass left behind, and run the strategy's coroutines for this shard up to their first rounds.
+        """Take the results of a pass, and run the strategy's coroutines for its shard up to their first rounds.
 
-        `share`: what the shard's gradients, averaged buffers and logged values are multiplied by, so that the mean over
-        the shards is the one over the samples. The shares of a step add up to the number of shards. `weight` replaces
-        it for gradients and logged values; :meth:`write` divides by the sum of all shards' weights. `carried`: what
-        the pass has for the next one of this shard; it is called if that has to be sent.
-        Raises ConfigurationError for a sparse gradient, StrategyError.
+        Args:
+            shard: The shard that was computed.
+            grads: The gradient of each parameter of the layout, or None.
+            present_buffers: The model's buffers after the pass.
+            logged: The values that the pass has logged.
+            share: The factor for the shard's gradients, averaged buffers and logged values that makes the mean over
+                shards equal the mean over samples. The shares of a step add up to the number of shards.
+            weight: Replaces `share` for gradients and logged values; :meth:`write` divides by the sum of all weights.
+            carried: Returns the bytes for the shard's next pass. It is called only if they have to be sent.
+
+        Raises:
+            ConfigurationError: If a gradient is sparse.
+            StrategyError: If the strategy fails, or the shard has contributed already.
         """
         counts = share if weight is None else weight
         if not counts:
-            grads = [None] * len(grads)  # whatever it is, NaN too
+            grads = [None] * len(grads)  # a weight of zero discards any gradient, even NaN
         presence = self.layout.presence(grads)
         contribution = Contribution(dict(logged or {}), presence, (), counts, weighed=weight is not None)
 
@@ -207,7 +224,7 @@ class GradientReducer:
             bring_in()
 
     def report(self, shard: Shard, sums: Mapping[str, float], counts: Mapping[str, float]) -> None:
-        """What was logged for a shard of a step without sums: added up, and how much went into each sum."""
+        """Contribute a shard to a step without gradients: the `sums` of its logged values, and each sum's weight."""
         self._open.contribute(shard, Contribution(sums, 0, (), counts=counts), ())
 
     def _contribute(self, shard: Shard, contribution: Contribution, reduces: Iterable[Reducer]) -> None:
@@ -218,11 +235,12 @@ class GradientReducer:
 
     @in_plain_mode
     def start_again(self, lost: Collection[Shard]) -> None:
-        """The strategy state of these shards is lost. Call it on every member, before any round of the new view.
+        """Restart the open step's coroutines, because the strategy state of the shards `lost` is gone.
 
-        A member may have completed a round to which `lost` contributed with their state. The others cannot get that sum
-        any more, so all members drop the results of rounds and run all coroutines again from kept gradients: those of
-        `lost` from zeros, the others from the state that they had.
+        Call it on every member, before any round of the new view. A member may have completed a round to which `lost`
+        contributed with their state. The others can no longer get that sum, so all members drop the results of rounds
+        and rerun all coroutines from the kept gradients: those of `lost` from zero state, the others from the state
+        they had.
         """
         if not self.has_shard_state:
             return
@@ -248,14 +266,28 @@ class GradientReducer:
         summed: Callable[[], None] = lambda: None,
         keep: bool = False,
     ) -> Decision:
-        """Run all rounds of the step and its barrier. Every shard in `deal[me]` must have contributed.
+        """Run all rounds of the open step, and then its barrier.
 
-        Returns Results, or only the decision if the gradients and buffers of the only shard are the results: unless
-        those are to be kept. `ended_in` will be in the decision. `summed` is called after the rounds; if it raises,
-        this member takes no part in the barrier. Raises ViewBroken (call again in the next view), StrategyError.
+        Args:
+            deal: The shards of each member. Every shard in `deal[me]` must have contributed.
+            me: This member's index in the view.
+            group: The connections to the other members; None in a view of one.
+            report: The values that this member sends in the barrier.
+            ended_in: The view number to record in the decision.
+            summed: Called between the rounds and the barrier. If it raises, this member sends no barrier part.
+            keep: Whether the sums are needed even if there is only one shard.
+
+        Returns:
+            The step's Results, or only its Decision if the only shard's gradients and buffers already are the results.
+
+        Raises:
+            ViewBroken: If the view ends. Call again in the next view.
+            StrategyError: If shards are missing, or the members do not issue the same rounds.
         """
         if sorted(chain(*deal)) != [*range(self.shards)]:
-            raise StrategyError(f"the deal {[sorted(carried) for carried in deal]} is not one of {self.shards} shards")
+            raise StrategyError(
+                f"the shard assignment {[sorted(mine) for mine in deal]} does not match {self.shards} shards"
+            )
         if missing := {*deal[me]} - self._open.contributions.keys():
             raise StrategyError(f"shards {sorted(missing)} have not contributed to step {self._open.made} yet")
         if self._waiting is not None and (group is not None or keep):
@@ -265,7 +297,7 @@ class GradientReducer:
         self._open.keep(deal[me])
         try:
             if self._waiting is None:
-                context = self._carriers(deal, me, report.cursor)
+                context = self._context(deal, me, report.cursor)
                 self._open.stand_in(self._reduces(None, {}))
                 is_timed = len(context.hosts) > 1 and self._open.means
                 began = (time.perf_counter(), time.thread_time()) if is_timed else None
@@ -290,19 +322,19 @@ class GradientReducer:
         decision = Decision(self.step, self.shards, parts, ended_in)
         return decision if self._waiting is not None else self._with_sums(decision)
 
-    def _carriers(self, deal: ShardAssignment, me: int, cursor: Cursor | None) -> RoundContext:
+    def _context(self, deal: ShardAssignment, me: int, cursor: Cursor | None) -> RoundContext:
         transport, mark = self.transport, 0 if cursor is None else cursor.mark
         return RoundContext(self.step, deal, me, transport.group, self.shards, mark, self._open.made, transport.hosts)
 
     @in_plain_mode
     def finish_by(self, decision: Decision) -> Results:
-        """Finish the open step, of which this member has all sums, as others have decided. Raises StrategyError."""
+        """Finish the open step from another member's `decision` and this member's own sums. Raises StrategyError."""
         self._check(decision)
         return self._with_sums(decision)
 
     def _with_sums(self, decision: Decision) -> Results:
         buckets = self._open.buckets
-        for bucket in buckets:  # a shard that came to this member since then has not seen the sums, in which it is
+        for bucket in buckets:  # a shard assigned here since then is in the sums, but has not seen them
             bucket.finish_from(bucket.results)
         sums = {key: result for rounds in buckets for key, result in rounds.results.items()}
         return Results.of(decision, self._gradients(), sums)
@@ -313,10 +345,10 @@ class GradientReducer:
 
     def _check(self, decision: Decision) -> None:
         if decision.step != self.step or decision.shards != self.shards:
-            raise StrategyError(f"results of step {decision.step} were fed to a member that is at step {self.step}")
+            raise StrategyError(f"results of step {decision.step} were given to a member that is at step {self.step}")
 
     def _bring_in(self) -> None:
-        """The only shard was not brought in so far, because nobody needed it."""
+        """Contribute the only shard for real; that was put off because no other worker needed its gradients."""
         bring_in, self._waiting = self._waiting, None
         assert bring_in is not None
         self._open.contributions.clear()
@@ -324,7 +356,7 @@ class GradientReducer:
 
     @in_plain_mode
     def finish_from(self, results: Results) -> Results:
-        """Finish the open step with results that another member kept, as if our own rounds had ended."""
+        """Finish the open step from the results that another member has kept, as if this member's rounds had ended."""
         self._check(results)
         self._waiting = None
         self._open.stand_in(self._reduces(None, {}))
@@ -340,9 +372,9 @@ class GradientReducer:
         *,
         keep: bool = False,
     ) -> None:
-        """Put the mean gradients into the parameters' `.grad`, added to what the script had left there.
+        """Set each parameter's `.grad` to the mean gradient plus `left`, which the script had there before the step.
 
-        `keep`: the results are still needed, so the script must not get their memory.
+        `keep` means that the results are still needed, so the script must not get their memory.
         """
         if not isinstance(results, Results):
             add_up(parameters, left)
@@ -354,10 +386,9 @@ class GradientReducer:
         self.layout.write(gradients, results.presence, parameters, left, given)
 
     def write_buffers(self, results: Decision, present_buffers: Sequence[Tensor]) -> tuple[str, ...]:
-        """Set the buffers to the step's results. Returns the names of those for which only shard 0's pass has
-        counted."""
+        """Set the buffers to the step's results, and return the names of those that took only shard 0's value."""
         if not isinstance(results, Results) or not present_buffers:
-            return ()  # the only pass has left them as they are to be
+            return ()  # the only pass has already left the right values in them
         first = len(self.layout.buckets)
         groups = range(first, first + len(self.buffer_layout.groups))
         rounds = [(flags, results.sum_of(i, 1)) for i in groups if (flags := results.sum_of(i, 0)) is not None]
@@ -365,7 +396,7 @@ class GradientReducer:
         return model_buffers.only_of_the_first(self.buffer_layout, rounds) if self.shards > 1 else ()
 
     def carried(self, results: Decision) -> Sequence[Tensor] | None:
-        """What passes have for the next ones, by shard. None: the only pass was here, and nothing had to be sent."""
+        """Return the bytes that each shard's pass has left for its next pass; None if nothing had to be sent."""
         if not (self._carries and isinstance(results, Results)):
             return None
         sent = results.rounds[len(self.layout.buckets) + len(self.buffer_layout.groups), 0]
@@ -373,7 +404,7 @@ class GradientReducer:
         return sent
 
     def apply(self, results: Decision, *, keep: bool = False) -> None:
-        """The step is done: staged values become state, and contributions are dropped."""
+        """Close the step: commit the strategy's staged state, and drop the contributions. `keep` retains the sums."""
         staged: dict[StateKey, Tensor] = {}
         for bucket in self._open.buckets:
             for key, value in bucket.staged():
@@ -389,7 +420,7 @@ class GradientReducer:
         self._flats = [None] * len(self.layout.buckets)
 
     def cut(self, shards: int) -> None:
-        """From the next step on batches are cut anew: state that belongs to shards is gone."""
+        """Change the shard count from the next step on, which discards all per-shard strategy state."""
         self.shards = shards
         self._state.cut(shards)
 
@@ -397,12 +428,12 @@ class GradientReducer:
 
     @property
     def state_shards(self) -> tuple[Shard, ...]:
-        """Shards whose strategy state is here; all of them while the strategy has none."""
+        """The shards whose strategy state is here; all shards while the strategy has no per-shard state."""
         return self._state.held
 
     @property
     def state_shards_when_applied(self) -> tuple[Shard, ...]:
-        """What :attr:`state_shards` will be once the open step is applied, as it stands now."""
+        """The value that :attr:`state_shards` will have if the open step is applied with its current contributions."""
         if not self._open.buckets:
             return self.state_shards
         staged = any(bucket.stages_shard_state for bucket in self._open.buckets)
@@ -410,26 +441,26 @@ class GradientReducer:
 
     @property
     def has_shard_state(self) -> bool:
-        """Some shard has staged state of its own, so it must move with the shards. Equal on all members."""
+        """Whether the strategy keeps per-shard state, which must move with the shards. Equal on all members."""
         return self._state.has_shard_state
 
     def export_state(self) -> Blob:
-        """What all shards share: belongs to State(s)."""
+        """Return the strategy state that all shards share, which is part of the training state."""
         return self._state.export(None)
 
     def import_state(self, blob: Blob) -> None:
-        """Take a donor's shared state in place of what was here. Raises MalformedMessage."""
+        """Replace the shared strategy state with one from :meth:`export_state`. Raises MalformedMessage."""
         self._state.take(blob)
 
     def export_shard(self, shard: Shard) -> Blob:
-        """One shard's strategy state, as of the last applied step."""
+        """Return one shard's strategy state, as of the last applied step."""
         return self._state.export(shard)
 
     def import_shard(self, blob: Blob) -> None:
-        """Take one shard's state, before its pass. Raises MalformedMessage."""
+        """Load one shard's strategy state from :meth:`export_shard`, before its pass. Raises MalformedMessage."""
         self._state.take(blob)
 
-    # Inside
+    # Internals
 
     def _begin(self, step: Step, start: Sequence[Tensor], made: GlobalStep | None, *, sums: bool = True) -> None:
         self._open.close()
@@ -445,7 +476,7 @@ class GradientReducer:
         return BucketRounds(index, name, self._comm, shards=self.shards)
 
     def _flat(self, bucket: int) -> Tensor:
-        """Memory for the gradient of the present pass."""
+        """Return the flat tensor that receives the current pass's gradients of `bucket`, allocating it if needed."""
         flat = self._flats[bucket]
         if flat is None:
             flat = self._flats[bucket] = self.layout.flat(self.layout.buckets[bucket])
@@ -459,14 +490,17 @@ class GradientReducer:
         weight: float = 1.0,
         carried: Callable[[], Tensor] | None = None,
     ) -> Iterator[Reducer]:
-        """What one shard does, by bucket; `grads` None: all zeros. `share` is for buffers, `weight` for gradients."""
+        """Yield one shard's reduce function for each bucket that is not a plain mean.
+
+        `grads` of None stands for zeros. `share` scales the buffers, and `weight` the gradients.
+        """
         if not self._open.buckets:
             return
         lasting = self.strategy.reads_grad_later or self.has_shard_state  # `start_again` needs all gradients
         for bucket, rounds in zip(self.layout.buckets, self._open.buckets, strict=False):
             if isinstance(rounds, MeanRound):
                 continue
-            if not bucket.size:  # of parameters without elements: no strategy has to know that there are such
+            if not bucket.size:  # only empty parameters: strategies need not handle those
                 yield partial(mean_of, torch.empty(0, dtype=bucket.dtype))
                 continue
             flat = self._flat(bucket.index)
@@ -490,6 +524,7 @@ class GradientReducer:
         )
 
     def _run_barrier(self, part: BarrierPart, group: Group | None) -> tuple[BarrierPart, ...]:
+        """Exchange barrier parts with all members, and return them in the order of the view."""
         parts = [part]
         if group is not None:
             kind = Kind.BARRIER if self._open.buckets else Kind.EVALUATION

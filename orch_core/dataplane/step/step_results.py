@@ -1,6 +1,7 @@
-"""What a step came to: what its barrier decided, and with it the sums, for whoever has not taken part in the rounds.
+"""The results of a step: the decision of its barrier, and the sums for workers that did not take part in its rounds.
 
-A member sends its barrier part after all rounds. So one that is a step behind has the sums, and needs the decision.
+A member sends its barrier part only after all rounds. So a member that is one step behind has the sums, and needs only
+the decision.
 """
 
 from collections.abc import Mapping
@@ -22,31 +23,31 @@ VERSION = 3
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """Equal on all members."""
+    """The outcome of a step's barrier: the parts of all members and what follows from them. Equal on all members."""
 
     step: Step
-    shards: int  # V
+    shards: int  # the shard count
     parts: tuple[BarrierPart, ...]
-    ended_in: int  # whatever the caller of :meth:`Engine.finish` has said: a worker says which view it was
+    ended_in: int  # the view in which the barrier ended, as given to :meth:`GradientReducer.finish`
 
     @property
     def means(self) -> dict[str, float]:
-        """Canonical means of what the shards logged."""
+        """The weighted mean of each value that the shards have logged."""
         return barrier.means(self.parts, self.shards)
 
     @property
     def totals(self) -> dict[str, tuple[float, float]]:
-        """The same as sums: of the values, each times its weight, and of the weights."""
+        """The weighted sum and the total weight of each value that the shards have logged."""
         return barrier.totals(self.parts, self.shards)
 
     @property
     def correction(self) -> float:
-        """What the gradients are to be multiplied by, if the script has weighed its passes."""
+        """The factor for the gradients if the script has weighed its passes with ``run.weigh``; otherwise 1."""
         return barrier.correction(self.parts, self.shards)
 
     @property
     def presence(self) -> int:
-        """Bit i: parameter i of the layout had a gradient in some shard."""
+        """A bit mask in which bit i is set if parameter i of the layout had a gradient in any shard."""
         return barrier.presence(self.parts)
 
     @property
@@ -60,46 +61,46 @@ class Decision:
 
     @property
     def difference(self) -> Difference | None:
-        """Where the members' State(step) differ, if this step was checked."""
+        """The first difference between the members' state digests; None if they agree or this step was not checked."""
         return barrier.difference(self.parts)
 
     @property
     def costs(self) -> tuple[int, ...]:
-        """Per member what a pass costs it, in microseconds; 0: not known."""
+        """The duration of one pass on each member, in microseconds; 0 if unknown."""
         return tuple(part.cost for part in self.parts)
 
     @property
     def cut(self) -> Resharding:
-        """The newest order to cut batches anew that all members have heard."""
+        """The newest resharding request that all members have received."""
         return barrier.cut(self.parts)
 
     @property
     def saves(self) -> int:
-        """The newest order to write a checkpoint that all members follow."""
+        """The number of the newest checkpoint request that all members can follow."""
         return min(part.saves for part in self.parts)
 
     @property
     def taste(self) -> int:
-        """A checksum of some of what shard 0 has read; 0: not known."""
+        """A checksum of part of the data that were read for shard 0; 0 if unknown."""
         return barrier.taste(self.parts)
 
     @property
     def learnt(self) -> int:
-        """A checksum of some of shard 0's gradient; 0: not known."""
+        """A checksum of part of shard 0's gradient; 0 if unknown."""
         return barrier.learnt(self.parts)
 
     @property
     def inexact(self) -> str:
-        """Why the weights depend on the workers from this step on; "" if they do not."""
+        """The reason why the weights depend on which workers computed them from this step on, or "" if they do not."""
         return barrier.inexact(self.parts)
 
     @property
     def strays(self) -> tuple[int, ...]:
-        """Members whose scripts were at another place than the first member's."""
+        """The members whose cursors differed from the first member's."""
         return barrier.strays(self.parts)
 
     def encode(self) -> Blob:
-        """The same on all members, byte for byte."""
+        """Serialize the decision, to the same bytes on all members."""
         return Blob(self._header())
 
     def _header(self) -> dict[str, Any]:
@@ -113,11 +114,13 @@ class Decision:
 
     @classmethod
     def decode(cls, blob: Blob) -> "Decision":
-        """Raises MalformedMessage."""
+        """Parse the decision from an encoded Decision or Results. Raises MalformedMessage."""
         raw: Any = blob.header
         try:
             if raw["version"] != VERSION:
-                raise MalformedMessage(f"results have version {raw['version']}; this program speaks version {VERSION}")
+                raise MalformedMessage(
+                    f"results have version {raw['version']}; this program supports version {VERSION}"
+                )
             parts = tuple(barrier.decode(part) for part in raw["parts"])
             return Decision(Step(int(raw["step"])), int(raw["shards"]), parts, int(raw["ended_in"]))
         except (KeyError, TypeError, ValueError) as error:
@@ -126,13 +129,13 @@ class Decision:
 
 @dataclass(frozen=True, slots=True)
 class Results(Decision):
-    """With what the rounds came to. Tensors must not be changed while somebody else needs them."""
+    """A step's decision together with the results of its rounds. Do not change the tensors while others need them."""
 
-    gradients: tuple[Tensor, ...]  # per bucket, flat: what the strategy returned. They do not travel: see `encode`
+    gradients: tuple[Tensor, ...]  # the strategy's flat result per bucket; not serialized, see `encode`
     rounds: Mapping[tuple[int, int], Result]  # by (bucket, round); buffers come after the buckets
 
     def sum_of(self, bucket: int, index: int) -> Tensor | None:
-        """A round's result, where that is a sum; None if it did not take place."""
+        """Return the summed result of round `index` of `bucket`, or None if that round did not take place."""
         result = self.rounds.get((bucket, index))
         assert not isinstance(result, tuple)
         return result
@@ -144,8 +147,11 @@ class Results(Decision):
         return cls(decision.step, decision.shards, decision.parts, decision.ended_in, gradients, rounds)
 
     def encode(self) -> Blob:
-        """Whoever reads it computes the gradients from the rounds (:meth:`Engine.finish_from`): a strategy that sends
-        less sends less here, too."""
+        """Serialize the decision and the rounds' results, but not the gradients.
+
+        The receiver computes those from the rounds (:meth:`GradientReducer.finish_from`), so a strategy that compresses
+        its traffic sends less here, too.
+        """
         tensors: list[Tensor] = []
         rounds: list[list[int | None]] = []
         for (bucket, index), result in sorted(self.rounds.items()):
@@ -155,7 +161,7 @@ class Results(Decision):
 
     @classmethod
     def decode(cls, blob: Blob) -> "Results":
-        """Raises MalformedMessage."""
+        """Parse encoded results, whose `gradients` are empty. Raises MalformedMessage."""
         decision, raw = Decision.decode(blob), blob.header
         try:
             tensors = iter(blob.tensors)

@@ -1,1 +1,1 @@
-"""What the loops of a training script do: batches, passes, steps, and the data that they read."""
+"""The loops of a training script: epochs, batches, passes and evaluations."""

@@ -61,7 +61,7 @@ class BatchLoop:
         if self._is_open:
             raise self._guard.wrong(f"two loops over {call} are open at once: combine the data sets into one")
         self._is_open = True
-        self._steps.gradients.is_ordinary = call == "run.loader()"
+        self._steps.gradients.is_loader_loop = call == "run.loader()"
         return self._batches(loader)
 
     def _batches(self, loader: AnyLoader) -> Iterator[Batch]:
@@ -180,8 +180,8 @@ class BatchLoop:
         if self._is_reported:
             return
         steps, self._is_reported = self._steps, True
-        steps.outer_body_over()
-        self._watch.tell(
+        steps.report_post_backward()
+        self._watch.end_step(
             leads=bool(steps.is_first),
             logged=steps.history.means | steps.history.outer,
             samples=self._samples_read,

@@ -48,7 +48,7 @@ class EpochLoop:
             while position.epoch < count and position.continues():
                 position.begin_epoch()
                 steps.epoch.begin(position.epoch)
-                steps.show_state()
+                steps.preinstall_state()
                 session.tell_epoch(position.epoch)
                 seed_all(epoch_seed(session.seed, position.epoch), session.generator)
                 yield position.epoch

@@ -1,12 +1,12 @@
-"""``run.evaluate``: the workers split a data set between them, and all of them get the means.
+"""The implementation of ``run.evaluate``: the workers divide a data set among them, and all of them get the means.
 
-Batches are dealt to workers like shards, in an exchange that does not count as a step, and only the sums of logged
-values are sent. So after a death only the batches that the dead worker had not reported are computed again, and the
-means are exact. Buffers and generators are restored afterwards. The protocol counts the exchange as a step, so
-followers, deaths and views need no rules of their own for it.
+Batches are assigned to workers like shards, in a protocol step that is not a training step, and only the sums of logged
+values are sent. So after a failure only the batches that the dead worker had not reported are computed again, and the
+means are exact. Buffers and RNG state are restored afterwards. Because an evaluation is a protocol step, joiners,
+failures and views need no special rules for it.
 
-Before the first step, after the last one, and on a worker that has just joined there is no exchange: there each worker
-evaluates the whole data set.
+Before the first step, after the last one, and on a worker that has just joined there is no exchange: each worker then
+evaluates the whole data set, unless it has received the members' result with their state.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -21,11 +21,19 @@ from orch_core.worker.seeds import Generators, seed_all, seed_of
 from orch_core.worker.state.carried import Values
 from orch_core.worker.step.logged_totals import Totals
 
-WHOLE = Shard(0)  # a batch is not cut
+WHOLE = Shard(0)  # the only shard of a batch that is not divided
 
 
 class Evaluation:
-    """``for x, y in run.evaluate(dataset, 256)``: this worker's batches. :attr:`means` are those of all samples."""
+    """The iterable that ``run.evaluate`` returns. It yields this worker's batches, and must be run to its end.
+
+    Example::
+
+        evaluation = run.evaluate(dataset, 256)
+        for x, y in evaluation:
+            run.log(accuracy=(model(x).argmax(1) == y).float().mean())
+        print(evaluation.means["accuracy"])
+    """
 
     def __init__(self, loop: "EvaluationLoop", loader: Loader, guard: LoopGuard) -> None:
         self._loop, self._guard = loop, guard
@@ -33,7 +41,7 @@ class Evaluation:
         self._means: Mapping[str, float] | None = None
 
     def __len__(self) -> int:
-        """Batches in the whole data set."""
+        """Return the number of batches in the whole data set, not only this worker's."""
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
@@ -45,7 +53,11 @@ class Evaluation:
 
     @property
     def means(self) -> Mapping[str, float]:
-        """Of what `run.log` was given, over all samples; the same bits on every worker."""
+        """The means over all samples of the values given to ``run.log``, bit-identical on every worker.
+
+        Raises:
+            LoopError: If the loop has not run to its end.
+        """
         self._guard.check()
         if self._means is None:
             raise self._guard.wrong(
@@ -83,6 +95,7 @@ class EvaluationLoop:
         self._is_open = False
 
     def _evaluate(self, loader: Loader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
+        """Run one evaluation: take the members' recorded result, share the work with them, or do all of it here."""
         context = self._context
         steps, before, before_there = context.steps, Generators.now(), accelerator.generator_state()
         loader.begin(0)
@@ -107,7 +120,7 @@ class EvaluationLoop:
                 if context.position.in_epochs:
                     steps.remember(known)
                 else:
-                    steps.show_evaluated(known)
+                    steps.display_values(known)
             store({name: float(value) for name, value in known.items()})
         finally:
             loader.close()
@@ -116,6 +129,7 @@ class EvaluationLoop:
             accelerator.set_generator_state(before_there)
 
     def _batches(self, loader: Loader, shard: Shard, batches: range, totals: Totals) -> Iterator[Any]:
+        """Yield the batches with these indices, and add the values that the script logs for each to `totals`."""
         context, carried = self._context, self._context.steps.carried
         values: Values = {}
         size = loader.order.usual
@@ -123,11 +137,11 @@ class EvaluationLoop:
             ahead = range(batch, min(batch + loader.ahead, batches.stop))
             loader.expect([(size * index, WHOLE) for index in ahead], 1)
             task = loader.task(size * batch, 1, WHOLE)
-            said = context.current_pass.begin(shard, task.samples)
+            report = context.current_pass.begin(shard, task.samples)
             seed_all(seed_of("evaluation", context.seed, batch))
             carried.begin(values)
             yield loader.load(task)
             context.guard.check()
             values = {**values, **carried.end()}
-            totals.log(said.logged, len(task.samples) if said.weight is None else said.weight)
+            totals.log(report.logged, len(task.samples) if report.weight is None else report.weight)
             context.current_pass.end()

@@ -1,4 +1,4 @@
-"""What a script loops over. :class:`orch_core.worker.loops.loops.Loops` does the work."""
+"""The objects that a script loops over: its epochs, the batches of an epoch, and the shards of a batch."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Epochs:
-    """``for epoch in run.epochs(3)``: from the job's present epoch on."""
+    """The iterable that ``run.epochs`` returns. It yields epoch numbers from the job's current epoch on, only once."""
 
     def __init__(self, start: Callable[[], Iterator[int]], count: int, guard: LoopGuard) -> None:
         self._start, self._guard = start, guard
@@ -33,7 +33,10 @@ class Epochs:
 
 
 class Batches:
-    """``for batch in run.batches(dataset, batch_size=240)``: this epoch's steps. Its length is a whole epoch's."""
+    """The iterable that ``run.batches`` returns. It yields the remaining batches of the current epoch.
+
+    Its length is the number of batches in a whole epoch.
+    """
 
     def __init__(self, loop: "BatchLoop", loader: AnyLoader) -> None:
         self._loop = loop
@@ -47,7 +50,22 @@ class Batches:
 
 
 class Batch:
-    """One global batch. Iterating runs this worker's passes; afterwards `.grad` holds the mean. Each time is a step."""
+    """One global batch. Each loop over it is one training step.
+
+    The loop yields the samples of each shard that this worker computes. After it, `.grad` holds the mean gradient of
+    the whole batch.
+
+    Example::
+
+        for batch in run.batches(dataset, batch_size=240):
+            for x, y in batch:
+                F.cross_entropy(model(x), y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    Attributes:
+        step: The number of the global step that runs on this batch.
+    """
 
     def __init__(self, loop: "BatchLoop", step: GlobalStep) -> None:
         self._loop, self._context = loop, loop.context
@@ -58,28 +76,37 @@ class Batch:
 
     @property
     def size(self) -> int:
-        """In samples, over all passes."""
+        """The number of samples in the whole batch, over all shards."""
         return self._context.steps.cursor.size
 
     @property
     def number(self) -> int:
-        """How many come before it in this loop, also on a worker that has joined later."""
+        """The index of the batch in its loop, which is also correct on a worker that has joined in the middle."""
         return self._context.steps.cursor.batch
 
     @property
     def is_last(self) -> bool:
-        """No other batch follows it in this loop."""
+        """Whether this is the last batch of its loop."""
         return self._context.position.is_last_batch
 
     @property
     def part(self) -> range:
-        """In a pass: the positions of its samples in the batch."""
+        """The positions of the current pass's samples in the batch. Raises LoopError outside a pass."""
         return self._loop.part
 
     def backward(self, loss_of: Callable[..., Tensor]) -> float:
-        """The inner loop in one line: ``loss = batch.backward(lambda x, y: F.cross_entropy(model(x), y))``.
+        """Run the inner loop: compute the loss of each of this worker's shards, and call ``backward()`` on it.
 
-        `loss_of` gets the samples of a pass. Returns the mean loss over the batch, the same on every member.
+        Args:
+            loss_of: Returns the mean loss of a shard's samples. A list or tuple of samples is unpacked into its
+                arguments.
+
+        Returns:
+            The mean loss over the whole batch, equal on all members.
+
+        Example::
+
+            loss = batch.backward(lambda x, y: F.cross_entropy(model(x), y))
         """
         for data in self:
             loss = loss_of(*data) if isinstance(data, list | tuple) else loss_of(data)
@@ -89,7 +116,12 @@ class Batch:
 
     @property
     def means(self) -> Mapping[str, float]:
-        """Canonical means of what the step's passes have logged; the same bits on every member."""
+        """The means over the whole batch of the values that the step's passes have logged, bit-identical on all
+        members.
+
+        Raises:
+            LoopError: If the inner loop has not ended, or a later step has been applied.
+        """
         steps, guard, step = self._context.steps, self._context.guard, self.step
         guard.check()
         if steps.made != step + 1:

@@ -1,16 +1,16 @@
-"""``for x, y in run.loader(...)``: the loop of any PyTorch script, with one trip for each batch.
+"""The loop over ``run.loader``, which looks like an ordinary PyTorch loop with one iteration per batch.
 
 ::
 
-    for x, y in loader:                 gives the samples of a shard that this worker probably has to compute
+    for x, y in loader:                 yields the samples of a shard that this worker will probably be assigned
         optimizer.zero_grad()
         loss = f(model(x), y)
-        loss.backward()                 ends that pass, runs the loop's body for this worker's other shards, and waits
-        optimizer.step()                `.grad` holds the mean: from here on the trip is the outer body
+        loss.backward()                 ends that pass, replays the body for this worker's other shards, and reduces
+        optimizer.step()                post-backward code: `.grad` holds the mean gradient
 
-So a trip is a step, on every worker. One that has no shard to compute (it follows, or there are fewer shards than
-workers) makes its trip with two samples, whose gradient does not count. So does one whose script has left its trip
-before the backward pass, if other shards had a gradient.
+So every worker runs one iteration per step. A worker without a shard to compute (a joiner, or one of more workers than
+shards) runs the iteration with two samples, whose gradient is ignored. If the script leaves an iteration before its
+backward pass while other shards had a gradient, it gets such an extra iteration too, to run its post-backward code.
 """
 
 import sys
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 
 class IterationStage(Enum):
-    """Of a trip."""
+    """The point that the script has reached in the current iteration of its loop over ``run.loader``."""
 
     OVER = "there is none"
     PASS = "before its backward pass"
@@ -49,7 +49,10 @@ class IterationStage(Enum):
 
 
 class Iterations:
-    """The iterator of one such loop. `shares`: this worker may have to compute more than one shard of a batch."""
+    """The iterator of one training loop over ``run.loader``. It also handles the script's ``loss.backward()``.
+
+    `shares` is true if this worker may have to compute more than one shard of a batch, and so to replay the loop body.
+    """
 
     def __init__(self, batch_loop: BatchLoop, loader: AnyLoader, variables: LoopVariables, *, shares: bool) -> None:
         self._batch_loop, self._context, self._loader = batch_loop, batch_loop.context, loader
@@ -58,10 +61,10 @@ class Iterations:
         self._variables, self._carried = variables, self._steps.carried
         self._shares = shares
         self._body: Body | None = None
-        self._given = 0  # trips, as an enumerate() around this counts them
+        self._given = 0  # iterations so far, as an enumerate() around this iterator counts them
         self._stage = IterationStage.OVER
         self._iteration: _Iteration | None = None
-        self._computed: Sequence[Tensor | None] = []  # by the body, when it has run again
+        self._computed: Sequence[Tensor | None] = []  # the gradients of a replay of the body
         intercept_backward(self)
 
     def __iter__(self) -> "Iterations":
@@ -80,7 +83,7 @@ class Iterations:
         try:
             data = self._act(self._next)
         except StopIteration:
-            if self._body is not None:  # a resumed job may go on after the loop
+            if self._body is not None:  # a resumed job may continue after the loop
                 frames.assign(self._body.frame, self._variables.take_arrived())
             raise
         if self._body is not None:
@@ -92,7 +95,10 @@ class Iterations:
         return data
 
     def _act(self, act: Callable[..., T], *arguments: Any) -> T:
-        """What it returns. What it raises is raised again if the script swallows it."""
+        """Return `act(*arguments)`.
+
+        An error ends the iteration, and is raised again later if the script swallows it.
+        """
         try:
             return act(*arguments)
         except BaseException as error:
@@ -110,11 +116,12 @@ class Iterations:
             self._iteration.watch(None)
 
     def _next(self) -> Any:
-        trip = self._iteration
-        if trip is not None and self._stage in (IterationStage.PASS, IterationStage.LATE):
+        """Return the samples for the next iteration, after finishing the current step if it had no backward pass."""
+        iteration = self._iteration
+        if iteration is not None and self._stage in (IterationStage.PASS, IterationStage.LATE):
             if self._stage is IterationStage.LATE:
                 raise LoopError(
-                    f"the script has left two trips through batch {self._steps.cursor.batch} before loss.backward(), "
+                    f"the script has left two iterations over batch {self._steps.cursor.batch} before loss.backward(), "
                     f"while other workers have a gradient for it: give every batch a loss, {OTHER_LOOP}"
                 )
             if not any(model.training for model in self._context.prepared.models):
@@ -124,19 +131,19 @@ class Iterations:
                 )
             self._check_order()
             left = self._steps.gradients.take()
-            self._compute(trip, lambda: None)
-            if self._steps.learnt:
+            self._compute(iteration, lambda: None)
+            if self._steps.had_gradient:
                 self._stage = IterationStage.LATE  # for the code after the backward pass
-                return trip.begin_late(left)
+                return iteration.begin_late(left)
             self._steps.gradients.put(left)
         self._stage = IterationStage.OVER
         batch = next(self._batches)
-        self._iteration = trip = _Iteration(batch, self._batch_loop.passes_of(batch), self._steps.gradients)
+        self._iteration = iteration = _Iteration(batch, self._batch_loop.passes_of(batch), self._steps.gradients)
         self._stage = IterationStage.PASS
-        return trip.begin()
+        return iteration.begin()
 
     def _count(self, frame: FrameType) -> None:
-        """An enumerate() or a progress bar around the loader counts batches, also if this worker has joined later."""
+        """Set an enumerate() or progress bar around the loader to the batch's index, for example after a late join."""
         assert self._iteration is not None
         number = self._loader.order.number(self._iteration.passes.start)
         if number != self._given:
@@ -144,13 +151,17 @@ class Iterations:
         self._given = number + 1
 
     def backward(self, loss: Tensor | Sequence[Tensor], run: Callable[[], None]) -> None:
-        """The script calls it. `run`: torch's own."""
-        trip = self._iteration
-        if trip is None or self._stage in (IterationStage.OVER, IterationStage.OUTER):
-            run()  # if it reaches a prepared parameter, `Gradients` says what is wrong
+        """Handle the script's ``loss.backward()``. `run` calls PyTorch's own function.
+
+        The first call in an iteration runs the whole step. During a replay of the loop body, the call computes the
+        gradients and raises `Done` to leave the body.
+        """
+        iteration = self._iteration
+        if iteration is None or self._stage in (IterationStage.OVER, IterationStage.OUTER):
+            run()  # if it reaches a prepared parameter, `Gradients` raises an error that explains why
         elif self._stage is IterationStage.LATE:
-            trip.put_back()
-            self._end(trip)
+            iteration.put_back()
+            self._end(iteration)
         elif self._stage is IterationStage.AGAIN:
             self._stage = IterationStage.OUTER  # an autograd function may call it, too
             run()
@@ -167,14 +178,14 @@ class Iterations:
                 self._context.current_pass.log_loss(loss)
 
             try:
-                self._check_line()
-                self._compute(trip, compute)
+                self._check_call_site()
+                self._compute(iteration, compute)
             except BaseException as error:
                 self._fail(error)
                 raise
 
-    def _check_line(self) -> None:
-        """Of the script's backward pass: the body can run up to there again."""
+    def _check_call_site(self) -> None:
+        """Raise LoopError if ``loss.backward()`` was called at a point up to which the loop body cannot be replayed."""
         if self._body is None:
             return
         if not self._body.is_under_way:
@@ -184,35 +195,36 @@ class Iterations:
         self._check_order()
 
     def _check_order(self) -> None:
+        """Raise LoopError if an optimizer was stepped before the backward pass of a loop that may be replayed."""
         if self._body is not None and self._steps.gradients.stepped:
             raise LoopError(
                 f"an optimizer was stepped before loss.backward(), or without it: call that first, and then "
                 f"optimizer.step() without a closure, {OTHER_LOOP}"
             )
 
-    def _compute(self, trip: "_Iteration", run: Callable[[], None]) -> None:
-        """The trip's own shard, and all others of this worker. Then the step is applied."""
-        passes = trip.passes
-        self._batch_loop.enter(trip.batch)
-        is_own = trip.shard is not None and trip.shard == passes.expected
+    def _compute(self, iteration: "_Iteration", run: Callable[[], None]) -> None:
+        """Run the step: finish the script's own pass with `run`, replay the body for other shards, and reduce."""
+        passes = iteration.passes
+        self._batch_loop.enter(iteration.batch)
+        is_own = iteration.shard is not None and iteration.shard == passes.expected
         if not is_own:
-            trip.watch(None)
+            iteration.watch(None)
             passes.drop()
         for shard in passes.run_step():
-            if is_own and shard == trip.shard:
-                passes.count(trip.began)
+            if is_own and shard == iteration.shard:
+                passes.count(iteration.began)
                 run()
-                trip.watch(None)
+                iteration.watch(None)
                 if self._carried.variables and self._body is not None:
                     self._carried.take_variables(self._body.variables)
             else:
-                trip.watch(None)
+                iteration.watch(None)
                 self._replay_pass(passes, shard)
             passes.end()
             is_own = False  # any later pass finds the script's forward pass used up or overwritten
         passes.advance_loader()
-        trip.watch(None)
-        self._end(trip)
+        iteration.watch(None)
+        self._end(iteration)
 
     def _replay_pass(self, passes: Passes, shard: Shard) -> None:
         """Run the loop body on `shard` up to its backward pass, and leave the gradients in `.grad`."""
@@ -225,25 +237,27 @@ class Iterations:
             self._steps.gradients.put(self._computed)
             self._computed = []  # gradients to which anything else refers have to be copied
 
-    def _end(self, trip: "_Iteration") -> None:
+    def _end(self, iteration: "_Iteration") -> None:
+        """Leave the inner loop, so that the script continues with its post-backward code."""
         if self._carried.variables and self._body is not None:
             self._carried.leave_variables(self._body.variables)
-        self._batch_loop.leave(trip.passes)
+        self._batch_loop.leave(iteration.passes)
         self._stage = IterationStage.OUTER
 
 
 class _Iteration:
-    """Through one batch, with the samples of one shard."""
+    """One iteration of the script's loop: a batch, and the shard whose samples the script has received."""
 
     def __init__(self, batch: Batch, passes: Passes, gradients: Gradients) -> None:
         self.batch, self.passes, self._gradients = batch, passes, gradients
         self.shard = passes.expected
         self.began = time.perf_counter()
-        self._mean: list[Tensor | None] = []  # while a late one computes
+        self._mean: list[Tensor | None] = []  # the step's mean gradient, set aside during an extra iteration
         self._buffers: list[Tensor] = []
         self._watched: AbstractContextManager[object] | None = None
 
     def begin(self) -> Any:
+        """Return the samples of the expected shard, or a few spare samples if this worker expects none."""
         if self.shard is None:
             return self.passes.load_few()
         data = self.passes.load(self.shard)
@@ -251,18 +265,22 @@ class _Iteration:
         return data
 
     def begin_late(self, left: Sequence[Tensor | None]) -> Any:
-        """The step is applied, and the script's code after its backward pass is still to come. `left`: what was in
-        `.grad` when the script left the trip."""
+        """Set the applied step's gradients and buffers aside, and return spare samples for an extra iteration.
+
+        The script has skipped its backward pass, but its post-backward code must still run. `left` is what `.grad` held
+        when the script left the iteration.
+        """
         self._mean, self._buffers = self._gradients.take(), self.passes.copy_buffers()
         self._gradients.put(left)
         return self.passes.load_few(late=True)
 
     def put_back(self) -> None:
+        """Add the mean gradient that :meth:`begin_late` set aside to `.grad`, and restore the buffers."""
         self._gradients.add(self._mean)
         self.passes.put_buffers(self._buffers)
 
     def watch(self, watched: AbstractContextManager[object] | None) -> None:
-        """From now on, or not any more."""
+        """Exit the context that observes the pass, if there is one, and enter `watched` unless it is None."""
         before, self._watched = self._watched, watched
         if before is not None:
             before.__exit__(None, None, None)

@@ -172,11 +172,14 @@ class Loops:
             raise self.wrong("run.log() before the inner loop: log in the inner loop, or after it in the outer body")
         elif self.in_epochs and self.steps.applied is not None:  # between two loops over batches
             self.steps.history.outer.update(numbers)
-            self.steps.outer_body_over(after_loop=True)
-            self.steps.show_evaluated(numbers)
+            self.steps.report_post_backward(after_loop=True)
+            self.steps.display_values(numbers)
 
     def waits_for_others(self, call: str) -> bool:
-        """Whether workers wait for each other here: not before the first step, nor after the last one."""
+        """Return whether workers can exchange values now, which is from the first step until training is over.
+
+        Raises LoopError in a pass. `call` names the script's call in that error.
+        """
         self.check()
         if self._pass.report is not None:
             raise self.wrong(f"{call} in a pass: call it in the outer body, or between the loops over batches")
@@ -184,24 +187,25 @@ class Loops:
         return self.in_epochs and steps.applied is not None and steps.applied >= 0 and not steps.over
 
     def check_between_steps(self, call: str) -> None:
-        """Raise LoopError where it can have no result."""
+        """Raise LoopError for `call` in a pass, before the first step, or outside the loop over epochs."""
         if not self.waits_for_others(call) and not (self.in_epochs and self.steps.over):
             is_late = self.position.max_epochs is not None and not self.in_epochs
             when = "after the end of training" if is_late else "before a first step"
             raise self.wrong(f"{call} {when}, where workers do not wait for each other: call it in run.epochs()")
 
     def sum(self, value: Any) -> float:
-        """Over all workers."""
+        """Return the sum of `value` over all members, for ``run.sum``; NaN once training is over."""
         number, steps = _number("run.sum()", value), self.steps
         self.check_between_steps("run.sum()")
         if steps.over:
-            return math.nan  # the others may have gone on already
+            return math.nan  # the other workers may have left their loops already
         if (known := steps.epoch.recall()) is None:
-            known = {SUM: math.fsum(float(said) for said in steps.gather(repr(number)))}
+            known = {SUM: math.fsum(float(text) for text in steps.gather(repr(number)))}
             steps.epoch.remember(known)
         return float(known.get(SUM, math.nan))
 
     def weigh(self, value: Any) -> None:
+        """Set the weight of the current pass, for ``run.weigh``."""
         self.check()
         if self._pass.report is None:
             raise self.wrong("run.weigh() outside a pass: call it in the inner loop, once for each pass")
@@ -212,7 +216,7 @@ class Loops:
 
 
 def _whole(name: str, value: Any) -> int:
-    """Other trainers store their epoch as 3.0."""
+    """Return `value` as a non-negative int. Whole floats are accepted, because other trainers store an epoch as 3.0."""
     number = _number(f"run.epochs({name}=...)", value)
     if number < 0 or not number.is_integer():
         raise ConfigurationError(f"run.epochs({name}={value!r}): give a whole number, 0 or more")

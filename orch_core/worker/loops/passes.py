@@ -1,12 +1,13 @@
-"""What this worker computes of one step: a pass over each shard that is dealt to it.
+"""The passes of one step on this worker: a forward and backward pass over each shard that is assigned to it.
 
 ::
 
     passes = Passes(...)
-    while (shard := passes.next()) is not None:
+    for shard in passes.run_step():
         data = passes.begin(shard)
-        ...                             the script's forward and backward
+        ...                             the script's forward and backward pass
         passes.end()
+    passes.advance_loader()
 """
 
 from collections.abc import Iterator, Sequence
@@ -33,11 +34,11 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class PassReport:
-    """What the script says in a pass."""
+    """The samples of one pass, and the values and weight that the script reports for it."""
 
     shard: Shard
     samples: Sequence[int]
-    part: range = range(0)  # where they are in the batch
+    part: range = range(0)  # the positions of the samples in the batch
     logged: dict[str, float] = field(default_factory=dict)
     weight: float | None = None
 
@@ -92,15 +93,18 @@ class Passes:
         self._context, self._steps, self._loader, self._watch = context, context.steps, loader, context.stopwatch
         self.step, self.start = step, start
         self._shards = self._steps.cursor.shards
-        self._cuts = loader.cuts(start, self._shards)
-        self._task: ShardSamples | None = None  # the present pass
-        self._said: PassReport | None = None
-        self._taste = 0  # of its samples
-        self.samples_read = 0  # samples, by this worker
+        self._bounds = loader.cuts(start, self._shards)
+        self._task: ShardSamples | None = None  # the samples of the current pass
+        self._report: PassReport | None = None
+        self._data_checksum = 0  # a checksum of those samples
+        self.samples_read = 0
         self.had_gradient = False  # a pass had a gradient
 
     def run_step(self) -> Iterator[Shard]:
-        """Return :meth:`StepDriver.run_step` for this batch. Call :meth:`advance_loader` when it is exhausted."""
+        """Return an iterator that yields each shard to compute, and then reduces the gradients and applies the step.
+
+        See :meth:`StepDriver.run_step`. Call :meth:`advance_loader` when the iterator is exhausted.
+        """
         return self._steps.run_step(lambda shard: not self._share(shard))
 
     def advance_loader(self) -> None:
@@ -108,33 +112,36 @@ class Passes:
         self._loader.go_past(self._steps.work.gathered)
 
     def _share(self, shard: Shard) -> float:
-        """Of the mean over the shards. 0: the batch has no sample for it."""
-        return self._shards * (self._cuts[shard + 1] - self._cuts[shard]) / self._cuts[-1]
+        """Return the shard's weight in the mean: 1 for a shard of average size, 0 for one without samples."""
+        return self._shards * (self._bounds[shard + 1] - self._bounds[shard]) / self._bounds[-1]
 
     @property
     def expected(self) -> Shard | None:
-        """What :meth:`next` will probably return first."""
+        """The shard that :meth:`run_step` will probably yield first, or None if this worker expects none."""
         for shard in self._steps.shards_wanted(self._steps.next_step):
-            if self._cuts[shard] < self._cuts[shard + 1]:
+            if self._bounds[shard] < self._bounds[shard + 1]:
                 return shard
         return None
 
     def begin(self, shard: Shard) -> Any:
-        """Its samples, and everything as each pass over it finds it."""
+        """Return the shard's samples, reset buffers and RNG state for its pass, and start to collect its gradients."""
         work = self._steps.work
-        spare = work.task is not None and work.task.rehearsal and self._loader.is_far  # a follower must keep up
+        spare = work.task is not None and work.task.rehearsal and self._loader.is_far  # a joiner must keep up
         data = self._load(self._loader.task(self.start, self._shards, shard), spare=spare)
         self.count()
         work.rehearsed = work.rehearsed and not spare
         return data
 
     def load(self, shard: Shard) -> Any:
-        """As :meth:`begin`, before it is known whether this worker has to compute the shard."""
+        """Return the shard's samples and reset buffers and RNG state, before the shard is known to be assigned here."""
         return self._load(self._loader.task(self.start, self._shards, shard))
 
     def load_few(self, *, late: bool = False) -> Any:
-        """The same, if it has no shard to compute: as few samples as a batch can have. But what was carried over is of
-        a whole shard. `late`: the step is applied, and the script did not like the first samples."""
+        """Return a minimal batch for an iteration whose gradient is ignored.
+
+        If the script carries values between passes, a whole shard is loaded, because those values have its size. `late`
+        means that the step is already applied and the script has skipped its first samples, so it gets others.
+        """
         shard = next(shard for shard in map(Shard, range(self._shards)) if self._share(shard))
         task = self._loader.task(self.start, self._shards, shard)
         if not self._steps.carried.names:
@@ -149,7 +156,7 @@ class Passes:
             buffer.put(value)
 
     def drop(self) -> None:
-        """What was loaded is not computed by this worker."""
+        """Undo :meth:`load` or :meth:`load_few`, because the loaded samples do not count as a pass of this worker."""
         self._steps.restore_buffers()
         self._steps.carried.leave()
         self._context.current_pass.end()
@@ -157,13 +164,13 @@ class Passes:
     def _load(self, task: ShardSamples, *, spare: bool = False, late: bool = False) -> Any:
         self._watch.enter(DATA)
         steps, loader = self._steps, self._loader
-        self._task, self._said = task, self._context.current_pass.begin(task.shard, task.samples)
+        self._task, self._report = task, self._context.current_pass.begin(task.shard, task.samples)
         if task.shard != NO_SHARD:
-            self._said.part = range(self._cuts[task.shard], self._cuts[task.shard + 1])
+            self._report.part = range(self._bounds[task.shard], self._bounds[task.shard + 1])
         if loader.ahead:
             self._context.position.prefetch()
         data = loader.load_spare(task, other=late) if spare else loader.load(task)
-        self._taste = loader.taste
+        self._data_checksum = loader.taste
         if not late:
             steps.restore_buffers()
         steps.carried.begin_pass(max(task.shard, Shard(0)))
@@ -172,35 +179,38 @@ class Passes:
         return data
 
     def count(self, began: float | None = None) -> None:
-        """The pass is this worker's: from here on gradients are its own. `began`: if that was before it was known."""
+        """Start to collect the gradients of the loaded shard, which is now known to be assigned to this worker.
+
+        `began` is the start time of the forward pass, if that began before the shard was assigned.
+        """
         self._steps.work.began = began or self._steps.work.began
-        self._steps.work.has_read(self._taste)
-        self._steps.gradients.begin_pass(self._watch.enter_backward, self._steps.early(self._weight))
+        self._steps.work.record_data_checksum(self._data_checksum)
+        self._steps.gradients.begin_pass(self._watch.enter_backward, self._steps.overlap_callback(self._weight))
 
     def _weight(self) -> float:
-        """Of the present pass in the mean over the shards."""
-        said = self._said
-        assert said is not None
-        return self._share(said.shard) if said.weight is None else said.weight * self._shards / self._cuts[-1]
+        """Return the current pass's weight in the mean over the shards, from ``run.weigh`` or its number of samples."""
+        report = self._report
+        assert report is not None
+        return self._share(report.shard) if report.weight is None else report.weight * self._shards / self._bounds[-1]
 
     def watched(self, data: Any) -> AbstractContextManager[object]:
-        """While the script computes."""
-        observe = self._context.partial_values.watch_loss(self.step, data, self._said)
+        """Return the context manager in which the script runs the pass, so that diagnostics can observe it."""
+        observe = self._context.partial_values.watch_loss(self.step, data, self._report)
         return self._steps.exactness.watch(self.step, data, observe)
 
     def end(self) -> None:
-        """The script has computed the pass, or has left it out."""
-        steps, task, said = self._steps, self._task, self._said
+        """Contribute the pass's gradients and logged values to the step, even if the script has skipped the pass."""
+        steps, task, report = self._steps, self._task, self._report
         assert task is not None
-        assert said is not None
+        assert report is not None
         shard = task.shard
         self._context.guard.check()
-        weight = None if said.weight is None else self._weight()
+        weight = None if report.weight is None else self._weight()
         gradients = steps.gradients.end_pass()
         steps.carried.end_pass(shard)
         steps.exactness.end_pass(shard, gradients)
         self.had_gradient = self.had_gradient or any(gradient is not None for gradient in gradients)
-        steps.end_pass(shard, gradients, said.logged, self._share(shard), weight)
+        steps.end_pass(shard, gradients, report.logged, self._share(shard), weight)
         self.samples_read += len(task.samples)
         self._context.current_pass.end()
         self._watch.enter(SYNC)

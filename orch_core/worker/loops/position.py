@@ -60,7 +60,7 @@ class LoopPosition:
         """Return the cursor at which a resumed job would continue if training ended now."""
         if self.is_exhausted:
             return self._steps.cursor.entrance(self.epoch)
-        if self._steps.epoch.is_told:  # no step has run since the job was resumed
+        if self._steps.epoch.is_fast_forwarding:  # no step has run since the job was resumed
             return self._steps.cursor
         return self.cursor_at(self.next_start)
 

@@ -1,4 +1,4 @@
-"""What ``run.loader`` returns. It stands where a DataLoader stood, and takes the same arguments."""
+"""The object that ``run.loader`` returns, which replaces a DataLoader and takes the same arguments."""
 
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
@@ -22,14 +22,22 @@ if TYPE_CHECKING:
     from orch_core.worker.loops.loops import Loops
     from orch_core.worker.loops.position import AnyLoader
 
-WHOLE = Shard(0)  # a batch is not cut
+WHOLE = Shard(0)  # the only shard of a batch that is not divided
 NO_SIZE = "run.loader() needs a batch_size, because all workers share each batch: let the data set give single samples"
 
 
 class TrainingLoader:
-    """``for x, y in loader``: a step for each batch. Under ``torch.no_grad()`` plain data, all of it on each worker.
+    """A replacement for a DataLoader in which each batch is one training step, shared by all workers.
 
-    `options`: those of a DataLoader's arguments that were given.
+    Under ``torch.no_grad()`` it is a plain loader: every worker gets all batches whole, and no step runs.
+
+    Args:
+        loops: The loops of this worker's session.
+        dataset: A data set, or a DataLoader whose data set and arguments are taken over.
+        options: The DataLoader arguments that the script has given.
+
+    Raises:
+        ConfigurationError: If an IterableDataset or a DataLoader comes without a batch size.
     """
 
     def __init__(self, loops: "Loops", dataset: Any, options: Mapping[str, Any]) -> None:
@@ -54,7 +62,7 @@ class TrainingLoader:
         return self._read(loader) if isinstance(loader, Loader) else loader.whole_batches(self._loops.epoch)
 
     def _read(self, loader: Loader) -> Iterator[Any]:
-        """For a script that only computes something of the data, such as an accuracy."""
+        """Yield every batch whole, for a loop that does not train, such as one that computes an accuracy."""
         loader.begin(self._loops.epoch)
         order, start = loader.order, 0
         try:
@@ -68,16 +76,19 @@ class TrainingLoader:
 
     @property
     def means(self) -> Mapping[str, float]:
-        """After `loss.backward()`: what the batch's passes have logged, over all its samples, on every worker."""
+        """The means over the whole batch of the values logged in the last step's passes, equal on all workers.
+
+        Read them after ``loss.backward()`` to get those of the current batch.
+        """
         self._loops.check()
         return self._loops.steps.history.means
 
     @property
     def is_last(self) -> bool:
-        """In a trip: no other batch follows in this loop."""
+        """Whether the current batch is the last one of the training loop."""
         return self._loops.position.is_last_batch
 
-    # ---------------------------------------------------------------- as a DataLoader has them
+    # ---------------------------------------------------------------- attributes of a DataLoader
 
     @property
     def dataset(self) -> Any:
@@ -85,12 +96,12 @@ class TrainingLoader:
 
     @property
     def batch_size(self) -> int:
-        """Of the whole batch, which all workers share."""
+        """The size of the global batch, which all workers share."""
         return int(self._options["batch_size"])
 
     @property
     def sampler(self) -> Any:
-        """The script's own, or one that is like orch's order."""
+        """The script's own sampler, or else a random or sequential one that stands in for orch's sample order."""
         if (own := self._options.get("sampler")) is not None:
             return own
         return (RandomSampler if self._options["shuffle"] else SequentialSampler)(self._dataset)
@@ -118,7 +129,7 @@ class TrainingLoader:
 
 
 def _arguments_of(loader: DataLoader[Any]) -> dict[str, Any]:
-    """With which it was made. Raises ConfigurationError."""
+    """Return the arguments with which `loader` was built. Raises ConfigurationError if it does not batch."""
     if loader.batch_sampler is None:
         raise ConfigurationError("run.loader() was given a DataLoader with batch_size=None: give it a size")
     found: dict[str, Any] = {

@@ -1,18 +1,18 @@
-"""Carries out the tasks that the :class:`Stepper` gives to the script's thread, with tensors and links.
+"""The worker's driver of the :class:`Stepper`, which runs that state machine's tasks with tensors and connections.
 
 ::
 
-    begin()                 everything that belongs between two steps; opens step s where the loop over a batch begins
-      enter()               the script's inner loop
-      next_pass() ... end_pass()      for each shard that is dealt to this worker
-      next_pass() -> None             s is applied, and `.grad` holds the mean
-    ...                     the outer body
-    begin_evaluation()      an exchange that is no step: next_pass() ... end_evaluated() for each shard, as above
-    update()                the same, when an optimizer has updated parameters that have owners
-    end()                   the loops are over: serve the state until the end of the job is committed
+    begin()                 runs the tasks that belong between two steps, and opens step s
+      enter()               the script's inner loop begins
+      run_step()            yields each shard to compute (report it with end_pass()), then reduces and applies s
+    ...                     the post-backward code: `.grad` holds the mean
+    begin_evaluation()      opens a protocol step without gradients: run_step(), with end_evaluated() for each shard
+    update()                runs such a step when an optimizer has updated parameters that have owners
+    end()                   the loops are over: serves the state until the end of the job is committed
 
-What happens next is decided in :mod:`orch_core.protocol.worker.stepper`, never here. What a task does is in three files beside
-this one: `held_state.py` for State(s), `links.py` for the members of the view, `step_end.py` for a step's results.
+:meth:`StepDriver.run_step` shows a step from top to bottom. Which task comes next is decided in
+:mod:`orch_core.protocol.worker.stepper`, never here. The tasks are implemented in `held_state.py` (the training state),
+`links.py` (connections to the members) and `step_end.py` (a step's results).
 """
 
 import logging
@@ -72,7 +72,7 @@ from orch_core.worker.step.step_end import StepEnd
 from orch_core.worker.step.step_work import Work
 from orch_core.worker.view.thread_bridge import ControlBridge, Ended
 
-LOOK_S = 0.02  # whether the last checkpoint is whole
+POLL_S = 0.02  # how often to check whether the last checkpoint is complete
 NOT_DETERMINISTIC = "the sync strategy is not deterministic"
 KERNELS_VARY = "an accelerator's kernels may add in another order each time: see docs/gpus.md"
 
@@ -80,9 +80,9 @@ logger = logging.getLogger(__name__)
 
 
 class StepDriver:
-    """One per job and worker. All methods belong to the script's thread."""
+    """The executor of one worker's steps, state transfers and view changes. Call it from the script's thread only."""
 
-    gradients: Gradients  # it and what ends a step are there once the prepared objects are fixed
+    gradients: Gradients  # this and `_end` exist after start()
     _end: StepEnd
 
     def __init__(
@@ -90,17 +90,17 @@ class StepDriver:
         spec: JobSpec,
         bridge: ControlBridge,
         prepared: Prepared,
-        make_engine: Callable[[], GradientReducer],
+        make_reducer: Callable[[], GradientReducer],
         checkpoints: Checkpoints,
         carried: CarriedValues,
     ) -> None:
         self._spec = spec
         self._bridge = bridge
         self._prepared = prepared
-        self._make_engine = make_engine
+        self._make_engine = make_reducer
         self._checkpoints = checkpoints
         with bridge as stepper:
-            self._stepper: Stepper = stepper  # read without the lock: only this thread moves it on
+            self._stepper: Stepper = stepper  # read without the lock: only this thread advances it
         self._state = HeldState(spec, bridge, stepper, prepared, checkpoints, carried)
         self._links = Links(bridge, stepper)
         self.carried = carried
@@ -115,21 +115,22 @@ class StepDriver:
 
     @property
     def cursor(self) -> Cursor:
-        """Of the next step, or the open one."""
+        """The cursor of the open step, or else of the next one."""
         return self._state.cursor
 
     @property
     def made(self) -> GlobalStep:
-        """Steps of the script before the open or the next one."""
+        """The number of training steps applied so far, which is the global step of the open or next one."""
         return self._state.made
 
     @property
     def resumed_at(self) -> GlobalStep:
-        """How many had been made when this worker began with a checkpoint."""
+        """The global step of the checkpoint that this worker has restored; 0 if it has restored none."""
         return self._state.resumed_at
 
     @property
     def applied(self) -> Step | None:
+        """The last applied protocol step: negative with the initial state, None while this worker has no state."""
         return self._stepper.applied
 
     @property
@@ -137,24 +138,24 @@ class StepDriver:
         return self._stepper.next_step
 
     @property
-    def learnt(self) -> bool:
-        """Some shard of the step that was applied last had a gradient."""
-        decision = self._state.engine.decision
+    def had_gradient(self) -> bool:
+        """Whether any shard of the last applied step had a gradient."""
+        decision = self._state.reducer.decision
         return decision is not None and bool(decision.presence)
 
     @property
     def over(self) -> str:
-        """Why there are no more steps; "" if there are."""
+        """The reason why training is over, or "" if it is not."""
         return self._stepper.over
 
     @property
     def cost(self) -> int:
-        """Of one of this worker's passes, in microseconds. 0: not known."""
+        """The typical duration of one of this worker's passes, in microseconds; 0 if unknown."""
         return self._stepper.pass_us
 
     @property
     def members(self) -> int:
-        """How many the view has."""
+        """The number of members in the current view; 1 before there is a view."""
         return 1 if self._stepper.plan is None else len(self._stepper.plan.view.members)
 
     @property
@@ -168,15 +169,18 @@ class StepDriver:
         """Whether this worker is the view's lowest member; None before there is a view."""
         return self._links.is_first
 
-    def start(self, complain: Callable[[Any], Any]) -> None:
-        """From now on the prepared objects are fixed. Raises ConfigurationError."""
+    def start(self, remember_error: Callable[[Any], Any]) -> None:
+        """Freeze the set of prepared objects, and build everything that depends on it. Raises ConfigurationError.
+
+        `remember_error` remembers an error, so that it is raised again if the script swallows it.
+        """
         prepared, state, bridge = self._prepared, self._state, self._bridge
         prepared.close()
-        engine = state.engine = self._make_engine()
+        reducer = state.reducer = self._make_engine()
         self.started = True
-        self.carried.cut(engine.shards)
-        self.gradients = Gradients(prepared, complain)
-        state.owners = Owners(engine.strategy, engine.name, prepared, bridge, self.update)
+        self.carried.cut(reducer.shards)
+        self.gradients = Gradients(prepared, remember_error)
+        state.owners = Owners(reducer.strategy, reducer.name, prepared, bridge, self.update)
         self._end = StepEnd(
             self._spec, bridge, self._stepper, prepared, self.gradients, state, self._links, self._checkpoints
         )
@@ -185,43 +189,56 @@ class StepDriver:
         capture(prepared, Start.of(prepared))  # raises now, rather than when the state has to be sent
 
     def train(self, training: Training) -> None:
-        """A loop's numbers are known. Raises ConfigurationError if this worker joins a job with other numbers."""
+        """Record and report the dimensions of the loops. Raises ConfigurationError if a joined job has other ones."""
         self._state.arrival.compare(training)
         self.history.training = training
         self._bridge.tell(training=training)
 
     def shards_wanted(self, step: Step) -> tuple[Shard, ...]:
-        """What this worker has to load for `step`, as far as the present plan goes."""
+        """Return the shards that this worker still has to compute in `step`, according to the current plan."""
         return self._stepper.missing(step)
 
     # ---------------------------------------------------------------- between two steps
 
     def join(self) -> None:
-        """Wait for the state of a job that runs. Raises Ended."""
+        """Wait until this worker has a training state. Raises Ended if the job ends first."""
         self._run_between_steps(lambda: self.applied is not None)
 
     def begin_at(self, epoch: int, offset: int) -> None:
-        """A new job begins in the middle: `offset` samples of this epoch were read before it. One that has a state
-        knows where it stands."""
-        if (self.applied is None or self.applied < 0) and not self.epoch.is_told:
+        """Start a new job in `epoch`, after `offset` of its samples. This does nothing if the job has a position
+        already.
+        """
+        if (self.applied is None or self.applied < 0) and not self.epoch.is_fast_forwarding:
             self.history.cursor = replace(self.cursor, epoch=epoch, offset=offset)
 
     @property
     def repeats(self) -> bool:
-        """The script is on its way to the middle of an epoch, through code that the members, or the run before, have
-        gone through already. Here it runs without their state."""
-        return self.epoch.is_told and not self.cursor.is_epoch_start
+        """Whether the script is fast-forwarding to the middle of an epoch, after joining or resuming.
 
-    def show_state(self) -> None:
-        """If a state has arrived, install it in the script's objects, because the script's code before the first batch
-        may depend on it. Within the first epoch the script's own state is what that code had before."""
+        The members, or the earlier run, have already executed this code. Here it runs without their state.
+        """
+        return self.epoch.is_fast_forwarding and not self.cursor.is_epoch_start
+
+    def preinstall_state(self) -> None:
+        """Install a state that has arrived in the script's objects, for the code before the epoch's first batch.
+
+        A state from the middle of the first epoch is not installed yet: that code originally ran with the script's own
+        initial state.
+        """
         if self.cursor.is_epoch_start or self.cursor.epoch:
             self._state.arrival.show(self._prepared, is_epoch_start=self.cursor.is_epoch_start)
 
     def stops_here(self) -> bool:
-        """The script has called run.stop(): whether training ends with the step that was applied last. Otherwise it
-        ends with the next one, in which another member is already."""
-        if self.applied is None or self.applied < 0 or self._stepper.end_at is not None or self.epoch.is_told:
+        """Return whether training ends with the last applied step, after the script has called ``run.stop()``.
+
+        This waits for the other members. If one of them is already in the next step, training ends with that step.
+        """
+        if (
+            self.applied is None
+            or self.applied < 0
+            or self._stepper.end_at is not None
+            or self.epoch.is_fast_forwarding
+        ):
             return False
         self._bridge.tell_now(stops=self.applied)
         with self._bridge as stepper:
@@ -231,8 +248,10 @@ class StepDriver:
         return isinstance(task, Over)
 
     def find_start(self, epoch: int, find: Callable[[PartlyRead], int | str]) -> None:
-        """The job may have begun with a checkpoint from within this epoch. `find` returns how many of the epoch's
-        samples come before its next batch, or why it begins anew."""
+        """Move the cursor to where a checkpoint from the middle of `epoch` continues, if one has just been restored.
+
+        `find` returns how many of the epoch's samples precede the next batch, or the reason why the epoch must restart.
+        """
         arrival = self._state.arrival
         left, arrival.left = arrival.left, None
         if left is None or left.cursor.epoch < epoch:
@@ -240,27 +259,27 @@ class StepDriver:
         if isinstance(found := find(left), int):
             self.history.cursor = replace(self.cursor, offset=found)
         else:
-            self.history.cursor, arrival.anew = self.cursor.entrance(self.cursor.epoch), found
+            self.history.cursor, arrival.restart_reason = self.cursor.entrance(self.cursor.epoch), found
             self.history.stream = None
-            self.epoch.begin_anew()
+            self.epoch.restart()
 
     def begin(self, cursor: Cursor, *, last: bool = False) -> GlobalStep | None:
-        """Everything that belongs between two steps, up to the beginning of the next one at this place of the script.
+        """Run the tasks that belong between two steps, then open the next step at `cursor`.
 
-        A state that arrives meanwhile changes that: see :attr:`cursor` afterwards. `last`: the epoch ends with this
-        batch. None: there are no more steps.
+        A state that arrives meanwhile moves the position, so read :attr:`cursor` afterwards. `last` means that the
+        epoch ends with this batch. Returns the global step, or None if there are no more steps.
         """
         state = self._state
-        state.come_to(cursor)
+        state.move_to(cursor)
         with self._bridge as stepper:
             stepper.held_back = stepper.held_back and not cursor.is_epoch_start
-            stepper.begin(entrance=state.is_open_to_others, may_end=not cursor.trip)
+            stepper.begin(entrance=state.is_joinable, may_end=not cursor.trip)
         while isinstance(task := self._run_between_steps(), Open):
             step, results = task.step, task.results
             state.install()
             if results is None and not self._try_in_view(partial(state.owners.begin_step, step, self._links.group)):
                 continue  # another view comes first
-            self.work = Work(ends_epoch=last, theirs=None if results is None else results.parts[0].cursor)
+            self.work = Work(ends_epoch=last, members_cursor=None if results is None else results.parts[0].cursor)
             state.begin(step)
             self._bridge.clear_doing()
             return self.made
@@ -268,27 +287,32 @@ class StepDriver:
         return None
 
     def give_way(self, why: str) -> NoReturn:
+        """Log `why` and end this process, so that a new incarnation replaces it."""
         logger.warning("event=gives-way step=%d why=%r", self.next_step, why)
         self._bridge.give_way(why)
 
     def leave_batch(self) -> None:
-        """The script asks for another one. If it goes through some batches more often than through others, it may
-        count them by itself."""
+        """Record how many steps ran on the finished batch, and mark epochs as irregular if that number varies.
+
+        A script that repeats some batches more often than others may count them itself, which a joiner cannot
+        reproduce.
+        """
         iterations, before = self.cursor.trip, self.history.iterations
         self.history.irregular = self.history.irregular or before not in (0, iterations)
         self.history.iterations = iterations
 
     def leave_batches(self, cursor: Cursor, *, whole: bool, over: bool) -> None:
-        """``batches()`` yields no more, because no batch comes after this `cursor` (`whole`) or because training is
-        `over`. The script's code after its loop has not run yet.
+        """Handle the end of a loop over batches, and start any checkpoint that is due, before the code after the loop.
 
-        A job that is resumed here runs that code then, so it must not be in what is saved: it would run twice. Where
-        epochs are irregular a job can only be resumed at the beginning of one, after that code.
+        The loop has ended because no batch follows `cursor` (`whole`), or because training is `over`.
+
+        A job that is resumed here runs the code after the loop, so its effects must not be in the checkpoint: it would
+        run twice. If epochs are irregular, a job can only be resumed at the start of an epoch, after that code.
         """
         if self.applied is None or self.applied < 0:
             return
         self.epoch.leave_batches()
-        self._state.leave_batches()  # a resumed job may go on here, without another batch
+        self._state.leave_batches()  # a resumed job may continue here, without another batch
         if whole and self.history.irregular:
             return
         if over and (self.over or not whole):
@@ -298,56 +322,62 @@ class StepDriver:
             self._checkpoints.begin(self.next_step, lambda: self._state.snapshot(cursor), None)
 
     def _keep_last_state(self) -> None:
-        """Until all of it is written: a member that dies now takes its part along, and another one writes that, too.
-        Meanwhile a member that is a step behind may need something."""
+        """Keep the state unchanged until the last checkpoint is complete, and serve members that are a step behind.
+
+        If a member dies now, another one must write that member's part of the checkpoint, too.
+        """
         if self._checkpoints.needs_state():
             self._bridge.tell_now(doing="writing the last checkpoint")
             with self._bridge as stepper:
                 stepper.serve()
             while self._checkpoints.needs_state():
-                if (task := self._bridge.next_within(LOOK_S)) is not None:
+                if (task := self._bridge.next_within(POLL_S)) is not None:
                     self._try_in_view(partial(self._do, task))
             self._bridge.clear_doing()
         self._checkpoints.let_go()
 
-    # ---------------------------------------------------------------- exchanges that are no steps of the script
+    # ---------------------------------------------------------------- protocol steps without gradients
 
     def begin_evaluation(self, reads: int, size: int) -> bool:
-        """Evaluate other data together, in batches of `size`; :meth:`next_pass` says which shards. False: there is no
-        other member, or it is not known where the members are."""
-        if self.applied is None or self.over or self.epoch.is_told:
+        """Open and enter a shared evaluation, whose shards :meth:`run_step` then yields.
+
+        `reads` is a checksum of the sample order, and `size` the batch size. Returns False, and opens nothing, if this
+        worker has no state, has not run a step since it received one, or training is over.
+        """
+        if self.applied is None or self.over or self.epoch.is_fast_forwarding:
             return False
         self._begin_exchange(ExchangeKind.EVALUATION, reads, size)
         return True
 
     def update(self) -> None:
-        """An optimizer was stepped: bring the parameters up to date that others have updated."""
-        if self.applied is None or self.epoch.is_told:
-            return  # what it has made is replaced when the first step begins
+        """Exchange the new values of parameters that have owners, after an optimizer step."""
+        if self.applied is None or self.epoch.is_fast_forwarding:
+            return  # the optimizer's result is overwritten when the first step begins
         self._begin_exchange(ExchangeKind.UPDATE, zlib.crc32(str(self._state.owners.touched).encode()))
-        self._pass_nothing()
+        self._run_without_passes()
 
-    def gather(self, said: str) -> Sequence[str]:
-        """What the scripts of all members say at this place, `said` among it."""
+    def gather(self, payload: str) -> Sequence[str]:
+        """All-gather one string from every member, and return the strings in the order of the view."""
         self._begin_exchange(ExchangeKind.GATHERING, 0)
-        self.work.said = said
-        self._pass_nothing()
+        self.work.payload = payload
+        self._run_without_passes()
         return self.work.gathered
 
     def survey(self, look: Callable[[Shard], None]) -> Sequence[str]:
-        """What the readers of all members find in a stream. `look` is called for this member's shards."""
+        """Call `look` for each of this member's shards, and return what all members' readers have found in a stream."""
         self._begin_exchange(ExchangeKind.SURVEY, 0)
-        self._pass_nothing(look)
+        self._run_without_passes(look)
         return self.work.gathered
 
-    def _pass_nothing(self, look: Callable[[Shard], None] = lambda shard: None) -> None:
-        """The exchange has no shards to compute."""
+    def _run_without_passes(self, look: Callable[[Shard], None] = lambda shard: None) -> None:
+        """Run an entered protocol step that has nothing to compute, calling `look` for each of this worker's shards."""
         for shard in self.run_step():
             look(shard)
             self.work.passes -= 1
             self._report(shard, Totals())
 
     def _begin_exchange(self, kind: ExchangeKind, reads: int, size: int = 0) -> None:
+        """Open and enter a protocol step without gradients. The cursor returns to its position when that is applied."""
         before = self.cursor
         self.history.cursor = replace(before, epoch=self.epoch.number, trip=kind.value, reads=reads, size=size)
         with self._bridge as stepper:
@@ -359,7 +389,7 @@ class StepDriver:
         if kind is ExchangeKind.EVALUATION:
             self.work = Work()
             self._state.begin(task.step, sums=False)
-        else:  # in a step's outer body, whose work goes on
+        else:  # in a step's post-backward code, so that step's `Work` continues
             self._state.begin_exchange(task.step)
         self.work.before = before
         self._bridge.clear_doing()
@@ -367,13 +397,13 @@ class StepDriver:
             stepper.enter(learns=False)
 
     def end_evaluated(self, shard: Shard, totals: Totals) -> None:
-        """The script has gone through a shard of the evaluation."""
+        """Report the logged totals of a finished shard of an evaluation, and restore the model's buffers."""
         self.restore_buffers()
         self._report(shard, totals)
 
     def _report(self, shard: Shard, totals: Totals) -> None:
         sums = {name: total for name, (total, _) in totals.rows.items()}
-        self._state.engine.report(shard, sums, {name: weight for name, (_, weight) in totals.rows.items()})
+        self._state.reducer.report(shard, sums, {name: weight for name, (_, weight) in totals.rows.items()})
         with self._bridge as stepper:
             stepper.passed(shard)
 
@@ -383,24 +413,27 @@ class StepDriver:
         return self.work.evaluated
 
     def remember(self, evaluated: Mapping[str, float]) -> None:
-        """What this worker has found in an evaluation by itself."""
+        """Record the means of an evaluation that this worker has run by itself."""
         self._state.remember(evaluated)
 
-    def show_evaluated(self, values: Mapping[str, float]) -> None:
-        """To people, beside what the steps log."""
+    def display_values(self, values: Mapping[str, float]) -> None:
+        """Report `values` for display, next to the values that steps log."""
         self._bridge.evaluated(values, self.made)
 
     # ---------------------------------------------------------------- in the inner loop
 
     def restore_buffers(self) -> None:
-        """Every pass, also a repeated one, starts with the buffers as they were when the step began."""
+        """Reset the model's buffers to their values at the start of the step, as every pass must find them."""
         if self._prepared.buffers:
-            self._state.engine.restore_buffers(self._prepared.buffer_tensors())
+            self._state.reducer.restore_buffers(self._prepared.buffer_tensors())
 
     def enter(self) -> None:
-        """The script's inner loop begins. From here on the script cannot turn to another place."""
-        if self.work.theirs not in (None, self.cursor):
-            self.give_way(f"it is at {self.cursor}, the members at {self.work.theirs}")
+        """Enter the open step, when the script's inner loop begins.
+
+        From now on the script cannot change its position.
+        """
+        if self.work.members_cursor not in (None, self.cursor):
+            self.give_way(f"it is at {self.cursor}, the members at {self.work.members_cursor}")
         self.gradients.begin_step()
         with self._bridge as stepper:
             stepper.enter()
@@ -415,7 +448,7 @@ class StepDriver:
         If the view ends at any point, the step continues in the next view. Finished passes are kept, the shards of
         lost members may be yielded here, and the reduction runs again.
         """
-        end, reducer = self._end, self._state.engine
+        end, reducer = self._end, self._state.reducer
         while self._stepper.entered is not None:
             task, work = self._wait_for_task(), self.work
             try:
@@ -448,14 +481,16 @@ class StepDriver:
             except ViewBroken as error:
                 self._leave_view(error)
 
-    def early(self, weight: Callable[[], float]) -> Callable[[int], None] | None:
-        """Who wants to hear of each gradient of the pass that begins, to start rounds inside it."""
-        engine, task = self._state.engine, self.work.task
-        if not engine.overlap.is_wanted or task is None or task.rehearsal or is_watched(self.made):
+    def overlap_callback(self, weight: Callable[[], float]) -> Callable[[int], None] | None:
+        """Return the per-gradient callback that overlaps the reduction with this pass; None without overlap."""
+        reducer, task = self._state.reducer, self.work.task
+        if not reducer.overlap.is_wanted or task is None or task.rehearsal or is_watched(self.made):
             return None
         if (then := self._stepper.reduce_after(task.shard)) is None:
             return None
-        return engine.begin_last_pass(task.shard, then.deal, then.index, self.cursor, self._prepared.parameters, weight)
+        return reducer.begin_last_pass(
+            task.shard, then.deal, then.index, self.cursor, self._prepared.parameters, weight
+        )
 
     def end_pass(
         self,
@@ -465,17 +500,19 @@ class StepDriver:
         share: float = 1.0,
         weight: float | None = None,
     ) -> None:
-        """`share`: how much the shard counts in the mean over all shards; 1 if it has as many samples as the others.
-        `weight`: the same, if the script has weighed it.
+        """Contribute a finished pass to the open step. The result of a joiner's rehearsal is dropped.
+
+        `share` is the shard's weight in the mean over all shards: 1 if it has as many samples as the others. `weight`
+        replaces it if the script has called ``run.weigh``.
         """
         assert self.work.task is not None
         if self.work.task.rehearsal:
             return
         buffers, carried = self._prepared.buffer_tensors(), partial(self.carried.sent, shard)
-        self._state.engine.contribute(shard, grads, buffers, logged, share, weight, carried)
+        self._state.reducer.contribute(shard, grads, buffers, logged, share, weight, carried)
         with self._bridge as stepper:
             stepper.passed(shard, int(1e6 * (time.perf_counter() - self.work.began)))
-        failpoints.reach("contributed", self._state.engine.step)
+        failpoints.reach("contributed", self._state.reducer.step)
 
     def _contribute_zeros(self, task: Pass) -> None:
         """Contribute zeros for a shard without samples. No code of the script runs."""
@@ -483,19 +520,22 @@ class StepDriver:
         if task.rehearsal:
             return
         nothing = [None] * len(self._prepared.parameters)
-        self._state.engine.contribute(shard, nothing, self._state.engine.start_buffers, {}, 0.0)
+        self._state.reducer.contribute(shard, nothing, self._state.reducer.start_buffers, {}, 0.0)
         with self._bridge as stepper:
             stepper.passed(shard)
 
-    def outer_body_over(self, *, after_loop: bool = False) -> None:
-        """`after_loop`: the script has logged something after its loop over batches."""
+    def report_post_backward(self, *, after_loop: bool = False) -> None:
+        """Report the values that the post-backward code has logged, for display and for choosing the best checkpoint.
+
+        `after_loop` means that the script has logged them after its loop over batches.
+        """
         outer = self.history.outer
         if outer:
             self._bridge.tell(means={**self.history.means, **outer})
             self._checkpoints.measures.say(outer, after_loop=after_loop)
             self._checkpoints.measured(self.made)
 
-    # ---------------------------------------------------------------- what the machine asks for
+    # ---------------------------------------------------------------- the Stepper's tasks
 
     def _wait_for_task(self) -> Task:
         """Return the Stepper's next task, and record a long wait for it. Raises Ended."""
@@ -527,20 +567,21 @@ class StepDriver:
     def _leave_view(self, error: ViewBroken) -> None:
         """Report why the view has ended, and close its links."""
         if isinstance(error, CursorMismatch):
-            self._links.report_astray(error, self.made, self.cursor)
+            self._links.report_mismatch(error, self.made, self.cursor)
         self.work.waits += self._links.lose(error)
 
     def _do(self, task: Task) -> None:
+        """Run a task that may occur inside or outside a step. Raises ViewBroken."""
         state, links = self._state, self._links
         match task:
             case EnterView(plan, group, lost):
                 links.enter_view(plan, group)
-                state.engine.enter_view(group, [member.address for member in plan.view.members])
+                state.reducer.enter_view(group, [member.address for member in plan.view.members])
                 state.enter_view(plan, lost)
             case Give():
                 state.give(task, links.to_others)
             case Take():
-                if state.take(task, links.to_others) and not state.is_open_to_others:
+                if state.take(task, links.to_others) and not state.is_joinable:
                     why = "only workers that have begun the epoch can continue from its state of"
                     self.give_way(f"{why} {self.cursor}")  # a job does not pause here, so it joined otherwise
             case TakeBeside(_, snapshot):
@@ -551,7 +592,7 @@ class StepDriver:
                 self._save_alone()
             case LookBack():
                 if name := self._checkpoints.newer_than(self.made, self._stepper.ended_in):
-                    self.give_way(f"others have gone on without it, and have saved {name}")
+                    self.give_way(f"other workers have continued without it, and have saved {name}")
                 with self._bridge as stepper:
                     stepper.looked_back()
             case MoveState():
@@ -564,10 +605,12 @@ class StepDriver:
     # ---------------------------------------------------------------- the end
 
     def _save_alone(self) -> None:
-        """This process has to end, and nobody can take its state over. If its script is where no other could go on, it
-        tries again a little later."""
+        """Write a checkpoint and end the process, because it must exit and no other worker can take over its state.
+
+        If no worker could resume from the script's current position, nothing happens, and the task is repeated later.
+        """
         plan = self._stepper.plan
-        if plan is None or not self._state.is_open_to_others:
+        if plan is None or not self._state.is_joinable:
             return
         self._bridge.tell_now(doing="saving its state, because it was told to end")
         if name := self._checkpoints.save_alone(alone(plan.me, plan.view.number), self._state.snapshot):
@@ -575,24 +618,29 @@ class StepDriver:
         self._bridge.clear_doing()
 
     def save_before_failing(self) -> None:
-        """The script has raised an exception. If that was in a pass, State(s) is still here, because passes change
-        nothing of it that is not put back: save it, so that the mended script can go on from there."""
+        """Write a checkpoint if the script has raised an exception in a pass, so that the fixed script can resume
+        there.
+
+        The state from the start of the step is still available, because whatever passes change in it can be restored.
+        """
         plan, applied = self._stepper.plan, self.applied
         if self._stepper.entered is None or plan is None or applied is None or applied < 0 or self.gradients.stepped:
             return
-        if self.cursor.kind is ExchangeKind.STEP and self._state.is_open_to_others and not self._state.owners.names:
+        if self.cursor.kind is ExchangeKind.STEP and self._state.is_joinable and not self._state.owners.names:
             self._checkpoints.save_alone(alone(plan.me, plan.view.number), self._state.snapshot, shares=True)
 
     def end(self, why: str, cursor: Cursor) -> None:
-        """The loops are over, and the next batch would begin at `cursor`: serve the state until the end is committed
-        by the leader."""
+        """Leave the loops, write the last checkpoint, and serve the state until the leader commits the end of training.
+
+        `cursor` is where the next batch would begin.
+        """
         self.history.cursor = cursor
         with self._bridge as stepper:
             stepper.leave_loops(why)
         self._state.leave_batches()
         self.gradients.stop_watching()
         self._checkpoints.end(self._stepper.ended_in, self._state.snapshot)
-        self.history.cursor = self.cursor.entrance(self.cursor.epoch)  # a worker that joins now makes no more steps
+        self.history.cursor = self.cursor.entrance(self.cursor.epoch)  # a worker that joins now runs no more steps
         self._bridge.tell_now(done=self.finished(), left=self.applied)
         with suppress(Ended):
             self._run_between_steps()
@@ -601,10 +649,11 @@ class StepDriver:
         self._links.close()
 
     def finished(self) -> Finished:
+        """Return this worker's summary of the finished training, with digests of its state and weights."""
         history = self.history
         assert history.training is not None
         assert self.applied is not None
-        inexact = self.exactness.why or ("" if self._state.engine.strategy.deterministic else NOT_DETERMINISTIC)
+        inexact = self.exactness.why or ("" if self._state.reducer.strategy.deterministic else NOT_DETERMINISTIC)
         if not inexact and not accelerator.is_exact(self._prepared.parameters):
             inexact = KERNELS_VARY
         return Finished(

@@ -1,7 +1,7 @@
-"""What has been logged in the epoch that the script is in.
+"""The values that have been logged in the current epoch.
 
-The script of a joining worker starts at the beginning of an epoch, however far the members are in it. So it receives
-the results of the evaluations that they have made outside of the epoch's loops, and does not make them again.
+A joiner's script starts at the beginning of an epoch, however far the members are in it. So it receives the results of
+the evaluations and gathers that they have run outside the epoch's loops over batches, and does not run them again.
 """
 
 from collections.abc import Mapping
@@ -9,53 +9,58 @@ from collections.abc import Mapping
 from orch_core.contracts.cursor import Cursor
 from orch_core.worker.step.logged_totals import Rows, Totals
 
-Means = Mapping[str, float | str]  # texts: what else the members have exchanged
+Means = Mapping[str, float | str]  # a string holds the values of a gather
 
 
-class Epoch:
-    """Equal on all members."""
+class EpochLog:
+    """The current epoch's logged totals and evaluation results, equal on all members."""
 
     def __init__(self) -> None:
         self.number = 0
-        self.totals = Totals()  # of its passes
-        self._heads: tuple[Means, ...] = ()  # of evaluations before its first step, and between two loops over batches
+        self.totals = Totals()  # of the values that the epoch's passes have logged
+        self._results: tuple[Means, ...] = ()  # results from before the first step, and between loops over batches
         self._is_in_loop = False
-        self._told: list[Means] | None = None  # those that this script will still ask for; None: it has begun a step
+        self._received: list[Means] | None = None  # received results not yet asked for; None once a step has begun
 
     @property
-    def is_told(self) -> bool:
-        """This worker has received a state, and its script has not begun a step yet."""
-        return self._told is not None
+    def is_fast_forwarding(self) -> bool:
+        """Whether this worker has received a state, and its script has not yet begun a step or ended a loop with it."""
+        return self._received is not None
 
     def begin(self, number: int) -> None:
-        """The script is at its head."""
-        if number != self.number and self._told is None:
-            self.totals, self._heads = Totals(), ()
+        """Start epoch `number`.
+
+        The log of the previous epoch is cleared, but one that has just been received is kept.
+        """
+        if number != self.number and self._received is None:
+            self.totals, self._results = Totals(), ()
         self.number, self._is_in_loop = number, False
 
-    def begin_anew(self) -> None:
-        """Its samples are read from the first one on again: what was logged for them so far does not count."""
+    def restart(self) -> None:
+        """Clear the totals, because the epoch restarts from its first sample."""
         self.totals = Totals()
 
     def begin_step(self) -> None:
-        self._told, self._is_in_loop = None, True
+        self._received, self._is_in_loop = None, True
 
     def leave_batches(self) -> None:
-        self._told, self._is_in_loop = None, False
+        self._received, self._is_in_loop = None, False
 
     def recall(self) -> Means | None:
-        """The members' result of the evaluation that this script asks for now, because it has joined later."""
-        return self._told.pop(0) if self._told else None
+        """Return and consume the members' result of the next evaluation that this joiner repeats; None if there is
+        none.
+        """
+        return self._received.pop(0) if self._received else None
 
     def remember(self, means: Means) -> None:
-        """Keep an evaluation's result for joining workers."""
-        if self._told is None and not self._is_in_loop:
-            self._heads = (*self._heads, means)
+        """Keep the result of an evaluation for joiners, if it ran outside the loops over batches."""
+        if self._received is None and not self._is_in_loop:
+            self._results = (*self._results, means)
 
     def logged(self, at: Cursor) -> tuple[Rows, tuple[Means, ...]]:
-        """What belongs to the state with which the step `at` begins: nothing, if that is in a later epoch."""
-        return (self.totals.rows, self._heads) if at.epoch == self.number else ({}, ())
+        """Return the totals and evaluation results for a snapshot at `at`; nothing if that is in another epoch."""
+        return (self.totals.rows, self._results) if at.epoch == self.number else ({}, ())
 
     def take(self, rows: Rows, heads: tuple[Means, ...]) -> None:
-        """Take over what :meth:`logged` returned on another worker."""
-        self.totals, self._heads, self._told = Totals(rows), heads, list(heads)
+        """Replace this log with the values that :meth:`logged` has returned on another worker."""
+        self.totals, self._results, self._received = Totals(rows), heads, list(heads)

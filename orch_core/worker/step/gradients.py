@@ -1,8 +1,8 @@
-"""Collects what each pass leaves in ``.grad``, and reports what must not happen to gradients and parameters.
+"""The collection of each pass's gradients from ``.grad``, and the detection of misuse of gradients and parameters.
 
-Before each pass ``.grad`` is None, so what is there afterwards is that pass's gradient. What the script had left in it
-before the inner loop comes back when the step ends, with the mean added. Misuse raises a LoopError that says what to
-do: a backward outside a pass, an optimizer step inside one, parameters that changed in a pass.
+Before each pass ``.grad`` is set to None, so whatever it holds afterwards is that pass's gradient. What the script had
+left in it before the inner loop is restored when the step ends, with the mean added. Misuse raises a LoopError that
+explains what to do: a backward pass outside a pass, an optimizer step inside one, or parameters that changed in one.
 """
 
 import functools
@@ -34,15 +34,18 @@ SECOND_BACKWARD = (
     "write `for batch in run.batches(...):`, where each `for x, y in batch:` has its own"
 )
 
-Complain = Callable[[LoopError], LoopError]
+RememberError = Callable[[LoopError], LoopError]
 
 
 class Gradients:
-    """One per job. `complain` remembers the error: if the script swallows it, its next call raises it again."""
+    """The manager of the prepared parameters' `.grad` during steps, with hooks that detect misuse.
 
-    def __init__(self, prepared: Prepared, complain: Complain) -> None:
+    `remember_error` remembers an error, so that the script's next call raises it again if the script swallows it.
+    """
+
+    def __init__(self, prepared: Prepared, remember_error: RememberError) -> None:
         self._prepared = prepared
-        self._complain = complain
+        self._remember_error = remember_error
         self._parameters = prepared.parameters
         self._in_pass = False
         self._watching = False
@@ -53,8 +56,8 @@ class Gradients:
         self._hooked: list[bool] = [False] * len(self._parameters)
         self.left: list[Tensor | None] = [None] * len(self._parameters)  # in `.grad` at the step's start
         self._anything_left = False
-        self.stepped = False  # some optimizer was, since the present batch began
-        self.is_ordinary = False  # the script's loop: outer body and passes are not apart in it
+        self.stepped = False  # some optimizer has been stepped since the current batch began
+        self.is_loader_loop = False  # the loop is over run.loader(), where passes and post-backward code share a body
         for optimizer in prepared.optimizers:
             optimizer.register_step_pre_hook(self._before_step)
         for obj in (*prepared.optimizers, *prepared.models):
@@ -62,7 +65,7 @@ class Gradients:
             _guard_zero_grad(type(obj))
 
     def begin_step(self) -> None:
-        """The inner loop begins: take what the script has left in `.grad`."""
+        """Record what the script has left in `.grad`, and the parameters' versions, when the inner loop begins."""
         self.left = [parameter.grad for parameter in self._parameters]
         self._anything_left = any(grad is not None for grad in self.left)
         self._versions = [parameter._version for parameter in self._parameters]
@@ -71,33 +74,36 @@ class Gradients:
             self._hook()
 
     def begin_pass(self, backward: Callable[[], None], each: Callable[[int], None] | None = None) -> None:
-        """`backward` is called at the pass's first gradient, in the thread that computes it: autograd's, for a
-        device. `each` is called there with the position of every parameter that has got one."""
+        """Clear `.grad` for a new pass, and register the pass's callbacks.
+
+        `backward` is called at the first gradient, and `each` with the index of every parameter that gets a gradient.
+        Both run in the thread that computes the gradient, which for an accelerator is autograd's own.
+        """
         for parameter in self._parameters:
             parameter.grad = None
         self._backward, self._each = backward, each
         self._in_pass = True
 
     def end_pass(self) -> list[Tensor | None]:
-        """This pass's gradients. Raises LoopError if a parameter changed in it."""
+        """End the pass and return its gradients. Raises LoopError if a parameter has changed since the step began."""
         self._in_pass, self._backward = False, None
         self._streams.join()
         if [parameter._version for parameter in self._parameters] != self._versions:
-            raise self._complain(self._changed())
+            raise self._remember_error(self._changed())
         return [parameter.grad for parameter in self._parameters]
 
     def leave_pass(self) -> None:
-        """The inner loop was left, one way or another."""
+        """Mark that no pass is running, however the inner loop has ended."""
         self._in_pass, self._backward = False, None
 
     def take(self) -> list[Tensor | None]:
-        """What is in `.grad`, which is empty then."""
+        """Return every parameter's `.grad`, and set it to None."""
         taken = [parameter.grad for parameter in self._parameters]
         self.put([None] * len(taken))
         return taken
 
     def add(self, gradients: Sequence[Tensor | None]) -> None:
-        """To what is in `.grad`."""
+        """Add `gradients` to the parameters' `.grad`, treating None as zero."""
         self.put(
             [
                 one if other is None else other if one is None else one + other
@@ -110,10 +116,10 @@ class Gradients:
             parameter.grad = gradient
 
     def stop_watching(self) -> None:
-        """Training is over: from now on the script may do anything with its parameters."""
+        """Turn off the checks for misuse until the next step begins, as at the end of training."""
         self._in_pass = self._watching = False
 
-    # the watch
+    # Checks for misuse
 
     def _hook(self) -> None:
         for index, parameter in enumerate(self._parameters):
@@ -131,10 +137,12 @@ class Gradients:
                 self._each(index)
             return
         name = self._prepared.name_of.get(id(parameter), "?")
-        if self.is_ordinary:
-            raise self._complain(LoopError(f"a second backward pass has reached {name} in one trip: {SECOND_BACKWARD}"))
+        if self.is_loader_loop:
+            raise self._remember_error(
+                LoopError(f"a second backward pass has reached {name} in one iteration: {SECOND_BACKWARD}")
+            )
         lbfgs = any(isinstance(optimizer, torch.optim.LBFGS) for optimizer in self._prepared.optimizers)
-        raise self._complain(
+        raise self._remember_error(
             LoopError(
                 f"a backward outside a pass: a gradient reached {name} outside of the inner loop, where it belongs to "
                 f"no shard; call backward() only in `for ... in batch:`, once per pass, and do not collect the passes "
@@ -150,14 +158,14 @@ class Gradients:
         name = next((self._prepared.name_of.get(id(p), "?") for g in optimizer.param_groups for p in g["params"]), "?")
         hint = CLOSURES if isinstance(optimizer, torch.optim.LBFGS) else ""
         hint = hint or (TWO_NETWORKS if len(self._prepared.optimizers) > 1 else "")
-        raise self._complain(
+        raise self._remember_error(
             LoopError(f"{kind}.step() in a pass: {name} would have changed within the inner loop; {STEPS_BELONG}{hint}")
         )
 
     def _before_zero_grad(self) -> None:
-        if not self._in_pass or not self._anything_left or self.is_ordinary:
+        if not self._in_pass or not self._anything_left or self.is_loader_loop:
             return
-        raise self._complain(
+        raise self._remember_error(
             LoopError(
                 "zero_grad() in a pass, while .grad still holds what the step before left in it: this would clear it "
                 "for one shard only; call zero_grad() after the inner loop, next to optimizer.step()"
@@ -183,9 +191,10 @@ def prepared_buffers() -> list[NamedBuffer]:
 
 
 def _guard_zero_grad(kind: type) -> None:
-    """Make ``zero_grad()`` of this class raise where it would be silently wrong. torch has no hook for this method.
+    """Make ``zero_grad()`` of class `kind` raise where it would be silently wrong. PyTorch has no hook for that method.
 
-    The class's method is wrapped, once per process: an attribute of the object would be saved and copied with it.
+    The class's method is wrapped, once per process, because an attribute of the object would be saved and copied with
+    it.
     """
     owner: Any = next(base for base in kind.__mro__ if "zero_grad" in vars(base))
     method = owner.zero_grad

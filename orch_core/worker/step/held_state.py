@@ -1,7 +1,8 @@
-"""State(s) on this worker: what it consists of, who gets a copy, and how another one takes its place.
+"""This worker's training state: its contents, the copies that others get, and its replacement by a received state.
 
-Another one comes from a member, within a view or beside it, or from a checkpoint. It is installed in the script's
-objects when the next batch begins, so the script's code before that cannot disturb it.
+State(s) is the state with which protocol step s begins. A replacement comes from a member, inside or outside a view, or
+from a checkpoint. It is installed in the script's objects when the next batch begins, so the script's code before that
+cannot disturb it.
 """
 
 import logging
@@ -28,17 +29,17 @@ from orch_core.worker.state.history import History
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.state.snapshot import Sink, Snapshot
 from orch_core.worker.step import state_transfers
-from orch_core.worker.step.epoch_log import Epoch
-from orch_core.worker.step.incoming_state import Arrival
+from orch_core.worker.step.epoch_log import EpochLog
+from orch_core.worker.step.incoming_state import IncomingState
 from orch_core.worker.view.thread_bridge import ControlBridge
 
 logger = logging.getLogger(__name__)
 
 
 class HeldState:
-    """One per job and worker."""
+    """The training state that one worker holds, with the operations that copy, send and replace it."""
 
-    engine: GradientReducer  # it and the owners are there once the prepared objects are fixed
+    reducer: GradientReducer  # this and `owners` exist after StepDriver.start()
     owners: Owners
 
     def __init__(
@@ -57,114 +58,131 @@ class HeldState:
         self.carried = carried
         self.exactness = Reproducibility(prepared, lambda: bridge.news)
         self.history = History.first(spec.shards)
-        self.epoch = Epoch()  # and what was logged in it
-        self.arrival = Arrival()
-        self.resumed_at = GlobalStep(0)  # this worker has begun with a checkpoint
-        self._start: Start | None = None  # what passes change, as it was when the batch began; None between two batches
+        self.epoch = EpochLog()
+        self.arrival = IncomingState()
+        self.resumed_at = GlobalStep(0)  # the global step of the checkpoint that this worker has restored
+        self._start: Start | None = None  # what passes change, as of the step's start; None between two batches
         self._newcomer = False  # this worker joined in the middle of an epoch, and has not begun one itself
         self._sinks: tuple[Sink, ...] = (bridge.feeds, checkpoints)
 
     @property
     def cursor(self) -> Cursor:
-        """Of the next step, or the open one."""
+        """The cursor of the open step, or else of the next one."""
         return self.history.cursor
 
     @property
     def made(self) -> GlobalStep:
-        """Steps of the script before the open or the next one."""
+        """The number of training steps applied so far, which is the global step of the open or next one."""
         return self.cursor.made(self._stepper.next_step)
 
     @property
-    def is_open_to_others(self) -> bool:
-        """Whether a joining worker could continue from here. Between two loops over the same batch it would lack what
-        the script has computed since the first one, and in an irregular epoch its own counters would be wrong."""
+    def is_joinable(self) -> bool:
+        """Whether a joiner could continue from the current position.
+
+        Between two steps on the same batch it would lack what the script has computed since the first one, and within
+        an irregular epoch its own counters would be wrong.
+        """
         return self.cursor.is_epoch_start or not (self.cursor.trip or self.history.irregular)
 
-    # ---------------------------------------------------------------- as the script goes on
+    # ---------------------------------------------------------------- as the script advances
 
     def leave_batches(self) -> None:
-        """The script has left a loop over them. Until it comes to another batch, the state is what its objects hold."""
+        """Install any state that has arrived, at the end of a loop over batches.
+
+        Until the next batch begins, the state is whatever the script's objects hold.
+        """
         self._start = None
         self.install()
 
-    def come_to(self, cursor: Cursor) -> None:
-        """The next step should begin at this place of the script."""
+    def move_to(self, cursor: Cursor) -> None:
+        """Move to `cursor`, the position at which the script wants to begin its next step."""
         self._start = None
         self.epoch.begin_step()
         self.owners.put_back()
         self.history.cursor = cursor
         if cursor.is_epoch_start and self._newcomer:
-            self._come(newcomer=False)
+            self._set_newcomer(newcomer=False)
 
     def install(self) -> None:
-        """If another state has come, put it into the script's objects."""
+        """Put a state that has arrived, if any, into the script's objects."""
         self.arrival.install(self._prepared)
 
     def begin(self, step: Step, *, sums: bool = True) -> None:
-        """`step` begins with what the script's objects hold now. `sums`: it has gradients."""
+        """Open `step` with the current contents of the script's objects, and offer that state to joiners and
+        checkpoints.
+
+        `sums` is false for a step without gradients.
+        """
         self._prepared.check()
         self._start = Start.of(self._prepared)
-        self.engine.open(step, self._start.buffers, self.made, sums=sums)
+        self.reducer.open(step, self._start.buffers, self.made, sums=sums)
         self.exactness.begin_step()
-        snapshot = self.snapshot if self.is_open_to_others else None
+        snapshot = self.snapshot if self.is_joinable else None
         for sink in self._sinks:
-            sink.begin(step, snapshot, self.engine.results)
+            sink.begin(step, snapshot, self.reducer.results)
 
     def begin_exchange(self, step: Step) -> None:
-        """It neither reads nor changes the script's objects."""
-        self.engine.open(step, sums=False)
+        """Open a protocol step that has no gradients and takes no snapshot of the script's objects."""
+        self.reducer.open(step, sums=False)
         for sink in self._sinks:
-            sink.begin(step, None, self.engine.results)
+            sink.begin(step, None, self.reducer.results)
 
     @property
     def wants_results(self) -> bool:
-        """Whether a sink needs those of the open step."""
+        """Whether a sink, such as the sender to a joiner, needs the results of the open step."""
         return any(sink.wants_results for sink in self._sinks)
 
     def push_results(self) -> None:
-        """The step is applied."""
-        if self.engine.results is not None:
+        """Pass the results of the applied step to all sinks, if they were kept."""
+        if self.reducer.results is not None:
             for sink in self._sinks:
-                sink.push(self.engine.results)
+                sink.push(self.reducer.results)
 
     def remember(self, evaluated: Mapping[str, float]) -> None:
-        """What an evaluation came to, for people, for workers that join and for the next checkpoint."""
+        """Record the means of an evaluation for display, for joiners and for choosing the best checkpoint."""
         self._bridge.evaluated(evaluated, self.made)
         self.epoch.remember(evaluated)
         self._checkpoints.measures.evaluate(evaluated)
         self._checkpoints.measured(self.made)
 
     def enter_view(self, plan: Plan, lost: Sequence[Shard]) -> None:
-        """`lost`: shards whose strategy state has died with its holder."""
+        """Adapt the state to a new view. `lost` lists the shards whose strategy state was lost with a dead worker."""
         if plan.donor != plan.me:
-            self.arrival.say_nothing()
+            self.arrival.drop_remarks()
         self._checkpoints.enter_view(plan)
         self.owners.enter(plan)
-        if self._stepper.shards != self.engine.shards:  # training begins anew, with another number than the first time
+        if (
+            self._stepper.shards != self.reducer.shards
+        ):  # training restarts with another shard count than the first time
             self.history.cuts = ()
             self.reshard()
         if lost:
-            self.engine.start_again(lost)
+            self.reducer.start_again(lost)
 
     def reshard(self) -> None:
-        """From the next step on batches are cut into another number of shards."""
-        shards, lost = self._stepper.shards, self.engine.has_shard_state
-        self.engine.cut(shards)
+        """Switch to the Stepper's new shard count from the next step on. Per-shard strategy state is lost."""
+        shards, lost = self._stepper.shards, self.reducer.has_shard_state
+        self.reducer.cut(shards)
         self.carried.cut(shards)
         self.history.cursor = replace(self.cursor, shards=shards)
         self.history.cuts = (*self.history.cuts, (int(self.made), shards))
         logger.info("event=cut-anew step=%d shards=%d strategy_state_lost=%s", self._stepper.next_step, shards, lost)
 
-    # ---------------------------------------------------------------- a copy of it
+    # ---------------------------------------------------------------- copies of the state
 
     def capture(self) -> Captured:
-        """What the prepared objects held when the present batch began, or hold between two steps."""
+        """Return the contents of the prepared objects as of the start of the step, or their current ones between steps.
+
+        If a state has arrived and is not installed yet, that state is returned instead.
+        """
         if (state := self.arrival.state) is not None:  # pass on what has arrived
             return Captured(state.header, list(state.tensors), [])
         return capture(self._prepared, self._start or Start.of(self._prepared), self.owners.names)
 
     def snapshot(self, cursor: Cursor | None = None) -> Snapshot:
-        """State(next step). `cursor`: where it stands, if that is not known from the step."""
+        """Return the whole state with which the open or next step begins, at `cursor` if given, else at the current
+        one.
+        """
         history = self.history.at(cursor or self.cursor)
         totals, heads = self.epoch.logged(history.cursor)
         return Snapshot(
@@ -172,15 +190,15 @@ class HeldState:
             history,
             self._stepper.cut,
             self._checkpoints.followed,
-            self.engine.decision,
+            self.reducer.decision,
             self._stepper.over,
             self.exactness.why,
             totals,
             heads,
             self.capture().blob(),
-            self.engine.export_state(),
-            {shard: self.engine.export_shard(shard) for shard in self.engine.state_shards}
-            if self.engine.has_shard_state
+            self.reducer.export_state(),
+            {shard: self.reducer.export_shard(shard) for shard in self.reducer.state_shards}
+            if self.reducer.has_shard_state
             else {},
             self.owners.names,
             self.owners.to_write(),
@@ -188,23 +206,26 @@ class HeldState:
         )
 
     def give(self, task: Give, links: Group) -> None:
-        """To members that lack it, or only the end of the step before. Raises ViewBroken."""
-        state_transfers.give(links, task, self.engine, self.snapshot)
+        """Send the state, or only the previous step's results, to the members that lack them. Raises ViewBroken."""
+        state_transfers.give(links, task, self.reducer, self.snapshot)
         with self._bridge as stepper:
             stepper.given()
 
     def move(self, task: MoveState, links: Group) -> None:
-        """The strategy's state moves with the shards that change hands. Raises ViewBroken."""
+        """Send and receive the strategy state of shards that are reassigned to other members. Raises ViewBroken."""
         plan = self._stepper.plan
         assert plan is not None
-        state_transfers.exchange(links, task, self.engine, plan.me, plan.view.workers)
+        state_transfers.exchange(links, task, self.reducer, plan.me, plan.view.workers)
         with self._bridge as stepper:
-            stepper.exchanged(task.step, self.engine.state_shards)
+            stepper.exchanged(task.step, self.reducer.state_shards)
 
-    # ---------------------------------------------------------------- another one
+    # ---------------------------------------------------------------- replacing the state
 
     def take(self, task: Take, links: Group) -> bool:
-        """From a member of the view. False: the view has ended. Raises ViewBroken."""
+        """Receive the state from a member of the view.
+
+        Return False if the view has ended meanwhile. Raises ViewBroken.
+        """
         new = state_transfers.take(links, task.step, task.donor)
         with self._bridge as stepper:
             taken = stepper.take(new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
@@ -213,14 +234,16 @@ class HeldState:
         return taken
 
     def follow(self, new: Snapshot) -> None:
-        """From the member that feeds this worker."""
+        """Adopt the state that a member has sent to this joiner outside the view."""
         with self._bridge as stepper:
             stepper.go_on_from(new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
         self._read(new)
 
     def restore(self, names: Sequence[str]) -> None:
-        """From the last of these checkpoints that is good. If none is, another worker may have one; the leader decides
-        what happens if no worker has."""
+        """Restore the state from the last readable checkpoint among `names`.
+
+        If none is readable, another worker may have a state; the leader decides what happens if no worker has one.
+        """
         self._bridge.tell(doing="reading a checkpoint")
         stored = self._checkpoints.read(names, self._prepared.model)
         if stored is None:
@@ -233,7 +256,7 @@ class HeldState:
             how = f"with --per-worker-batches --shards {count}" if count else "without --per-worker-batches"
             raise ConfigurationError(f"checkpoint {stored.name} has another global batch: resume it {how}")
         snapshot, resumed = stored.snapshot, None
-        if self._checkpoints.is_foreign(stored):  # this job counts orders anew
+        if self._checkpoints.is_foreign(stored):  # another job wrote it, so request numbers start again
             resumed = fitted(self._prepared, stored)
             snapshot = replace(snapshot, cut_order=0, saves=0, origins=stored.origins, state=resumed.state)
             snapshot.history.iterations = 0
@@ -247,29 +270,30 @@ class HeldState:
                 return
         self._read(snapshot, whole=True)
         for state in stored.shards.values():
-            self.engine.import_shard(state)
+            self.reducer.import_shard(state)
         self.resumed_at, history = self.made, snapshot.history
-        self.arrival = Arrival(snapshot.state, is_from_an_end=bool(snapshot.over), resumed=resumed)
+        self.arrival = IncomingState(snapshot.state, is_from_an_end=bool(snapshot.over), resumed=resumed)
         if not history.cursor.is_epoch_start:
             assert history.training is not None
             same_seed = stored.facts["seed"] == self._seed
             self.arrival.left = PartlyRead(history.cursor, history.training, same_seed, snapshot.decision)
 
     def _read(self, snapshot: Snapshot, *, whole: bool = False) -> None:
-        """`whole`: with all optimizer state."""
+        """Adopt `snapshot`; its tensors are installed later. `whole` means that it contains all optimizer state."""
         history = self.history = snapshot.history
-        self.arrival = Arrival(snapshot.state, history.training)
+        self.arrival = IncomingState(snapshot.state, history.training)
         self.owners.have(snapshot.step, everything=whole)
-        if history.cursor.shards != self.engine.shards:
-            self.engine.cut(history.cursor.shards)
+        if history.cursor.shards != self.reducer.shards:
+            self.reducer.cut(history.cursor.shards)
             self.carried.cut(history.cursor.shards)
-        self.engine.import_state(snapshot.strategy)
+        self.reducer.import_state(snapshot.strategy)
         self._checkpoints.learn(snapshot.saves, snapshot.origins, snapshot.made)
-        self.engine.decision, self.engine.results = snapshot.decision, None
+        self.reducer.decision, self.reducer.results = snapshot.decision, None
         self.exactness.why = self.exactness.why or snapshot.inexact
         self.epoch.take(snapshot.totals, snapshot.heads)
-        self._come(newcomer=not history.cursor.is_epoch_start)
+        self._set_newcomer(newcomer=not history.cursor.is_epoch_start)
 
-    def _come(self, *, newcomer: bool) -> None:
+    def _set_newcomer(self, *, newcomer: bool) -> None:
+        """Record and report whether this worker has joined in the middle of the current epoch."""
         self._newcomer = newcomer
         self._bridge.tell_now(newcomer=newcomer)

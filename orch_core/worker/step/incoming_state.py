@@ -1,4 +1,4 @@
-"""A state that has come to this worker, until its script goes on with it."""
+"""A state that this worker has received, held until it is installed in the script's objects."""
 
 import sys
 from collections.abc import Sequence
@@ -16,18 +16,20 @@ MOST_REMARKS = 8
 
 
 @dataclass(slots=True)
-class Arrival:
-    """From a member, or from a checkpoint."""
+class IncomingState:
+    """A state from a member or a checkpoint that waits to be installed, and the notes to print when it is."""
 
-    state: Blob | None = None  # None: it is installed in the script's objects
-    training: Training | None = None  # the numbers of the job's loops, until this script's own are known
-    is_from_an_end: bool = False  # of training: before any epoch that comes now
-    resumed: Fitted | None = None  # from another job's checkpoint, and tells what is otherwise than there
-    left: PartlyRead | None = None  # the epoch in which that was written, until the script has found its place in it
-    anew: str = ""  # why that epoch begins anew
+    state: Blob | None = None  # None once it is installed in the script's objects
+    training: Training | None = None  # the dimensions of the job's loops, until this script's own are known
+    is_from_an_end: bool = False  # it was saved at the end of training, so it precedes the next epoch's code
+    resumed: Fitted | None = None  # how another job's checkpoint was adapted to this script
+    left: PartlyRead | None = None  # the checkpoint's partly read epoch, until the script has found its position
+    restart_reason: str = ""  # why that epoch restarts from its first sample, if it does
 
     def compare(self, here: Training) -> None:
-        """The numbers of this script's loops are known. Raises ConfigurationError if the job has others."""
+        """Compare this script's loop dimensions with the job's, once. Raises ConfigurationError if regular loops
+        differ.
+        """
         there, self.training = self.training, None
         if there is not None and there.regular and here.regular and here != there:
             raise ConfigurationError(
@@ -36,31 +38,36 @@ class Arrival:
             )
 
     def show(self, prepared: Prepared, *, is_epoch_start: bool) -> None:
-        """Install it for the script's code before the next batch. It is installed again when the batch begins, unless
-        it is from before that code. `is_epoch_start`: an epoch begins with that batch."""
+        """Install the state for the script's code before the next batch.
+
+        It is installed again when the batch begins, unless it was saved before that code ran. `is_epoch_start` means
+        that an epoch begins with that batch.
+        """
         if self.is_from_an_end and is_epoch_start:
             self.install(prepared)
         elif self.state is not None:
             install(prepared, self.state)
 
     def install(self, prepared: Prepared) -> None:
+        """Install the waiting state, if any, for the last time, and print the notes about it."""
         state, self.state = self.state, None
         if state is None:
             return
         if self.resumed is not None:
-            tell(self.resumed.remarks(prepared))
+            print_remarks(self.resumed.remarks(prepared))
             self.resumed = None
-        if self.anew:
-            tell([self.anew])
-            self.anew = ""
+        if self.restart_reason:
+            print_remarks([self.restart_reason])
+            self.restart_reason = ""
         install(prepared, state)
 
-    def say_nothing(self) -> None:
-        """One worker tells it for all."""
-        self.resumed, self.anew = None, ""
+    def drop_remarks(self) -> None:
+        """Drop the notes about the resumed state, because another worker prints them."""
+        self.resumed, self.restart_reason = None, ""
 
 
-def tell(remarks: Sequence[str]) -> None:
+def print_remarks(remarks: Sequence[str]) -> None:
+    """Print at most `MOST_REMARKS` remarks to stderr, followed by the number of those left out."""
     more = [f"and {len(remarks) - MOST_REMARKS} more like these"] if len(remarks) > MOST_REMARKS else []
     for remark in [*remarks[:MOST_REMARKS], *more]:
         print(f"orch: {remark}", file=sys.stderr, flush=True)

@@ -1,6 +1,6 @@
-"""The links to the other members of the view, as the script's thread has them, and what it does when the view ends.
+"""The script thread's connections to the other members of the view, and the handling of the view's end.
 
-A view may end because a link has broken, or because two members' scripts are at different places in the same step.
+A view may end because a connection has broken, or because two members' scripts are at different positions in one step.
 """
 
 from orch_core.contracts.cursor import Cursor
@@ -13,27 +13,28 @@ from orch_core.protocol.worker.stepper import Stepper
 from orch_core.worker.diagnostics.divergence import StatesDiffer, who_is_elsewhere
 from orch_core.worker.view.thread_bridge import ControlBridge
 
-MEETINGS = 3  # of two members at different places, until the job ends: the leader knows of the first one by then
+MISMATCH_LIMIT = 3  # cursor mismatches with one member before the job fails; by then the leader knows of them
 
 
 class Links:
-    """One per job and worker."""
+    """The connections from this worker to the other members of its current view."""
 
     def __init__(self, bridge: ControlBridge, stepper: Stepper) -> None:
         self._bridge, self._stepper = bridge, stepper
         self.group: Group | None = None  # None: there is no view, or no other member
-        self._astray: tuple[WorkerId, int] | None = None  # who was at another place in the open step, and how often
+        # the member whose cursor differed in the open step, and how often
+        self._mismatch: tuple[WorkerId, int] | None = None
 
     @property
     def is_first(self) -> bool | None:
-        """Whether this worker is the view's lowest member, which tells people for all; None before there is a view."""
+        """Whether this worker is the view's lowest member, which prints messages for all; None before a view."""
         if self._stepper.plan is None:
             return False if self._stepper.follows else None
         return self._stepper.plan.index == 0
 
     @property
     def to_others(self) -> Group:
-        """Where there must be another member."""
+        """The group of connections, for callers that know that the view has another member."""
         assert self.group is not None
         return self.group
 
@@ -48,7 +49,10 @@ class Links:
             self.group = None
 
     def lose(self, error: ViewBroken) -> list[tuple[int, int]]:
-        """Close them; the keeper will offer others. Returns when this worker has waited for members: `Work.waits`."""
+        """Report the end of the view and close its connections; the control thread will offer new ones.
+
+        Returns the intervals in which this worker has waited for members, for `Work.waits`.
+        """
         plan, group, self.group = self._stepper.plan, self.group, None
         if plan is not None:
             peer, silent = (error.peer, error.silent) if isinstance(error, LinkLost) else (None, False)
@@ -57,24 +61,27 @@ class Links:
         if group is None:
             return []
         waits = group.take_waits()
-        group.close()  # only now: until here the keeper may look at its sockets for silent members
+        group.close()  # only now: until here the control thread may inspect the sockets for silent members
         return waits
 
-    def report_astray(self, error: CursorMismatch, step: GlobalStep, here: Cursor) -> None:
-        """Another member's script is at another place. If one of the two has joined in the middle of the epoch, the
-        leader removes it, because its script may leave a loop by a counter of its own, which differs from that of the
-        others. Otherwise the two meet again in the next view. Raises StatesDiffer if they have met too often."""
+    def report_mismatch(self, error: CursorMismatch, step: GlobalStep, here: Cursor) -> None:
+        """Report to the leader that another member's script is at a different position.
+
+        If one of the two has joined in the middle of the epoch, the leader removes it, because its script may leave a
+        loop by a counter of its own that differs from the others'. Otherwise the two compare again in the next view.
+        Raises StatesDiffer after more than `MISMATCH_LIMIT` mismatches in a row.
+        """
         plan = self._stepper.plan
         assert plan is not None
         other = plan.view.workers[error.member]
-        times = 1 if self._astray is None or self._astray[0] != other else self._astray[1] + 1
-        if times > MEETINGS:
+        times = 1 if self._mismatch is None or self._mismatch[0] != other else self._mismatch[1] + 1
+        if times > MISMATCH_LIMIT:
             raise StatesDiffer(who_is_elsewhere(plan.me, other, step, here))
-        self._astray = other, times
+        self._mismatch = other, times
         self._bridge.tell_now(astray=other)
 
     def agree(self) -> None:
-        """All members were at one place."""
-        if self._astray is not None:
-            self._astray = None
+        """Withdraw any report of a cursor mismatch, because all members were at the same position."""
+        if self._mismatch is not None:
+            self._mismatch = None
             self._bridge.tell(astray=None)

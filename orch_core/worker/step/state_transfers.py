@@ -1,4 +1,7 @@
-"""What members send each other when a view begins, over its links: decisions, sums, whole states, strategy state."""
+"""Transfers between the members of a view: barrier decisions, sums, whole states and strategy state.
+
+Every function that uses the connections raises ViewBroken if the view ends.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 
@@ -13,18 +16,18 @@ from orch_core.protocol.worker.stepper import Give, MoveState
 from orch_core.worker.state.snapshot import Snapshot
 
 
-def give(links: Group, task: Give, engine: GradientReducer, snapshot: Callable[[], Snapshot]) -> None:
-    """Raises ViewBroken, as all of these do."""
-    decision, results = engine.decision, engine.results
-    told: dict[int, Blob] = {}
+def give(links: Group, task: Give, reducer: GradientReducer, snapshot: Callable[[], Snapshot]) -> None:
+    """Send each member in `task` what it lacks: the last step's decision, its full results, or the whole state."""
+    decision, results = reducer.decision, reducer.results
+    blobs: dict[int, Blob] = {}
     if task.behind:
         assert decision is not None
-        told |= dict.fromkeys(task.behind, Decision.encode(decision))
+        blobs |= dict.fromkeys(task.behind, Decision.encode(decision))
     if task.lagging:
         assert results is not None
-        told |= dict.fromkeys(task.lagging, results.encode())
-    if told:
-        links.exchange_blobs(Kind.RESULTS, task.step - 1, told, ())
+        blobs |= dict.fromkeys(task.lagging, results.encode())
+    if blobs:
+        links.exchange_blobs(Kind.RESULTS, task.step - 1, blobs, ())
     if task.without:
         blob = snapshot().pack()
         half = len(blob.tensors) // 2
@@ -35,7 +38,7 @@ def give(links: Group, task: Give, engine: GradientReducer, snapshot: Callable[[
 
 
 def take(links: Group, step: Step, donor: int) -> Snapshot:
-    """The state that :func:`give` sends."""
+    """Receive the state that member `donor` sends with :func:`give`."""
     first = links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor]
     failpoints.reach("state-half-received", step)
     second = links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor]
@@ -43,26 +46,29 @@ def take(links: Group, step: Step, donor: int) -> Snapshot:
 
 
 def fetch(links: Group, step: Step, donor: int) -> Blob:
-    """What its barrier has decided, and perhaps its sums."""
+    """Receive the encoded barrier decision of `step` from member `donor`, with the sums if this worker lacks them."""
     return links.exchange_blobs(Kind.RESULTS, step, {}, [donor])[donor]
 
 
 def pass_on(links: Group, step: Step, results: Results, to: Sequence[int]) -> None:
+    """Forward the full results of `step` to the members `to`."""
     links.exchange_blobs(Kind.RESULTS, step, dict.fromkeys(to, results.encode()), ())
 
 
-def exchange(links: Group, task: MoveState, engine: GradientReducer, me: WorkerId, workers: Sequence[WorkerId]) -> None:
-    """Strategy state of shards that change hands."""
+def exchange(
+    links: Group, task: MoveState, reducer: GradientReducer, me: WorkerId, workers: Sequence[WorkerId]
+) -> None:
+    """Send and receive the strategy state of the shards that move from or to this member."""
     index_of = {worker: index for index, worker in enumerate(workers)}
-    sends = _packed([move for move in task.moves if move.source == me], index_of, engine)
+    sends = _packed([move for move in task.moves if move.source == me], index_of, reducer)
     receives = sorted({index_of[m.source] for m in task.moves if m.target == me and m.source is not None})
     for blob in links.exchange_blobs(Kind.SHARD_STATE, task.step, sends, receives).values():
         for part in blob.split():
-            engine.import_shard(part)
+            reducer.import_shard(part)
 
 
-def _packed(moves: Sequence[Move], index_of: Mapping[WorkerId, int], engine: GradientReducer) -> dict[int, Blob]:
+def _packed(moves: Sequence[Move], index_of: Mapping[WorkerId, int], reducer: GradientReducer) -> dict[int, Blob]:
     packed: dict[int, list[Blob]] = {}
     for move in moves:
-        packed.setdefault(index_of[move.target], []).append(engine.export_shard(move.shard))
+        packed.setdefault(index_of[move.target], []).append(reducer.export_shard(move.shard))
     return {target: Blob.joined(blobs) for target, blobs in packed.items()}

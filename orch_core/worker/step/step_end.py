@@ -1,7 +1,7 @@
-"""The end of a step: gets what the members' shards come to, and applies it here.
+"""The end of a step on a worker: its report for the barrier, and the application of the step's results.
 
-The results come from this view's rounds and barrier, from a member that has applied the step already, or, on a
-follower, from the member that feeds it. They have the same effect, whichever way they come.
+The results come from this view's reduction and barrier, from a member that has already applied the step, or, on a
+joiner, from the member that it catches up with. Their effect is the same in all three cases.
 """
 
 import logging
@@ -28,13 +28,13 @@ from orch_core.worker.step.logged_totals import Totals
 from orch_core.worker.step.step_work import Work
 from orch_core.worker.view.thread_bridge import ControlBridge
 
-VALUES = (0, 0)  # where an update's results have the new values
+VALUES = (0, 0)  # the key of the new parameter values in the results of an update
 
 logger = logging.getLogger(__name__)
 
 
 class StepEnd:
-    """One per job and worker. `work`: this worker's in the open step."""
+    """The operations that finish a step on one worker. Their `work` argument is the record of the open step."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class StepEnd:
         self._state = state
         self._links = links
         self._checkpoints = checkpoints
-        self._told_of_buffers = False
+        self._warned_of_buffers = False
 
     # ---------------------------------------------------------------- around the reduction
 
@@ -79,10 +79,10 @@ class StepEnd:
             cursor=state.cursor,
             resharding=stepper.ordered,
             pass_us=stepper.cost,
-            data_checksum=work.taste,
+            data_checksum=work.data_checksum,
             gradient_checksum=state.exactness.learnt,
             inexact=state.exactness.found,
-            payload="\n".join(work.found) if is_step or is_survey else work.said,
+            payload="\n".join(work.found) if is_step or is_survey else work.payload,
             saves=self._checkpoints.willing(
                 stepper.save,
                 state.made + is_step,
@@ -113,14 +113,14 @@ class StepEnd:
         self._apply(results, work, keep=keep)
 
     def apply_fetched(self, task: Fetch, work: Work) -> None:
-        """From a member that has applied the step already. Raises ViewBroken."""
-        links, engine = self._links.to_others, self._state.engine
+        """Receive the step's results from a member that has already applied it, and apply them. Raises ViewBroken."""
+        links, reducer = self._links.to_others, self._state.reducer
         blob = state_transfers.fetch(links, task.step, task.donor)
         keep = self._state.wants_results
         if task.whole:
-            results = engine.finish_from(Results.decode(blob))
+            results = reducer.finish_from(Results.decode(blob))
         else:
-            results = engine.finish_by(Decision.decode(blob))
+            results = reducer.finish_by(Decision.decode(blob))
             if (keep or task.on_to) and self._state.cursor.kind is ExchangeKind.UPDATE:
                 results = self._with_values(results)
             if task.on_to:
@@ -128,16 +128,19 @@ class StepEnd:
         self._apply(results, work, keep=keep)
 
     def apply_received(self, results: Results, work: Work) -> None:
-        """From the member that feeds this worker."""
+        """Apply the results that a member has sent to this joiner outside the view."""
         if work.rehearsed:
             self._compare_rehearsal(results, work)
         keep = self._state.wants_results
-        self._apply(self._state.engine.finish_from(results), work, keep=keep, beside=True)
+        self._apply(self._state.reducer.finish_from(results), work, keep=keep, beside=True)
 
     def _compare_rehearsal(self, results: Results, work: Work) -> None:
-        """A follower whose data differ from those of the members must not compute anything. Perhaps its script has made
-        them from what it had before the state arrived. It joins when it has begun an epoch itself."""
-        if work.taste and results.taste not in (0, work.taste):
+        """Compare the data and the gradient of a joiner's trial pass with those of the members.
+
+        A joiner that reads other data must not compute shards; its script may have derived them from what it had before
+        the state arrived. It is held back until it has begun an epoch itself.
+        """
+        if work.data_checksum and results.taste not in (0, work.data_checksum):
             logger.info("event=held-back step=%d why='reads other data than the members'", self._stepper.next_step)
             with self._bridge as stepper:
                 stepper.held_back = True
@@ -145,19 +148,22 @@ class StepEnd:
             self._state.exactness.compare(results)
 
     def _with_values(self, results: Decision) -> Results:
-        """A worker that did not take part in an update needs the new values."""
+        """Return an update's results with the new parameter values, for a worker that did not take part in it."""
         return Results.of(results, (), {VALUES: self._state.owners.values()})
 
-    # ---------------------------------------------------------------- what they change
+    # ---------------------------------------------------------------- applying results
 
     def _apply(self, results: Decision, work: Work, *, keep: bool, beside: bool = False) -> None:
-        """Hand the step to the outer body, unless the view has ended: then the next one finishes it. `keep`: a sink
-        wants the results."""
-        plan, state, engine = self._stepper.plan, self._state, self._state.engine
+        """Apply the step's results, unless the view has ended, in which case the next view finishes the step.
+
+        `keep` means that a sink needs the results afterwards, and `beside` that they arrived outside the view. Raises
+        StatesDiffer if the members' cursors or state digests differ.
+        """
+        plan, state, reducer = self._stepper.plan, self._state, self._state.reducer
         step, made, ended_in = results.step, state.made, ViewNumber(results.ended_in)
         if results.strays and plan is not None:
             raise StatesDiffer(who_strays(results, plan.view.workers, made))
-        shards, cut = engine.state_shards_when_applied, self._cut_after(results)
+        shards, cut = reducer.state_shards_when_applied, self._next_resharding(results)
         with self._bridge as stepper:
             if beside:
                 now = time.monotonic()
@@ -179,30 +185,30 @@ class StepEnd:
                 state.owners.take(values)
             self._end_exchange(work)
         else:
-            self._hand_over(results, keep=keep)
-        engine.apply(results, keep=keep)
+            self._write_results(results, keep=keep)
+        reducer.apply(results, keep=keep)
         self._checkpoints.decide(results.saves, ended_in, state.made, evaluated)
-        if self._stepper.shards != engine.shards:
+        if self._stepper.shards != reducer.shards:
             state.reshard()
         with self._bridge as stepper:
-            stepper.stateful = engine.has_shard_state
+            stepper.stateful = reducer.has_shard_state
         state.exactness.apply(results, aloud=bool(self._links.is_first))
-        self._report_deal(results)
+        self._report_reassignment(results)
         state.push_results()
         failpoints.reach("applied", step)
         if results.difference is not None and plan is not None:
             raise StatesDiffer(what_differs(results, *work.compared, made, self._spec.check_every))
 
     def _end_exchange(self, work: Work) -> None:
-        """The script goes on where it was."""
+        """Count a protocol step without gradients, and move the cursor back to where the script was before it."""
         assert work.before is not None
         shards, evaluations = self._state.cursor.shards, work.before.evaluations + 1
         self._state.history.cursor = replace(work.before, shards=shards, evaluations=evaluations)
         self._bridge.tell(cursor=self._state.cursor)
 
-    def _hand_over(self, results: Decision, *, keep: bool) -> None:
-        """Gradients, buffers and means are there for the outer body."""
-        state, engine, before, totals = self._state, self._state.engine, self._state.cursor, results.totals
+    def _write_results(self, results: Decision, *, keep: bool) -> None:
+        """Advance the cursor, and write the mean gradients, buffers and logged means for the post-backward code."""
+        state, reducer, before, totals = self._state, self._state.reducer, self._state.cursor, results.totals
         means = means_of(totals)
         state.history.cursor = before.after_iteration()
         self._bridge.applied(means, state.cursor)
@@ -210,13 +216,13 @@ class StepEnd:
         self._checkpoints.measures.step(state.made - 1, means)
         state.epoch.totals.add(totals, before.size / results.shards)
         self._gradients.leave_pass()
-        state.carried.apply(engine.carried(results))
-        engine.write(results, self._prepared.parameters, self._gradients.left, keep=keep)
-        if names := engine.write_buffers(results, self._prepared.buffer_tensors()):
-            self._tell_whose_buffers_count(names)
+        state.carried.apply(reducer.carried(results))
+        reducer.write(results, self._prepared.parameters, self._gradients.left, keep=keep)
+        if names := reducer.write_buffers(results, self._prepared.buffer_tensors()):
+            self._warn_of_changed_buffers(names)
 
-    def _tell_whose_buffers_count(self, names: tuple[str, ...]) -> None:
-        if self._links.is_first and not self._told_of_buffers:
+    def _warn_of_changed_buffers(self, names: tuple[str, ...]) -> None:
+        if self._links.is_first and not self._warned_of_buffers:
             several = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
             print(
                 f"orch: your script changes buffer {names[0]}{several} in the inner loop: after each step all workers "
@@ -225,15 +231,14 @@ class StepEnd:
                 file=sys.stderr,
                 flush=True,
             )
-        self._told_of_buffers = True
+        self._warned_of_buffers = True
 
-    def _cut_after(self, results: Decision) -> Resharding:
-        """Into how many shards the next batch is cut: as the job's options say, else by the newest order that all
-        members have received."""
+    def _next_resharding(self, results: Decision) -> Resharding:
+        """Return the resharding for the next step: as ``--shards`` plans it, else the newest that all members know."""
         planned = dict(self._spec.cuts).get(self._state.made + (self._state.cursor.kind is ExchangeKind.STEP))
         return results.cut if planned is None else Resharding(self._stepper.cut + 1, planned)
 
-    def _report_deal(self, results: Decision) -> None:
+    def _report_reassignment(self, results: Decision) -> None:
         if self._stepper.reassigned:
             if self._links.is_first:
                 telemetry.DEAL_CHANGES.add(1)  # one of all members counts it

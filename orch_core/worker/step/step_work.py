@@ -1,4 +1,4 @@
-"""What this worker has done in the open step."""
+"""The record of what this worker has done in the open step."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -11,23 +11,23 @@ from orch_core.protocol.worker.stepper import REHEARSED, Pass
 
 @dataclass(slots=True)
 class Work:
-    """Each step has a new one, and it counts until the next step is open."""
+    """This worker's record of one training step or evaluation, which stays current until the next one opens."""
 
-    ends_epoch: bool = False  # with this batch
-    theirs: Cursor | None = None  # where the members were, if their results are here
-    before: Cursor | None = None  # where the script was when this exchange began, if it is no step of the script
+    ends_epoch: bool = False  # the epoch ends with this batch
+    members_cursor: Cursor | None = None  # the members' cursor, if their results have already arrived
+    before: Cursor | None = None  # the cursor to return to after a protocol step without gradients
     evaluated: Mapping[str, float] = field(default_factory=dict)  # the means, if it was an evaluation
-    said: str = ""  # by this worker's script to all others
-    found: list[str] = field(default_factory=list)  # by its readers of a stream, for all others
-    gathered: Sequence[str] = ()  # what all members have said, or found
-    compared: tuple[Sequence[str], Sequence[WorkerId]] = ((), ())  # what this step's digests are of, and all members
+    payload: str = ""  # the string that this worker sends in a gather
+    found: list[str] = field(default_factory=list)  # the findings of its stream readers, which are sent to all members
+    gathered: Sequence[str] = ()  # the payload or findings of every member
+    compared: tuple[Sequence[str], Sequence[WorkerId]] = ((), ())  # the names of the digests, and the members
     task: Pass | None = None  # the newest pass
-    began: float = 0.0  # time.perf_counter(), when it did
-    taste: int = 0  # a checksum of some of what shard 0 has read, if it was read here
-    rehearsed: bool = False  # ... beside the members
+    began: float = 0.0  # when that pass began, by time.perf_counter()
+    data_checksum: int = 0  # a checksum of some of what shard 0 has read, if it was read here
+    rehearsed: bool = False  # shard 0 was read in a joiner's trial pass
     passes: int = 0
     bytes_sent: int = 0
-    waits: list[tuple[int, int]] = field(default_factory=list)  # for other members: time.perf_counter_ns()
+    waits: list[tuple[int, int]] = field(default_factory=list)  # waits for members, by time.perf_counter_ns()
 
     def count_traffic(self, group: Group | None, sent_before: int) -> None:
         """Add the group's waits, and the bytes that it has sent since its counter stood at `sent_before`."""
@@ -35,7 +35,8 @@ class Work:
             self.bytes_sent += group.bytes_sent - sent_before
             self.waits += group.take_waits()
 
-    def has_read(self, taste: int) -> None:
+    def record_data_checksum(self, data_checksum: int) -> None:
+        """Record the checksum of the current pass's data, if the pass is over shard 0."""
         assert self.task is not None
         if self.task.shard == REHEARSED:
-            self.taste, self.rehearsed = taste, self.task.rehearsal
+            self.data_checksum, self.rehearsed = data_checksum, self.task.rehearsal

@@ -1,8 +1,8 @@
-"""Measures the phases of a step: data, forward, backward, sync, wait, optimizer.
+"""The timing of a step's phases: data, forward, backward, sync, wait and optimizer.
 
-The script's thread only writes a time stamp into the journal when a phase begins, so a step costs some microseconds.
-The agent makes metrics and spans of that (:mod:`orch_core.agent.report.journals`). Without an exporter nothing is written at
-all.
+The script's thread only writes a timestamp into the journal when a phase begins, so a step costs a few microseconds.
+The agent turns the journal into metrics and spans (:mod:`orch_core.agent.report.journals`). Without an exporter nothing
+is written.
 """
 
 import itertools
@@ -14,16 +14,20 @@ from orch_core.contracts.ids import GlobalStep
 from orch_core.local.journal import BACKWARD, BEGIN, WAIT, Interval, Journal
 
 LOSS = "loss"
-LOGGED_LIMIT = 64  # names of one step
+LOGGED_LIMIT = 64  # the most logged names that are exported for one step
 
 
 class Stopwatch:
-    """A step begins with the batch, in the script's own code. Each phase ends the one before."""
+    """The recorder of the phases of steps.
+
+    A step begins when its batch is yielded, and each phase ends the previous.
+    """
 
     def __init__(self) -> None:
         self._step = GlobalStep(-1)
-        self._journal: Journal | None = None  # without an exporter
-        #: enter(phase), with the journal's number of the phase. The journal's own method: a step calls it twenty times.
+        self._journal: Journal | None = None  # None without an exporter
+        #: Starts the phase with this journal number. It is the journal's own method, because a step calls it twenty
+        #: times.
         self.enter: Callable[[int], None] = _keep_nothing
 
     def begin(self, step: GlobalStep) -> None:
@@ -35,7 +39,7 @@ class Stopwatch:
     def enter_backward(self) -> None:
         self.enter(BACKWARD)
 
-    def tell(
+    def end_step(
         self,
         *,
         leads: bool,
@@ -45,7 +49,10 @@ class Stopwatch:
         pass_s: float,
         waits: Sequence[Interval],
     ) -> None:
-        """The outer body is over."""
+        """Write the end of the step and its statistics to the journal, after the post-backward code.
+
+        Logged values other than the loss are written only if `leads` is true, which holds for one member.
+        """
         if self._journal is None:
             return
         ended = perf_counter_ns()

@@ -23,7 +23,7 @@ def test_who_is_a_step_behind_passes_the_new_values_of_an_update_on_to_a_followe
     end._state = SimpleNamespace(
         cursor=Cursor(1, trip=ExchangeKind.UPDATE),
         wants_results=False,
-        engine=SimpleNamespace(finish_by=lambda decision: Results.of(decision, (), {})),
+        reducer=SimpleNamespace(finish_by=lambda decision: Results.of(decision, (), {})),
         owners=SimpleNamespace(values=lambda: (value,)),
     )
     end.apply_fetched(Fetch(Step(5), donor=0, on_to=(2,)), Work())

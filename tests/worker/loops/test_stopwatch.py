@@ -69,7 +69,7 @@ def test_without_an_exporter_a_step_leaves_nothing():
     watch = Stopwatch()
     watch.begin(Step(0))
     watch.enter(SYNC)
-    watch.tell(leads=True, logged={"loss": 1.0}, samples=4, bytes_sent=0, pass_s=0.0, waits=())
+    watch.end_step(leads=True, logged={"loss": 1.0}, samples=4, bytes_sent=0, pass_s=0.0, waits=())
     assert not telemetry.STEPS_TOLD.is_open
     assert telemetry.STEPS_TOLD._written == 0
 
@@ -82,6 +82,6 @@ def test_who_leads_tells_everything_that_was_logged_and_the_others_the_loss(monk
     for step, leads in enumerate((True, False)):
         watch.begin(Step(step))
         logged = {"accuracy": 0.5, "loss": 1.0, "lr": 0.1}
-        watch.tell(leads=leads, logged=logged, samples=4, bytes_sent=0, pass_s=0.0, waits=())
+        watch.end_step(leads=leads, logged=logged, samples=4, bytes_sent=0, pass_s=0.0, waits=())
     told = Reader(ring._memory).take()
     assert [(one.loss, one.logged) for one in told] == [(1.0, (("accuracy", 0.5), ("lr", 0.1))), (1.0, ())]
