@@ -74,9 +74,9 @@ def _plugin_command(subcommand: str) -> click.Command | None:
 
     Raises PluginError if loading fails, or if the subcommand belongs to one of orch's plugins that is not installed.
     """
-    from orch_core import plugins
+    from orch_core import extras, plugins
 
-    if subcommand in _plugin_subcommands() or ("command", subcommand) in plugins.EXTRAS:
+    if subcommand in _plugin_subcommands() or ("command", subcommand) in extras.EXTRAS:
         return plugins.installed().make_command(subcommand)
     return None
 

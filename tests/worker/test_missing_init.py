@@ -6,7 +6,7 @@ from types import ModuleType
 import pytest
 import torch
 
-from orch_core import plugins
+from orch_core import extras, plugins
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
@@ -84,7 +84,7 @@ def test_a_script_that_could_have_used_orch_is_refused_at_its_end(execute):
 
 @pytest.mark.parametrize(("integrations", "remedy"), [(False, "leave out --no-integrations"), (True, "[transformers]")])
 def test_a_framework_script_without_its_adapter_is_told_how_to_get_it(execute, monkeypatch, integrations, remedy):
-    for kind, name in plugins.EXTRAS:
+    for kind, name in extras.EXTRAS:
         if kind == "integration":
             monkeypatch.delitem(sys.modules, name, raising=False)
     monkeypatch.setitem(sys.modules, "accelerate", ModuleType("accelerate"))

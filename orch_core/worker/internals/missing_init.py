@@ -20,7 +20,7 @@ from types import FrameType, ModuleType
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 import orch_core
-from orch_core import plugins
+from orch_core import extras, plugins
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.worker.internals.frames import callers
 from orch_core.worker.internals.import_hooks import KIND
@@ -68,7 +68,7 @@ def _adapted() -> set[str]:
 
 def _unadapted() -> list[str]:
     """Return the frameworks for which orch has an adapter that is not installed."""
-    return sorted({name for kind, name in plugins.EXTRAS if kind == KIND} - _adapted())
+    return sorted({name for kind, name in extras.EXTRAS if kind == KIND} - _adapted())
 
 
 def _is_in_unadapted_framework() -> bool:

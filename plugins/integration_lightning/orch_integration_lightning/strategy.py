@@ -302,7 +302,7 @@ class OnOrch:
             output = super().training_step(inputs, *rest)  # type: ignore[misc]
             loss = output.get("loss") if isinstance(output, Mapping) else output
             if loss is not None:
-                self._training.note_loss(loss)
+                self.training.note_loss(loss)
                 loss = loss / trainer.accumulate_grad_batches
                 scaled, scaler = loss * piece.scale, getattr(self.precision_plugin, "scaler", None)
                 self.precision_plugin.backward(scaled if scaler is None else scaler.scale(scaled), module, None)
