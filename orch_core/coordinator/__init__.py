@@ -1,1 +1,1 @@
-"""A process that holds a replica of the document; one of them leads."""
+"""The coordinator process, which holds a replica of the cluster state. One coordinator of a job is the leader."""

@@ -1,4 +1,4 @@
-"""Measures how long elections take, and logs each change of the leader."""
+"""Monitoring of consensus: election timing, Raft metrics, and log lines for leader changes and partitions."""
 
 import asyncio
 import logging
@@ -15,15 +15,16 @@ logger = logging.getLogger(__name__)
 
 
 class Elections:
-    """Polls consensus, because backends have no hook that reports a change of the leader."""
+    """A monitor that polls the consensus status, because backends have no hook that reports a leader change."""
 
     def __init__(self, consensus: Consensus, obstacles: Obstacles | None = None) -> None:
         self._consensus = consensus
         self._obstacles = obstacles
-        self._absence = Absence()  # of a quorum
-        self.began_ns = time.time_ns()  # Unix time: the current election's beginning
+        self._absence = Absence()  # tracks the loss of a quorum
+        self.began_ns = time.time_ns()  # Unix time at which the current election began
 
     async def watch(self) -> None:
+        """Poll the consensus status until cancelled, updating the Raft metrics and logging changes."""
         last: tuple[object, ...] = ()
         while True:
             status = self._consensus.status()

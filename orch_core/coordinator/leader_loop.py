@@ -1,14 +1,13 @@
-"""What the leader does: it takes over the document, then repeats: collect statuses, decide, commit, publish.
+"""The leader's main loop: take over the cluster state, then repeatedly collect statuses, decide, commit and publish.
 
-There is one loop with one commit in flight, and nothing is published before its commit. Statuses and commands are
-posted by the gRPC handlers and taken in between two commits. What is heard, and what follows from it, is in
-:mod:`orch_core.protocol.leader.judge`. Statuses are dropped when the leadership ends, because all living processes send theirs
-to the next leader.
+There is one loop with one commit in flight, and nothing is published before it is committed. The gRPC handlers post
+statuses and commands, and the loop takes them in between two commits. :mod:`orch_core.protocol.leader.judge` tracks the
+statuses and draws the conclusions. Statuses are dropped when the leadership ends, because all live processes send
+theirs again to the next leader.
 
-A leader that nobody reaches
-    If no worker or agent reports for 3 s while the job trains, the leader gives way (:meth:`Leadership.resign`),
-    because they may reach another replica. If that happens again, it waits twice as long each time: all of them may be
-    dead.
+If no worker or agent reports for 3 s while the job trains, the leader resigns (:meth:`Leadership.resign`), because they
+may be able to reach another replica. The timeout doubles with each consecutive resignation, because they may also all
+be dead.
 """
 
 import asyncio
@@ -35,9 +34,9 @@ from orch_core.protocol.leader.leader_state import HEARD_LIMIT, Clock, Decide, J
 
 PROGRESS_S = 0.1  # progress is published at most this often
 SIGN_OF_LIFE_S = 0.5  # ... and this often even if nothing has changed
-MEASURED_S = 1.0  # so that a missing leader is soon seen in the metrics
+MEASURED_S = 1.0  # metrics are exported this often, so that a missing leader shows up quickly
 COMMANDS_LIMIT = 16
-FORSAKEN_S = 3.0  # without any status, until another replica may lead; doubled each time in a row
+FORSAKEN_S = 3.0  # the leader resigns after this long without a status; doubles each time in a row
 FORSAKEN_LIMIT_S = 60.0
 
 logger = logging.getLogger(__name__)
@@ -47,11 +46,14 @@ logger = logging.getLogger(__name__)
 class _Command:
     name: str
     args: Mapping[str, str]
-    revision: asyncio.Future[int]  # of the document that it is part of
+    revision: asyncio.Future[int]  # of the committed cluster state that includes the command
 
 
 class Leader:
-    """Leads whenever consensus says so. `post` and `command` do nothing useful while the board is closed."""
+    """A coordinator's leader role, which runs the leader loop whenever consensus elects this replica.
+
+    While the replica is not the leader, `post` and `remind` are ignored and `command` raises LeadershipLost.
+    """
 
     def __init__(
         self,
@@ -78,9 +80,10 @@ class Leader:
         self._clock = clock
         self._decide = decide
         self._leader_term: _LeaderTerm | None = None
-        self._resigned = 0  # times in a row
+        self._resigned = 0  # consecutive terms that ended with a resignation
 
     async def run(self) -> None:
+        """Wait to be elected, lead until the leadership is lost, and repeat until cancelled."""
         while True:
             leadership = await self._consensus.lead()
             began_ns = self._elections.began_ns
@@ -109,19 +112,20 @@ class Leader:
                 leader_term.end()
 
     def post(self, status: Status) -> None:
-        """A status has arrived. Only the newest one of each process counts."""
+        """Pass a worker's or agent's status to the leader loop. Only the newest status of each process counts."""
         if self._leader_term is not None:
             self._leader_term.post(status)
 
     def remind(self, client: str, cluster_state: ClusterState) -> None:
-        """A client has a document that this leader does not know."""
+        """Pass the leader loop a cluster state that a client holds and this leader does not know."""
         if self._leader_term is not None:
             self._leader_term.remind(client, cluster_state)
 
     async def command(self, name: str, args: Mapping[str, str]) -> int:
-        """The revision of the committed document that the command is part of.
+        """Execute a user command and return the revision of the committed cluster state that includes it.
 
-        Raises LeadershipLost, or ConfigurationError for a command that makes no sense.
+        Raises LeadershipLost if this replica is not, or stops being, the leader, and ConfigurationError if the command
+        is invalid or too many are queued.
         """
         if self._leader_term is None:
             raise LeadershipLost("this replica does not lead")
@@ -129,7 +133,7 @@ class Leader:
 
 
 class _LeaderTerm:
-    """One leadership, and everything that ends with it."""
+    """The leader loop for one term, with the state that is discarded when the term ends."""
 
     def __init__(
         self,
@@ -153,7 +157,7 @@ class _LeaderTerm:
         self._wake = asyncio.Event()
         self._woke_at = clock()
         self._showed_at = self._showed_workers_at = self._measured_at = float("-inf")
-        self._news = True  # something has been heard or committed since progress was shown
+        self._news = True  # something was received or committed since progress was last published
 
     # ---------------------------------------------------------------------------------------- what others call
 
@@ -176,6 +180,7 @@ class _LeaderTerm:
         return await command.revision
 
     def end(self) -> None:
+        """Fail all queued commands with LeadershipLost."""
         for command in self._commands:
             if not command.revision.done():
                 command.revision.set_exception(LeadershipLost("this replica leads no more"))
@@ -184,7 +189,7 @@ class _LeaderTerm:
     # ------------------------------------------------------------------------------------------------ the loop
 
     async def begin(self, spec: JobSpec, started_at: float) -> ClusterState:
-        """Take the document over, or create the first one, and commit that."""
+        """Take over the existing cluster state, or create the initial one, then commit and return it."""
         term, known = self._leadership.term, self._leadership.document
         cluster_state = (
             decision.initial_cluster_state(spec, started_at) if known is None else codec.decode(ClusterState, known)
@@ -194,6 +199,7 @@ class _LeaderTerm:
         return await self._commit(decision.took_over(cluster_state, term, self._wall(), name))
 
     async def go_on(self) -> None:
+        """Collect statuses, execute commands, commit decisions and publish progress until the term ends."""
         judge = self._judge
         while True:
             await self._wait()
@@ -215,7 +221,8 @@ class _LeaderTerm:
                 await self._leadership.resign()
 
     def _is_forsaken(self) -> bool:
-        """No worker that trains can reach this leader. If they are alive, another replica may reach them."""
+        """Return whether the job is training but no status has arrived for `patience_s`, so the leader should resign.
+        """
         assert self._judge.cluster_state is not None
         trains = self._judge.cluster_state.view is not None and self._judge.cluster_state.finished is None
         return trains and not self.resigned and self._judge.now - self._judge.heard_at > self.patience_s
@@ -236,7 +243,7 @@ class _LeaderTerm:
             logger.info("event=worker-heard worker=%s pid=%d phase=%s", worker, status.pid, status.phase)
 
     async def _obey(self) -> None:
-        """Carry out the commands that wait, one commit each."""
+        """Execute the queued commands in order, with at most one new cluster state each."""
         assert self._judge.cluster_state is not None
         while self._commands:
             command = self._commands[0]
@@ -251,7 +258,7 @@ class _LeaderTerm:
             self._commands.popleft()
 
     async def _carry_out(self, name: str, args: Mapping[str, str]) -> int:
-        """The revision of the document that the command is part of. Raises ConfigurationError."""
+        """Execute one command and return the revision that includes it. Raises ConfigurationError if it is invalid."""
         assert self._judge.cluster_state is not None
         cluster_state = decision.command(self._judge.cluster_state, name, args, self._wall())
         if name == "evict" and "coordinator" in args:
@@ -262,8 +269,11 @@ class _LeaderTerm:
         return cluster_state.revision
 
     async def _replace_lost_replicas(self) -> None:
-        """If one agent runs all coordinators, their folders are on the same disk. So an empty folder is really lost,
-        not on a disk that somebody has forgotten to mount, and no `orch evict` is needed."""
+        """Evict replicas that have lost their logs, if a single agent runs all coordinators.
+
+        Their folders are then on the same disk. An empty folder is therefore really lost, not merely unmounted, and no
+        `orch evict` is needed.
+        """
         for replica in self._consensus.status().refused if self.replaces_lost_replicas else ():
             try:
                 await self._carry_out("evict", {"coordinator": replica})
@@ -292,6 +302,7 @@ class _LeaderTerm:
         return cluster_state
 
     def _show(self) -> None:
+        """Publish the job's progress and update the metrics, if enough time has passed since the last time."""
         now = self._clock()
         since = now - self._showed_at
         if since < (PROGRESS_S if self._news else SIGN_OF_LIFE_S):
@@ -315,10 +326,10 @@ class _LeaderTerm:
             telemetry.VIEW.members.set(len(view.members))
             telemetry.VIEW.wanted.set(len(cluster_state.seats))
         gone = {place.worker for place in cluster_state.places if place.state is IncarnationState.GONE}
-        for worker in self._judge.workers.keys() - gone:  # who has left is not silent
+        for worker in self._judge.workers.keys() - gone:  # departed workers have no heartbeat age
             telemetry.HEARTBEAT_AGE.set(self._judge.now - self._judge.workers[worker].at, {"orch.worker": worker})
         if cluster_state.job.checkpoint and cluster_state.first_step_at is not None and cluster_state.finished is None:
-            # Before the first one it is what has been trained without any: that is what would be lost.
+            # Before the first checkpoint, the age counts from the first step: that much training would be lost.
             telemetry.CHECKPOINT_AGE.set(
                 max(0.0, self._wall() - (saved_at(cluster_state) or cluster_state.first_step_at))
             )
@@ -335,7 +346,7 @@ async def _until_lost(leadership: Leadership) -> None:
 
 
 def _tell(before: ClusterState | None, cluster_state: ClusterState, took_s: float) -> None:
-    """One line per event that is new in the document, and what of it is measured."""
+    """Log each new event in `cluster_state`, and record a telemetry span if the view has changed."""
     new = cluster_state.events_total - (before.events_total if before else cluster_state.events_total)
     for event in cluster_state.events[-new:] if new > 0 else ():
         logger.info("event=%s text=%r revision=%d", event.kind, event.text, cluster_state.revision)
@@ -343,7 +354,7 @@ def _tell(before: ClusterState | None, cluster_state: ClusterState, took_s: floa
     if view is None or (before is not None and before.view is not None and before.view.number == view.number):
         return
     if before is None:
-        return  # an earlier leader has told the rest
+        return  # an earlier leader has recorded this view's span
     end, trace = time.time_ns(), None
     if view.cause.is_failure:
         trace = telemetry.trace_of(telemetry.RECOVERY, cluster_state.job.name, cluster_state.started_at, view.number)

@@ -1,7 +1,7 @@
-"""A coordinator process: one replica of the document, and the leader if the others agree.
+"""The entry point of a coordinator process, which holds one replica of the cluster state and may be elected leader.
 
-``python -m orch_core.coordinator.main --job-file PATH --id c0``. An agent starts and watches it, and it ends by itself
-when that agent is gone. Everything else that it needs is in ``job.json``.
+Run it as ``python -m orch_core.coordinator.main --job-file PATH --id c0``. An agent starts and monitors the process,
+which exits by itself when that agent is gone. All other settings come from ``job.json``.
 """
 
 import argparse
@@ -37,7 +37,7 @@ from orch_core.rpc.v1 import control_pb2_grpc
 
 PARENT_CHECK_S = 0.25
 FAREWELL_S = 5.0
-GRACE_S = 0.2  # what open calls get when the process ends
+GRACE_S = 0.2  # time that open calls get to finish at shutdown
 FAILED, WRONG_USE = 1, 2
 
 logger = logging.getLogger(__name__)
@@ -65,7 +65,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def read_job(path: Path) -> JobFile:
-    """Raises ConfigurationError."""
+    """Read and decode a ``job.json``. Raises ConfigurationError if it is missing or malformed."""
     try:
         return codec.decode(JobFile, path.read_bytes())
     except (OSError, OrchError) as error:
@@ -73,7 +73,7 @@ def read_job(path: Path) -> JobFile:
 
 
 async def run_replica(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState | None:
-    """As :func:`serve`, but raises the exception of a failed task itself, not an ExceptionGroup."""
+    """Run a replica like :func:`serve`, but raise a failed task's own exception instead of an ExceptionGroup."""
     try:
         return await serve(job, me, folder)
     except BaseExceptionGroup as group:
@@ -81,7 +81,11 @@ async def run_replica(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterS
 
 
 async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState | None:
-    """Run one replica until SIGTERM, or until the agent that started it is gone. What it knows by then."""
+    """Run one replica until it is told to stop, and return the newest committed cluster state that it knows.
+
+    The replica stops on SIGTERM or SIGINT, or when the agent that started it is gone. Without an agent, it stops
+    shortly after the job has ended.
+    """
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
@@ -129,12 +133,13 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
 
 
 def _listening(address: str) -> str:
+    """Return the address to bind so that other hosts can reach this one at `address`."""
     host, port = split(address)
     return joined(to_listen_on(host), port)
 
 
 async def start_server(service: Service, address: str, stack: contextlib.AsyncExitStack, token: str = "") -> None:
-    """Listen for calls; `stack` ends that. `token`: see :func:`calls.serve`."""
+    """Start the gRPC server and register its shutdown with `stack`. For `token`, see :func:`calls.serve`."""
     add_service = partial(control_pb2_grpc.add_CoordinatorServicer_to_server, service)
     server, _ = await calls.serve(address, add_service, token, reserved=True)
     stack.push_async_callback(server.stop, GRACE_S)
@@ -146,7 +151,9 @@ async def _start(consensus: Consensus, stack: contextlib.AsyncExitStack) -> None
 
 
 async def _watch_parent(agent_pid: int, stop: asyncio.Event) -> None:
-    """End a coordinator whose agent has died, because nothing would end it otherwise. 0: it has no agent."""
+    """Set `stop` when the parent agent dies, because nothing else would end this process. Do nothing if `agent_pid` is
+    0.
+    """
     while agent_pid and os.getppid() == agent_pid:  # noqa: ASYNC110 - there is no event for it
         await asyncio.sleep(PARENT_CHECK_S)
     if agent_pid:
@@ -155,8 +162,7 @@ async def _watch_parent(agent_pid: int, stop: asyncio.Event) -> None:
 
 
 async def _watch_end(agent_pid: int, service: Service, stop: asyncio.Event) -> None:
-    """For a coordinator that was started by hand: end it when the job has ended and all processes had the time to learn
-    that."""
+    """Stop a coordinator without an agent once the job has ended and the other processes have had time to notice."""
     while not agent_pid:
         cluster_state = service.cluster_state
         if cluster_state is not None and cluster_state.status.final:
@@ -167,7 +173,10 @@ async def _watch_end(agent_pid: int, service: Service, stop: asyncio.Event) -> N
 
 
 async def _check_others(job: JobFile, me: CoordinatorId) -> None:
-    """After this one has begun to serve, so that of any two one finds the other. Raises ConfigurationError."""
+    """Raise ConfigurationError if another coordinator disagrees with this one about `--insecure`.
+
+    Call this after the server has started, so that of any two coordinators at least one finds the other.
+    """
     if not job.agent_pid:
         others = [row.address for row in job.coordinators if row.id != me]
         await check_fit(others, job.token, job.tls_token, me)
@@ -179,6 +188,7 @@ def _replica(job: JobFile, me: CoordinatorId, folder: Path, listener: socket.soc
 
 
 def _row(job: JobFile, me: CoordinatorId) -> CoordinatorAddress:
+    """Return the addresses of coordinator `me` from the job file. Raises ConfigurationError for an unknown id."""
     for row in job.coordinators:
         if row.id == me:
             return row
@@ -199,7 +209,7 @@ def _first(group: BaseExceptionGroup[BaseException]) -> BaseException:
 
 
 def _complain(error: BaseException) -> int:
-    """Print one sentence for people, and for unexpected errors the traceback, too."""
+    """Print a one-line error message and return the exit code. Unexpected errors are logged with a traceback."""
     if isinstance(error, OSError):
         where = f": {error.filename}" if error.filename else ""
         sentence = f"the disk or the network does not serve ({error.strerror or error}){where}"

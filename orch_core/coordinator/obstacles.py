@@ -1,4 +1,4 @@
-"""Says why a coordinator does not take part yet, for the user who has started it."""
+"""Messages that explain to the user why a coordinator cannot vote yet."""
 
 import logging
 import sys
@@ -12,7 +12,7 @@ logger = logging.getLogger(__name__)
 
 
 def obstacle(status: ConsensusStatus, folder: Path) -> str:
-    """One sentence that says what to do; empty if there is no obstacle."""
+    """Return a message that explains why this replica cannot vote and what to do, or "" if nothing is wrong."""
     me = status.id
     if me in status.refused:
         known = f"{me} has no vote: it started without its log, but the other coordinators remember that it had one"
@@ -35,14 +35,17 @@ def obstacle(status: ConsensusStatus, folder: Path) -> str:
 
 
 class Obstacles:
-    """Reports each lasting obstacle, and its end, in the log and in the terminal."""
+    """A reporter of lasting problems that keep a replica from voting, and of their end, in the log and the terminal."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._text, self._since, self._told = "", 0.0, ""
 
     def look(self, status: ConsensusStatus, now: float) -> None:
-        """`now`: seconds, monotonic."""
+        """Report a problem in `status` once it has lasted PATIENCE_S, or its end.
+
+        `now` is monotonic time in seconds.
+        """
         text = obstacle(status, self._folder)
         if text != self._text:
             self._text, self._since = text, now
@@ -53,6 +56,6 @@ class Obstacles:
 
 
 def say(text: str) -> None:
-    """In the log and in the terminal."""
+    """Write a warning to the log and to the terminal."""
     logger.warning("event=obstacle text=%r", text)
     print(f"orch: {text}", file=sys.stderr, flush=True)

@@ -1,7 +1,7 @@
-"""The board on which the leader publishes, and the streams that read it.
+"""The leader's published cluster state and progress, and the client streams that read them.
 
-A stream has no queue: it remembers which document and which progress it has passed on, and takes the newest when it is
-ready for more. So a slow receiver costs nothing and sees only what is still true.
+A stream has no queue. It remembers which revision and which progress it sent last, and takes the newest when it is
+ready for more. A slow receiver therefore costs no memory and sees only current values.
 """
 
 import asyncio
@@ -16,30 +16,34 @@ from orch_core.rpc.wire import Update
 
 
 class Board:
-    """Open while this replica leads. What is on it has been committed, progress excepted."""
+    """The newest committed cluster state and the newest progress, as published by the leader.
+
+    The board is open while this replica leads. Progress is not committed to consensus.
+    """
 
     def __init__(self) -> None:
         self.term: Term | None = None  # None: closed
         self.cluster_state: ClusterState | None = None
         self.progress: Progress | None = None
-        self._bytes: dict[bool, bytes] = {}  # short form? -> the document
+        self._bytes: dict[bool, bytes] = {}  # is it the short form for workers? -> encoded cluster state
         self._progress_bytes = b""
-        self._progress_numbers = {False: 0, True: 0}  # of the newest one for each form
+        self._progress_numbers = {False: 0, True: 0}  # short form? -> sequence number of the newest progress
         self._changed = asyncio.Event()
 
     def open(self, term: Term, cluster_state: ClusterState) -> None:
+        """Start publishing for a new leader term, beginning with `cluster_state`."""
         self.term = term
         self.progress, self._progress_bytes = None, b""
         self.put(cluster_state)
 
     def put(self, cluster_state: ClusterState) -> None:
-        """A newer document is committed. Encoded once for all streams."""
+        """Publish a newly committed cluster state, encoding it once for all streams."""
         self.cluster_state = cluster_state
         self._bytes = {False: codec.encode(cluster_state), True: codec.encode(for_workers(cluster_state))}
         self._wake()
 
     def show(self, progress: Progress, *, to_workers: bool = True) -> None:
-        """Workers need none of it: to them it is a sign of life."""
+        """Publish new progress to agents, and to workers if `to_workers` is set. Workers use it only as a heartbeat."""
         self.progress = progress
         self._progress_bytes = codec.encode(progress)
         self._progress_numbers[False] += 1
@@ -47,12 +51,15 @@ class Board:
         self._wake()
 
     def close(self) -> None:
-        """This replica leads no more: all streams end."""
+        """End all streams, because this replica is no longer the leader."""
         self.term = None
         self._wake()
 
     async def read(self, *, short: bool) -> AsyncIterator[Update]:
-        """What one stream sends: the document at once, then the newest of everything. Ends when the board closes."""
+        """Yield the current cluster state, then the newest state and progress as they change, until the board closes.
+
+        With `short`, the cluster state is in the short form for workers.
+        """
         term, revision, number = self.term, -1, -1
         while self.term is not None and self.term == term:
             changed = self._changed
@@ -77,5 +84,5 @@ class Board:
 
 
 def for_workers(cluster_state: ClusterState) -> ClusterState:
-    """The part that workers need: no history."""
+    """Return the short form of the cluster state that workers receive, which omits the job's history."""
     return replace(cluster_state, views=cluster_state.views[-1:], events=(), recoveries=(), deaths=())

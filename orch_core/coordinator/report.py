@@ -1,5 +1,7 @@
-"""What `orch status --json` prints, as one replica sees it. Every key is always there, even if its value is not known.
-Pure."""
+"""Pure functions that build the output of `orch status --json` as one replica sees it.
+
+Every key is always present, even if its value is unknown.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -25,8 +27,11 @@ def status_json(
     progress: Progress | None,
     wall: float,
 ) -> dict[str, Any]:
-    """`cluster_state` None: no leader has written one yet. `progress` None: this replica does not lead, and what it shows
-    may be old. `wall`: Unix time, seconds."""
+    """Return this replica's answer to `orch status --json`.
+
+    `cluster_state` is None if no leader has written one yet. `progress` is None if this replica is not the leader; the
+    answer is then marked stale. `wall` is Unix time in seconds.
+    """
     cluster_state = cluster_state or initial_cluster_state(job.spec, job.started_at)
     return {
         "version": 1,
@@ -44,12 +49,15 @@ def status_json(
         "quorum": consensus.quorum,
         "stale": progress is None or not consensus.quorum,
         "coordinators": [_coordinator(row, pid, consensus) for row in job.coordinators],
-        "end": None,  # what `orch status` adds when the job is over
+        "end": None,  # `orch status` fills this in when the job is over
     }
 
 
 def _coordinator(row: CoordinatorAddress, pid: int, consensus: ConsensusStatus) -> dict[str, Any]:
-    """Each replica knows only itself for sure; the client asks all of them and combines the rows."""
+    """Return the status row of one coordinator.
+
+    A replica is certain only about itself, so the client asks all replicas and merges their rows.
+    """
     if row.id == consensus.id:
         return {"id": row.id, "pid": pid, "address": row.address, "role": consensus.role}
     role = "leader" if row.id == consensus.leader else "refused" if row.id in consensus.refused else "unknown"
@@ -57,13 +65,18 @@ def _coordinator(row: CoordinatorAddress, pid: int, consensus: ConsensusStatus) 
 
 
 def saved_at(cluster_state: ClusterState) -> float | None:
-    """Unix time at which this job's newest checkpoint was completed. None: there is none, or its event is too old to be
-    kept."""
+    """Return the Unix time at which this job's newest checkpoint was completed.
+
+    Return None if there is no checkpoint, or if its event has dropped out of the cluster state.
+    """
     return next((event.at for event in reversed(cluster_state.events) if event.kind == "checkpoint"), None)
 
 
 def _checkpoint(cluster_state: ClusterState, wall: float) -> dict[str, Any] | None:
-    """The newest one. `age_s` None: it is from the job that this one resumes."""
+    """Return the name, step and age of the newest checkpoint, or None if there is none.
+
+    The age is None if no event records the checkpoint, as for one from the job that this job resumes.
+    """
     if not cluster_state.named_checkpoints:
         return None
     name, at = cluster_state.named_checkpoints[-1], saved_at(cluster_state)
@@ -94,18 +107,24 @@ def _cluster_state(cluster_state: ClusterState) -> dict[str, Any]:
 
 
 def _latest(events: Sequence[Event]) -> Sequence[Event]:
-    """Of checkpoints only the newest one: short epochs have so many that nothing else would be seen."""
+    """Return the most recent events, keeping only the newest checkpoint event.
+
+    With short epochs, checkpoint events would otherwise crowd out all others.
+    """
     newest = next((event for event in reversed(events) if event.kind == "checkpoint"), None)
     return [event for event in events if event.kind != "checkpoint" or event is newest][-EVENTS_SHOWN:]
 
 
 def _is_heard(progress: Progress) -> bool:
-    """Whether somebody lives who knows how far training is."""
+    """Return whether a live worker has reported how far training has come."""
     return bool(progress.step) or progress.cursor is not None
 
 
 def unheard(cluster_state: ClusterState, progress: Progress | None = None) -> Progress:
-    """As far as the document says. `progress`: of workers that hold no state."""
+    """Estimate the job's progress from the cluster state, for when no worker reports a step.
+
+    `progress`, if given, supplies the worker and agent rows; its workers hold no training state.
+    """
     view, checkpoints = cluster_state.view, cluster_state.named_checkpoints
     saved = manifests.step_of(checkpoints[-1]) if checkpoints else None
     step = cluster_state.finished.steps if cluster_state.finished else max(view.at_step if view else 0, saved or 0)

@@ -1,4 +1,7 @@
-"""The gRPC handlers: check the token, decode, post; encode and send what the board shows. Nothing is decided here."""
+"""The coordinator's gRPC handlers, which authenticate and decode requests and stream the leader's updates.
+
+The handlers make no decisions about the job; the leader loop does.
+"""
 
 import asyncio
 import json
@@ -38,7 +41,7 @@ Context = Any  # grpc.aio.ServicerContext of untyped stubs
 
 
 class Service(control_pb2_grpc.CoordinatorServicer):
-    """One replica's face to workers, agents and the command line."""
+    """The gRPC service through which workers, agents and the command line talk to one replica."""
 
     def __init__(self, job: JobFile, consensus: Consensus, board: Board, leader: Leader) -> None:
         self._job = job
@@ -47,15 +50,16 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         self._board = board
         self._leader = leader
         self._newest: Committed | None = None
-        self._read_newest: ClusterState | None = None  # made of it when somebody asks
-        self._misfits: set[str] = set()  # who were started with --insecure, if this process was not, or vice versa
+        self._read_newest: ClusterState | None = None  # `_newest`, decoded on demand
+        self._misfits: set[str] = set()  # callers reported for disagreeing with this process about --insecure
 
     async def follow(self) -> None:
-        """Keep the newest committed document, for when this replica does not lead."""
+        """Track the newest committed cluster state, to answer status requests while this replica is not the leader."""
         async for committed in self._consensus.watch():
             self._newest, self._read_newest = committed, None
 
     async def Report(self, requests: AsyncIterator[pb.StatusUp], context: Context) -> None:  # noqa: N802
+        """Receive a client's statuses and stream updates back while this replica leads, then redirect the client."""
         who = await self._authenticate(context)
         if await self._leads():
             logger.info("event=stream-opened who=%s", who)
@@ -71,7 +75,7 @@ class Service(control_pb2_grpc.CoordinatorServicer):
 
     @property
     def cluster_state(self) -> ClusterState | None:
-        """The newest that this replica knows to be committed."""
+        """The newest cluster state that this replica knows to be committed, or None."""
         return self._board.cluster_state if self._board.term is not None else self._committed()
 
     async def Inspect(self, request: pb.InspectRequest, context: Context) -> pb.InspectReply:  # noqa: N802
@@ -114,7 +118,7 @@ class Service(control_pb2_grpc.CoordinatorServicer):
             logger.debug("event=stream-broken who=%s why=%r", who, str(error))
 
     async def _authenticate(self, context: Context) -> str:
-        """Who calls; aborts the call if it does not know the job's secret."""
+        """Return the caller's name. Abort the call if it does not carry the job's token."""
         given: Mapping[str, str | bytes] = dict(context.invocation_metadata() or ())
         who = str(given.get(wire.WHO_KEY, "?"))[:64]
         if wire.MISFIT_KEY in given:
@@ -125,20 +129,25 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         return who
 
     def _report_misfit(self, who: str, address: str) -> None:
-        """Anybody can say this without a token, so not too often."""
+        """Warn that a caller disagrees with this process about `--insecure`.
+
+        No token is needed to trigger the warning, so it is printed once per caller, for a limited number of callers.
+        """
         if who not in self._misfits and len(self._misfits) < MISFITS_LIMIT:
             self._misfits.add(who)
             say(f"{who!r} at {address} {difference(insecure=not self._job.insecure)}")
 
     async def _leads(self) -> bool:
+        """Return whether this replica leads, waiting up to ELECTION_S if no leader is known yet."""
         loop = asyncio.get_running_loop()
         patience = loop.time() + ELECTION_S
-        # Consensus has no event for "somebody leads", only for "I do".
+        # Consensus signals only this replica's own election, not that of another.
         while self._board.term is None and not self._leader_address() and loop.time() < patience:  # noqa: ASYNC110
             await asyncio.sleep(ELECTION_LOOK_S)
         return self._board.term is not None
 
     def _leader_address(self) -> str:
+        """Return the leader's address, or "" if the leader is unknown or is this replica."""
         status = self._consensus.status()
         return "" if status.leader in (None, status.id) else self._addresses.get(status.leader, "")
 
@@ -157,7 +166,7 @@ def _is_worker(who: str) -> bool:
 
 
 def _checked(status: Status) -> Status:
-    """Ids decide what happens to whom, so nothing that is none gets further than here."""
+    """Return `status` after validating its worker ids, which the leader relies on. Raises MalformedMessage."""
     match status:
         case WorkerStatus():
             workers = [status.worker]

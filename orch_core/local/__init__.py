@@ -1,1 +1,4 @@
-"""What the processes of one host share: memory, locks, files, priorities. Standard library only, and no network."""
+"""Facilities for the processes of one host: shared memory, locks, files and priorities.
+
+This package uses no third-party library and no network.
+"""

@@ -1,4 +1,4 @@
-"""Writes a file atomically: even after a kill or a power failure it has either its old contents or its new ones."""
+"""Atomic file writes: even after a kill or a power failure, a file has either its old or its new contents."""
 
 import os
 import secrets
@@ -12,12 +12,20 @@ from orch_core.filesystem import flush_folder
 def write_atomically(
     path: Path, content: bytes | Callable[[IO[bytes]], object], *, mode: int = 0o666, temporary: Path | None = None
 ) -> None:
-    """Write `content`, or what it writes when it is called with the open file. Raises OSError, and what that raises.
+    """Replace the file at `path` atomically and durably.
 
-    `mode`: of a new file, before the umask. `temporary`: a path in the same folder. By default each call has one of its
-    own, also among hosts that share the folder, which stays behind if the process is killed. With a fixed path the next
-    writer writes over it, but then there may be only one writer at a time. A path that is not a plain file, such as
-    /dev/stdout, is written in place.
+    A path that is not a regular file, such as /dev/stdout, is written in place.
+
+    Args:
+        path: The file to write.
+        content: The bytes to write, or a function that writes them to the open file.
+        mode: The permissions of the new file, before the umask.
+        temporary: The temporary file, in the same folder. By default each call uses a name that is unique even among
+            hosts that share the folder, and the file stays behind if the process is killed. A fixed path is overwritten
+            by the next writer, but allows only one writer at a time.
+
+    Raises:
+        OSError: If the file cannot be written. Exceptions from `content` propagate, too.
     """
     if path.exists() and not path.is_file():
         with open(path, "wb") as file:

@@ -1,7 +1,7 @@
-"""What a container lets its processes use, and whether they are frozen: control groups, v1 and v2 (cgroups(7)).
+"""Resource limits, usage and freezer state of a container, read from control groups v1 and v2 (cgroups(7)).
 
-A group is a folder, and its parents' limits hold for it, too. With v1 each controller has a tree of its own; with v2
-all share one. A container sees the part of the trees that is mounted in it, from its own group on downwards.
+A group is a folder, and its parents' limits apply to it, too. In v1 each controller has its own tree; in v2 all share
+one. A container sees only the part of the trees that is mounted in it, from its own group downwards.
 """
 
 import functools
@@ -13,20 +13,21 @@ ROOT = Path("/")
 
 
 def cpus(root: Path = ROOT) -> float:
-    """As many as this process may keep busy: those that it may run on, or less by a quota."""
+    """Return how many CPUs this process can keep busy: the size of its affinity mask, or a smaller cgroup quota."""
     quotas = (_quota(group) for group in _groups("cpu", root))
     return min([float(len(os.sched_getaffinity(0))), *(quota for quota in quotas if quota is not None)])
 
 
 def memory_limit(root: Path = ROOT) -> int:
-    """Bytes: the host's, or less by a limit."""
+    """Return the bytes of memory that this process may use: the host's memory, or a smaller cgroup limit."""
     host = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     limits = (_number(group / name) for group in _groups("memory", root) for name in _MEMORY_LIMITS)
     return int(min([host, *(limit for limit in limits if limit is not None)]))
 
 
 def memory_used(root: Path = ROOT) -> int | None:
-    """Bytes that this process's container uses, less the files that the kernel could forget; None: it has no limit."""
+    """Return the bytes that this process's container uses, excluding inactive file cache, or None if it has no limit.
+    """
     for group in _groups("memory", root):
         if any((_number(group / name) or _UNLIMITED) < _UNLIMITED for name in _MEMORY_LIMITS):
             used = _number(group / "memory.current") or _number(group / "memory.usage_in_bytes") or 0.0
@@ -36,7 +37,7 @@ def memory_used(root: Path = ROOT) -> int | None:
 
 
 def cpu_time_s(root: Path = ROOT) -> float | None:
-    """What this process's container has computed so far; None: it has no quota."""
+    """Return the CPU seconds that this process's container has used, or None if it has no CPU quota."""
     for group, account in zip(_groups("cpu", root), _groups("cpuacct", root), strict=False):
         if _quota(group) is not None:
             used_ns, used_us = _number(account / "cpuacct.usage"), _table(account / "cpu.stat").get("usage_usec")
@@ -45,7 +46,8 @@ def cpu_time_s(root: Path = ROOT) -> float | None:
 
 
 def is_frozen(pid: int, root: Path = ROOT) -> bool:
-    """Whether the group of a process, or one above it, is frozen. /proc shows such a process as one that waits."""
+    """Return whether the cgroup of a process, or an ancestor of it, is frozen. /proc shows such a process as waiting.
+    """
     group = next(_groups("freezer", root, str(pid)), None)
     if group is None:
         return False
@@ -56,11 +58,11 @@ def is_frozen(pid: int, root: Path = ROOT) -> bool:
 
 
 _MEMORY_LIMITS = ("memory.max", "memory.limit_in_bytes")
-_UNLIMITED = float(1 << 62)  # v1 says nearly 2**63, v2 "max"
+_UNLIMITED = float(1 << 62)  # v1 reports nearly 2**63, v2 "max"
 
 
 def _quota(group: Path) -> float | None:
-    """In CPUs."""
+    """Return a group's CPU quota as a number of CPUs, or None if it has none."""
     match _text(group / "cpu.max").split():
         case [quota, period] if quota != "max":
             return int(quota) / int(period)
@@ -69,7 +71,7 @@ def _quota(group: Path) -> float | None:
 
 
 def _groups(controller: str, root: Path, pid: str = "self") -> Iterator[Path]:
-    """The folder of a process's group, and those above it."""
+    """Yield the folder of a process's group for `controller`, and then those of its ancestors."""
     own = dict(line.split(":", 2)[1:] for line in _text(root / f"proc/{pid}/cgroup").splitlines())
     names = next((names for names in own if controller in names.split(",")), "")  # v2 has no names
     path, mount = own.get(names), _mounts(root).get(controller if names else "")
@@ -83,7 +85,7 @@ def _groups(controller: str, root: Path, pid: str = "self") -> Iterator[Path]:
 
 @functools.cache
 def _mounts(root: Path) -> dict[str, tuple[Path, str]]:
-    """Controller, or "" for v2, -> where its tree is mounted, and which group is at the top there."""
+    """Map each controller ("" for v2) to its mount point and the group that is mounted there."""
     found: dict[str, tuple[Path, str]] = {}
     for line in _text(root / "proc/self/mountinfo").splitlines():
         mount, _, system = line.partition(" - ")
@@ -99,7 +101,7 @@ def _mounts(root: Path) -> dict[str, tuple[Path, str]]:
 def _text(path: Path) -> str:
     try:
         return path.read_text().strip()
-    except OSError:  # not there, or its process has ended
+    except OSError:  # the file does not exist, or its process has ended
         return ""
 
 

@@ -1,7 +1,8 @@
-"""What a worker writes down for the case that it is killed: the pass that it is computing, and the newest view.
+"""Crash notes: files in which a worker records its current pass and newest view, to be read if it is killed.
 
-The file is mapped into the worker's memory, so a note costs no system call and is there whenever the process dies. Two
-slots take turns; each has a counter and a checksum. So if the kill cuts a note in half, the one before it is read.
+The note file is memory-mapped, so writing a note needs no system call and the note survives whenever the process dies.
+Writes alternate between two slots, each with a counter and a checksum. If a kill interrupts a write, the reader gets
+the previous note.
 """
 
 import json
@@ -18,12 +19,12 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.status import Note
 
-SLOT_BYTES = 16 * 1024  # room for the sample indices of about 2,000 samples; more are cut off
+SLOT_BYTES = 16 * 1024  # room for about 2,000 sample indices; a note keeps at most SAMPLES_KEPT
 SAMPLES_KEPT = 1024
 
 
 class NoteWriter:
-    """The worker's end. One thread writes."""
+    """The writer of a worker's crash note file. Only one thread may use it."""
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -36,7 +37,7 @@ class NoteWriter:
         self._count = 0
 
     def write(self, note: Note | None) -> None:
-        """None: no pass is under way."""
+        """Record the pass that is being computed, or None if no pass is running."""
         self._count += 1
         text = b"null" if note is None else encode(_cut(note))
         body = b"%010d %s" % (self._count, text)
@@ -57,17 +58,17 @@ class NoteWriter:
 
 
 def read_note(path: Path) -> Note | None:
-    """The newest whole note; None if there is none, or if no pass was under way."""
+    """Return the newest intact note, or None if there is none or no pass was running."""
     return next(_notes(path), None)
 
 
 def last_step(path: Path) -> GlobalStep | None:
-    """Of the last pass of which there is a note, also if it was over."""
+    """Return the global step of the last pass that has a note, even if the pass finished, or None."""
     return next((note.step for note in _notes(path) if note is not None), None)
 
 
 def _notes(path: Path) -> Iterator[Note | None]:
-    """The newest first."""
+    """Yield the intact notes in the file, newest first."""
     try:
         data = path.read_bytes()
     except OSError:
@@ -81,6 +82,7 @@ def _notes(path: Path) -> Iterator[Note | None]:
 
 
 def _record(slot: bytes) -> tuple[int, bytes] | None:
+    """Return the counter and payload of a slot, or None if the slot is empty or torn."""
     try:
         checksum, length = int(slot[:8], 16), int(slot[9:14])
         body = slot[15 : 15 + length]
@@ -98,21 +100,24 @@ def _cut(note: Note) -> Note:
 
 
 def write_view(path: Path, number: int) -> None:
-    """The newest view that this worker knows of. A file of its own, because another thread writes it. Raises
-    OSError: then nothing is known."""
+    """Record the number of the newest view that this worker knows.
+
+    The number has its own file because another thread writes it. Raises OSError; a failed write removes the file, so
+    that the view counts as unknown.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         os.pwrite(file, b"%020d" % number, 0)
     except OSError:
-        path.unlink()  # rather than an old number
+        path.unlink()  # no number is better than an outdated one
         raise
     finally:
         os.close(file)
 
 
 def read_view(path: Path) -> int | None:
-    """None: nothing is known."""
+    """Return the view number that :func:`write_view` recorded, or None if it is unknown."""
     try:
         return int(path.read_bytes())
     except (OSError, ValueError):

@@ -1,10 +1,11 @@
-"""Lets a script set variables of the environment while gRPC's threads read them.
+"""A workaround that lets a script set environment variables while gRPC's threads read them.
 
-glibc before 2.41 moves its list of variables when one is added, and frees the old one. A thread that is in getenv()
-then crashes the process. A script that begins with ``os.environ["NAME"] = ...`` has no other threads under plain
-Python, but in a worker it has.
+When a variable is added, glibc before 2.41 moves its array of variables and frees the old one. A thread that is inside
+getenv() then crashes the process. A script that begins with ``os.environ["NAME"] = ...`` has no other threads under
+plain Python, but in a worker it does.
 
-So a new name first gets its place in a list of ours, which is never freed. glibc then only replaces its value.
+A new name is therefore first added to an array that this module allocates and never frees. glibc then only has to
+replace its value.
 """
 
 import ctypes
@@ -16,11 +17,11 @@ from itertools import count
 _libc = ctypes.PyDLL(None)
 _libc.getenv.restype = _libc.strdup.restype = _libc.calloc.restype = ctypes.c_void_p
 _ADDRESS = ctypes.c_void_p.in_dll(_libc, "environ")
-_LIST = ctypes.POINTER(ctypes.c_void_p).in_dll(_libc, "environ")  # the same; it ends with NULL
+_LIST = ctypes.POINTER(ctypes.c_void_p).in_dll(_libc, "environ")  # the same, as a NULL-terminated array
 
 
 def make_safe() -> None:
-    """For `os.environ` and `os.putenv`, from now on."""
+    """Patch `os.putenv`, and thus `os.environ`, so that adding a variable cannot crash a thread in getenv()."""
     plain, room = os.putenv, _Room()
     os.register_at_fork(after_in_child=room.renew_lock)
 
@@ -36,7 +37,10 @@ def make_safe() -> None:
 
 
 class _Room:
-    """Our newest list. Its memory is C's, because exit handlers read it when Python has freed its own."""
+    """The newest `environ` array that this module has allocated.
+
+    The memory comes from the C allocator, because exit handlers read it after Python has freed its own memory.
+    """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()

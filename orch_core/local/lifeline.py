@@ -1,16 +1,15 @@
-"""A lock that a worker holds as long as it lives: the kernel releases it as soon as the worker begins to die.
+"""Fast detection of a worker's death, through a lock that the kernel releases as soon as the worker begins to die.
 
-A killed process closes its sockets, and its pidfd becomes readable, only when its memory has been freed: 170 ms later
-where that is 2 GiB. But the first thing that the kernel does with a dying thread, before it frees the memory, is to
-release the thread's *robust* locks (futex(2), set_robust_list(2)) and to wake the threads that wait for them. So the
-worker's main thread locks a robust mutex in memory that it shares with its agent, and a thread of the agent waits for
-it: that thread wakes after 0.2 ms. It costs nothing, while looking at /proc every 2 ms takes 3 % of a core for four
-workers.
+A killed process closes its sockets, and its pidfd becomes readable, only after its memory has been freed, which takes
+170 ms for 2 GiB. But before it frees the memory, the kernel releases a dying thread's *robust* locks (futex(2),
+set_robust_list(2)) and wakes their waiters. So the worker's main thread locks a robust mutex in memory that it shares
+with its agent, and an agent thread waits on the mutex and wakes after 0.2 ms. Waiting costs nothing, whereas polling
+/proc every 2 ms takes 3 % of a core for four workers.
 
-A free mutex says only that this *thread* has ended or that the process has executed another program. /proc/PID/stat
-says which: the process was killed if its main thread is exiting (PF_EXITING) *by a signal*. A main thread that has
-ended by pthread_exit, while others go on, has the flag, too, but no signal. So has an ordinary exit, for which the
-pidfd is early enough.
+A released mutex only shows that the *thread* has ended or that the process has executed another program. /proc/PID/stat
+shows which: the process was killed if its main thread is exiting (PF_EXITING) *because of a signal*. A main thread that
+ended with pthread_exit while other threads continue has the flag but no signal. So does an ordinary exit, for which the
+pidfd is fast enough.
 """
 
 import ctypes
@@ -24,7 +23,7 @@ from typing import Self
 from orch_core.local import proc
 from orch_core.local.shared_memory import Shared, attach
 
-VARIABLE = "ORCH_LIFELINE"  # the file in which a worker finds its mutex
+VARIABLE = "ORCH_LIFELINE"  # names the file that holds a worker's mutex
 _SIZE = mmap.PAGESIZE
 _HELD = 512  # offset of a byte well after the mutex: 1 once the worker has locked it
 _PROCESS_SHARED, _ROBUST = 1, 1
@@ -39,25 +38,29 @@ class _Time(ctypes.Structure):
 
 
 class Lifeline:
-    """One worker's, in the agent. :meth:`wait` belongs to one thread."""
+    """The agent's side of a shared mutex that one worker holds while it is alive. Only one thread may :meth:`wait`."""
 
     def __init__(self) -> None:
-        """Raises OSError."""
+        """Create the mutex in new shared memory. Raises OSError."""
         self._shared = Shared("orch-lifeline", _SIZE)
         self._memory = self._shared.memory
         _make(self._memory)
 
     @property
     def path(self) -> str:
-        """Where the worker finds it."""
+        """The path that the worker passes to :func:`hold`."""
         return self._shared.path
 
     @property
     def held(self) -> bool:
+        """Whether the worker has locked the mutex. It stays true after the worker's death."""
         return self._memory[_HELD] == 1
 
     def wait(self, timeout_s: float) -> bool:
-        """Whether the thread that held it has released it. After True the lifeline cannot be used again."""
+        """Wait up to `timeout_s` for the mutex to be released, and return whether it was.
+
+        After a result of True, the lifeline cannot be used again.
+        """
         until = time.time() + timeout_s
         due = _Time(int(until), int(until % 1 * 1e9))
         mutex = _mutex(self._memory)
@@ -70,7 +73,7 @@ class Lifeline:
             del mutex
 
     def close(self) -> None:
-        """Idempotent."""
+        """Release the shared memory. May be called more than once."""
         self._shared.close()
 
     def __enter__(self) -> Self:
@@ -81,7 +84,10 @@ class Lifeline:
 
 
 def hold(path: str) -> None:
-    """Lock it, in the main thread, for as long as the process lives. Raises OSError."""
+    """Lock the lifeline mutex at `path` for the rest of the process's life.
+
+    Call from the main thread. Raises OSError.
+    """
     memory = attach(path, _SIZE)
     _check(_libc.pthread_mutex_lock(ctypes.byref(_mutex(memory))))
     memory[_HELD] = 1
@@ -92,7 +98,8 @@ _kept: list[mmap.mmap] = []
 
 
 def killed_by(stat: bytes) -> int | None:
-    """The signal that is ending a process, from its /proc/PID/stat; None if there is none, or it may not be read."""
+    """Return the signal that is killing a process, given its /proc/PID/stat, or None if there is none or it is hidden.
+    """
     fields = proc.fields(stat)
     if len(fields) <= proc.EXIT_STATUS or not int(fields[proc.FLAGS]) & _PF_EXITING:
         return None

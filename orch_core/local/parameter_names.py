@@ -1,29 +1,34 @@
-"""What a parameter is called, whatever its model is wrapped in.
+"""Parameter names that do not depend on how a model is wrapped.
 
-`torch.compile`, `DataParallel` and others put a model into a module of their own, and so a part into each name:
-`_orig_mod.0.weight`. The same model may be wrapped today and not tomorrow, so no name that orch stores has such a part.
+`torch.compile`, `DataParallel` and others wrap a model in a module of their own, which adds a component to each name,
+as in `_orig_mod.0.weight`. The same model may be wrapped in one run and not in the next, so orch stores names without
+these components.
 """
 
 import re
 from collections.abc import Iterable
 
-COMPILED = "_orig_mod"  # what `torch.compile` calls the model in its own module
+COMPILED = "_orig_mod"  # the attribute under which `torch.compile` keeps the original model
 _WRAPPERS = re.compile(rf"(?<![^.:])(?:{COMPILED}|module)\.")
 
 
 def bare(name: str) -> str:
-    """Without the parts that may come from a wrapper."""
+    """Return `name` without the components that a wrapper may have added: `_orig_mod.` and `module.`."""
     return _WRAPPERS.sub("", name)
 
 
 def true_names(names: Iterable[str]) -> dict[str, str]:
-    """Of all tensors of some models, by the names that PyTorch gives them. They keep these if two would otherwise be
-    called the same: then `module` is a part of the script's own model."""
+    """Map the PyTorch names of all tensors of some models to names without wrapper components.
+
+    If two names would collide, all names stay unchanged, because `module` is then part of the script's own model.
+    """
     found = {name: bare(name) for name in names}
     return found if len({*found.values()}) == len(found) else {name: name for name in found}
 
 
 def exported(name: str) -> str:
-    """What the plain model's `state_dict()` calls a tensor. `name`: what the script's own does. A part `module` may be
-    the model's own, so it stays."""
+    """Return a tensor's `state_dict()` key as it would be without `torch.compile`.
+
+    A `module` component stays, because it may belong to the model itself.
+    """
     return name.replace(f"{COMPILED}.", "")

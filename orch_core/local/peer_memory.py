@@ -1,20 +1,18 @@
-"""Reads the memory of another process on this host.
+"""Direct reads from the memory of another process on this host, with process_vm_readv(2).
 
-A socket copies everything twice, and the kernel makes packets of it in between. Linux can also copy from one process to
-another directly, in a quarter of the time.
+A socket copies all data twice and splits it into packets in between. A direct copy takes a quarter of the time.
 
 ::
 
-    window = Window.open()            # tell it to the other process
-    neighbour = reach(window)         # there; None if this process's memory cannot be read from there
+    window = Window.open()            # owner: send this to the reader
+    neighbour = reach(window)         # reader: None if the owner's memory cannot be read
+    seal = Seal()                     # owner: offered buffers do not change while the seal is intact
+    offer = seal.offer(buffers)       # owner: a few bytes that locate the buffers
+    neighbour.take(offer, views)      # reader: copy the buffers. Raises OSError
+    seal.break_()                     # owner: before the buffers may change
 
-    seal = Seal()                     # while it is whole, what is offered under it does not change
-    offer = seal.offer(buffers)       # a few bytes that say where the buffers are
-    neighbour.take(offer, views)      # there: copies them. Raises OSError
-    seal.break_()                     # before the buffers may change
-
-The kernel allows this where it allows one process to debug the other: for the same user, and where Yama restricts that,
-for the processes of the agent that started this one.
+The kernel allows this wherever it allows one process to debug the other: for the same user and, where Yama restricts
+debugging, for the processes of the agent that started the owner.
 """
 
 import ctypes
@@ -27,8 +25,8 @@ from dataclasses import dataclass
 
 _PIECE = struct.Struct("=QQ")  # address and length, as the kernel's struct iovec has them
 _WORD = 8  # bytes
-MOST_PIECES = 1024  # that the kernel copies at once, the seal included
-MOST_BYTES = 1 << 30  # at once; the kernel stops silently shortly before 2 GiB
+MOST_PIECES = 1024  # the most buffers that the kernel copies in one call, including the seal
+MOST_BYTES = 1 << 30  # per call; the kernel silently stops shortly before 2 GiB
 _PR_SET_PTRACER = 0x59616D61
 _libc = ctypes.CDLL(None, use_errno=True)
 _copy = getattr(_libc, "process_vm_readv", None)
@@ -39,7 +37,10 @@ if _copy is not None:
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """Where a process has written which word. Whoever can read it there can read all its memory."""
+    """The location and value of a random word in a process's memory, with which a peer tests whether it has access.
+
+    A peer that can read the word can read all memory of the process.
+    """
 
     pid: int
     address: int
@@ -47,7 +48,7 @@ class Window:
 
     @classmethod
     def open(cls) -> "Window":
-        """Of this process."""
+        """Allow the parent's descendants to read this process's memory, and return a window for testing that."""
         _libc.prctl(_PR_SET_PTRACER, ctypes.c_ulong(os.getppid()), 0, 0, 0)  # an error without Yama, which is fine
         seal = Seal()
         _lasting.append(seal)
@@ -58,7 +59,7 @@ _lasting: "list[Seal]" = []
 
 
 class Seal:
-    """A word in this process's memory that is read together with what was offered."""
+    """A random word that is read together with offered buffers and proves that they are still valid."""
 
     def __init__(self) -> None:
         self.word = secrets.randbits(63) + 1
@@ -66,7 +67,10 @@ class Seal:
         self.address = ctypes.addressof(self._memory)
 
     def offer(self, buffers: Sequence[memoryview]) -> bytes | None:
-        """Where they are; None if that cannot be told. They must stay where they are, and as they are."""
+        """Return an offer that locates `buffers` for a peer, or None if one of them is read-only.
+
+        The buffers must neither move nor change until the seal is broken.
+        """
         try:
             pieces = _pieces(buffers)
         except TypeError:
@@ -74,17 +78,17 @@ class Seal:
         return _PIECE.pack(self.address, self.word) + pieces
 
     def break_(self) -> None:
-        """Any thread; idempotent."""
+        """Invalidate all offers made under this seal. May be called from any thread, and more than once."""
         self._memory.value = 0
 
 
 def size_of_offer(buffers: int) -> int:
-    """In bytes; `buffers`: their number."""
+    """Return the size in bytes of an offer of `buffers` non-empty buffers."""
     return (buffers + 1) * _PIECE.size
 
 
 class Neighbour:
-    """Another process on this host, whose memory can be read. For one thread at a time."""
+    """Another process on this host whose memory can be read. Only one thread at a time may use it."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -92,9 +96,9 @@ class Neighbour:
         self._own = _PIECE.pack(ctypes.addressof(self._word), _WORD)
 
     def take(self, offer: bytes | bytearray, views: Sequence[memoryview]) -> int:
-        """Fill the views with what was offered, one after the other. Returns its size in bytes.
+        """Copy the offered buffers into `views`, in order, and return the number of bytes.
 
-        Raises OSError if the process has gone or has broken the seal: then the views hold nonsense.
+        Raises OSError if the process is gone or has broken the seal. The contents of `views` are then undefined.
         """
         address, word = _PIECE.unpack_from(offer)
         to, source, size = _pieces(views), bytes(offer[_PIECE.size :]), sum(map(len, views))
@@ -112,7 +116,10 @@ class Neighbour:
         return size
 
     def _read(self, to: bytes, source: bytes) -> int:
-        """The seal is read last."""
+        """Copy the remote iovecs in `source` to the local iovecs in `to`, in order, and return the number of bytes.
+
+        Callers put the seal last, so that it is read after the data.
+        """
         assert _copy is not None
         self._word.value = 0
         size = _copy(self._pid, to, len(to) // _PIECE.size, source, len(source) // _PIECE.size, 0)
@@ -122,7 +129,7 @@ class Neighbour:
         return int(size)
 
     def shows(self, window: Window) -> bool:
-        """Whether it is the process that has opened this window."""
+        """Return whether this process is readable and is the one that opened `window`."""
         try:
             self._read(self._own, _PIECE.pack(window.address, _WORD))
         except OSError:
@@ -131,14 +138,14 @@ class Neighbour:
 
 
 def is_forbidden() -> bool:
-    """Whether processes cannot read each other's memory here, whoever they are: a container's filter may refuse the
-    call, even for a process's own memory."""
+    """Return whether process_vm_readv is unavailable even for a process's own memory, as under some container filters.
+    """
     seal = Seal()
     return reach(Window(os.getpid(), seal.address, seal.word)) is None
 
 
 def reach(window: Window | None) -> Neighbour | None:
-    """The process behind the window, if its memory can be read from here: a process of another host cannot."""
+    """Return the process that opened `window`, or None if its memory is not readable from here, as on another host."""
     if window is None or _copy is None:
         return None
     neighbour = Neighbour(window.pid)
@@ -146,7 +153,7 @@ def reach(window: Window | None) -> Neighbour | None:
 
 
 def _pieces(buffers: Sequence[memoryview]) -> bytes:
-    """Empty ones have no address, and are left out."""
+    """Return the packed iovecs of `buffers`, omitting empty buffers, which have no address."""
     return b"".join(
         _PIECE.pack(ctypes.addressof(ctypes.c_char.from_buffer(buffer)), len(buffer))
         for buffer in buffers
@@ -155,7 +162,7 @@ def _pieces(buffers: Sequence[memoryview]) -> bytes:
 
 
 def _cut(pieces: bytes, begin: int, end: int) -> bytes:
-    """The part of them from one byte to another, counted over all."""
+    """Return the packed iovecs that cover bytes `begin` to `end` of the data that `pieces` describes."""
     found, at = [], 0
     for address, length in _PIECE.iter_unpack(pieces):
         first, last = max(begin, at), min(end, at + length)

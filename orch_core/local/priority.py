@@ -1,5 +1,8 @@
-"""Priorities of threads. Next to CPU-bound training an ordinary asyncio process stalls for seconds, so threads that
-decide or report get a higher one."""
+"""Scheduling priorities of threads.
+
+Next to CPU-bound training, an ordinary asyncio process can stall for seconds, so threads that make decisions or report
+statuses get a higher priority.
+"""
 
 import os
 
@@ -8,14 +11,17 @@ NICE = -10
 
 
 def ordinary_policy() -> int:
-    """The calling thread's scheduling policy, or the default one if that is a real-time policy. A job that was started
-    with `chrt --idle` stays idle: without privileges a process cannot leave that policy anyway."""
+    """Return the calling thread's scheduling policy, or the default policy if the thread has a real-time one.
+
+    A job that was started with `chrt --idle` stays idle; an unprivileged process cannot leave that policy anyway.
+    """
     policy = os.sched_getscheduler(0) & ~os.SCHED_RESET_ON_FORK
     return policy if policy in (os.SCHED_BATCH, os.SCHED_IDLE) else os.SCHED_OTHER
 
 
 def carry_data() -> None:
-    """Give the calling thread, which moves much memory, an ordinary priority: it may have inherited a raised one."""
+    """Reset the calling thread to ordinary priority, for threads that copy much data and may have inherited a high one.
+    """
     try:
         os.sched_setscheduler(0, ordinary_policy(), os.sched_param(0))
         os.setpriority(os.PRIO_PROCESS, 0, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
@@ -26,8 +32,9 @@ def carry_data() -> None:
 def raise_priority(*, inherit: bool) -> str:
     """Give the calling thread real-time priority or, where that is not permitted, a better nice value.
 
-    `inherit`: threads and processes that it starts later get it, too. gRPC reads and writes in threads of its own, so a
-    process that only communicates sets it, before gRPC starts. Returns which priority the thread has now.
+    With `inherit`, threads and processes that it starts later get real-time priority, too. gRPC does its I/O in its own
+    threads, so a process that only communicates sets `inherit` before gRPC starts. Returns a description of the new
+    priority: "fifo:10", "nice:-10" or "normal".
     """
     policy = os.SCHED_FIFO | (0 if inherit else os.SCHED_RESET_ON_FORK)
     try:
@@ -44,10 +51,10 @@ def raise_priority(*, inherit: bool) -> str:
 
 
 def lower_priority() -> None:
-    """For the agent's other threads: a priority below the loop's, but above that of ordinary processes.
+    """Give an agent's helper thread a priority below the event loop's but above that of ordinary processes.
 
-    A thread that holds the GIL holds up the loop, too. With an ordinary priority it could wait for a core while it
-    does, and the loop with it.
+    A thread that holds the GIL also blocks the event loop. At ordinary priority it could wait for a core while it holds
+    the GIL, and the loop would wait with it.
     """
     try:
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(os.sched_get_priority_min(os.SCHED_FIFO)))

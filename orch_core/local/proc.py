@@ -1,4 +1,4 @@
-"""Reads /proc (proc(5)): a process's state, its threads, its open files, the signals that it catches."""
+"""Readers for /proc (proc(5)): a process's state, threads, open files and signal handlers."""
 
 import os
 import zlib
@@ -6,18 +6,19 @@ from collections.abc import Iterator
 from pathlib import Path
 
 STATE, FLAGS, EXIT_STATUS = 0, 6, 49  # fields of stat, counted from the state
-CPU_TIMES = slice(11, 15)  # in user mode and in the kernel, and both of children that have ended: in clock ticks
-ARGUMENTS = slice(45, 49)  # where the arguments begin and end in memory, and the environment
+CPU_TIMES = slice(11, 15)  # user and kernel time of the process and of its ended children, in clock ticks
+ARGUMENTS = slice(45, 49)  # start and end addresses of the arguments and of the environment
 
 
 def fields(stat: bytes) -> list[bytes]:
-    """The fields of /proc/PID/stat, from the state on. The program's name before it may contain blanks and
-    parentheses."""
+    """Return the fields of /proc/PID/stat from the state on, skipping the name, which may contain spaces and
+    parentheses.
+    """
     return stat.rpartition(b")")[2].split()
 
 
 def state(pid: int) -> str:
-    """One letter, "T" for a stopped process and "Z" for one that is dead and not reaped; empty if there is none."""
+    """Return a process's state letter, such as "T" (stopped) or "Z" (zombie), or "" if the process does not exist."""
     try:
         return fields(Path(f"/proc/{pid}/stat").read_bytes())[STATE].decode()
     except (OSError, IndexError):
@@ -25,7 +26,7 @@ def state(pid: int) -> str:
 
 
 def threads(pid: int) -> Iterator[int]:
-    """The threads of a process and of all its descendants."""
+    """Yield the thread ids of a process and of all its descendants."""
     try:
         tasks = [int(name) for name in os.listdir(f"/proc/{pid}/task")]
     except OSError:
@@ -41,7 +42,9 @@ def threads(pid: int) -> Iterator[int]:
 
 
 def is_ours() -> bool:
-    """Whether /proc is there, and shows the processes that this one can see. Otherwise its numbers mean others."""
+    """Return whether /proc is mounted and belongs to this process's PID namespace, so that its process ids are valid
+    here.
+    """
     try:
         return os.readlink("/proc/self") == str(os.getpid())
     except OSError:
@@ -49,7 +52,7 @@ def is_ours() -> bool:
 
 
 def namespace() -> str:
-    """Eight characters that stand for the processes that this one sees: others in each container, and on each host."""
+    """Return eight characters that identify this process's PID namespace and differ between containers and hosts."""
     try:
         seen = os.stat("/proc/self/ns/pid").st_ino
         booted = Path("/proc/sys/kernel/random/boot_id").read_bytes()
@@ -59,7 +62,7 @@ def namespace() -> str:
 
 
 def own_files() -> dict[int, str]:
-    """What each open descriptor of this process leads to: a path, "socket:[123]"."""
+    """Map each open file descriptor of this process to its target, such as a path or "socket:[123]"."""
     found = {}
     for name in os.listdir("/proc/self/fd"):
         try:
@@ -70,7 +73,7 @@ def own_files() -> dict[int, str]:
 
 
 def catches(pid: int, number: int) -> bool:
-    """Whether a process has a handler for a signal."""
+    """Return whether process `pid` has a handler for signal `number`."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     except OSError:

@@ -1,4 +1,4 @@
-"""Memory that an agent shares with one of its workers. What the worker has written there survives its death."""
+"""Memory that an agent shares with one of its workers, whose contents survive the worker's death."""
 
 import fcntl
 import mmap
@@ -12,17 +12,17 @@ _SHARED_MEMORY = "/dev/shm"
 
 
 class Shared:
-    """The agent's end, filled with zeros. The memory is freed when both processes have closed it."""
+    """The agent's side of a zero-filled shared memory region, which is freed when both processes have closed it."""
 
     def __init__(self, name: str, size: int) -> None:
-        """`size`: in bytes. Raises OSError."""
+        """Allocate and map `size` bytes. Raises OSError."""
         self._file = memory_file(name)
         try:
             os.ftruncate(self._file, size)
             try:
                 fcntl.fcntl(self._file, _F_ADD_SEALS, _F_SEAL_SHRINK)  # a smaller file would crash the other end
-            except OSError:  # it is in /dev/shm
-                os.posix_fallocate(self._file, 0, size)  # if that is full, this is an error and not a crash later
+            except OSError:  # the file is in /dev/shm and cannot be sealed
+                os.posix_fallocate(self._file, 0, size)  # if /dev/shm is full, fail now instead of crashing later
             self.memory = mmap.mmap(self._file, size)
         except OSError:
             os.close(self._file)
@@ -30,11 +30,11 @@ class Shared:
 
     @property
     def path(self) -> str:
-        """The path at which a child of this process can open it."""
+        """The path at which a child of this process can open the memory."""
         return f"/proc/{os.getpid()}/fd/{self._file}"
 
     def close(self) -> None:
-        """Idempotent."""
+        """Unmap the memory and close its file. May be called more than once."""
         if self._file >= 0:
             os.close(self._file)
             self._file = -1
@@ -48,9 +48,9 @@ class Shared:
 
 
 def memory_file(name: str) -> int:
-    """A descriptor of an empty file in memory, which is freed when nobody has it open. `name`: for people.
+    """Return a descriptor of a new, empty in-memory file, which is freed when its last descriptor is closed.
 
-    Where the kernel gives none, it is a file without a name in /dev/shm. Raises OSError.
+    `name` is only a label for debugging. If memfd_create fails, the file is an unnamed one in /dev/shm. Raises OSError.
     """
     try:
         return syscalls.memfd_create(name)
@@ -59,7 +59,7 @@ def memory_file(name: str) -> int:
 
 
 def attach(path: str, size: int) -> mmap.mmap:
-    """The worker's end. Raises OSError."""
+    """Map the agent's shared memory at `path` into the calling worker. Raises OSError."""
     file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
         return mmap.mmap(file, size)

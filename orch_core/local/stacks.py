@@ -1,8 +1,8 @@
-"""The stacks of a worker's threads, which it writes to a file when its agent sends a signal.
+"""Stack dumps of a worker's threads, which the worker writes to a file when its agent sends a signal.
 
-Python's fault handler does it in C, in the signal handler itself. So it works while the script waits for a lock, runs
-in an endless loop, or is in a C call that holds the GIL. The worker appends to a file in the job's folder, and the
-agent reads what is new there.
+Python's faulthandler writes the dump in C, inside the signal handler. It therefore works while the script waits for a
+lock, spins in an endless loop, or is in a C call that holds the GIL. The worker appends to a file in the job's folder,
+and the agent reads the new part.
 """
 
 import faulthandler
@@ -16,7 +16,7 @@ from typing import IO
 from orch_core.contracts.status import STACKS_LIMIT
 from orch_core.local import proc
 
-SIGNAL = signal.SIGRTMAX - 3  # SIGUSR1 and SIGUSR2 are the script's own, and some schedulers'
+SIGNAL = signal.SIGRTMAX - 3  # SIGUSR1 and SIGUSR2 are left to the script and to batch schedulers
 _READ_LIMIT = 1 << 20
 
 _kept: list[IO[bytes]] = []
@@ -27,7 +27,7 @@ def path_of(folder: Path, worker: str) -> Path:
 
 
 def write_on_signal(path: Path) -> None:
-    """In the worker, once. Raises OSError."""
+    """Make this worker append its threads' stacks to `path` on SIGNAL. Call once. Raises OSError."""
     path.parent.mkdir(exist_ok=True)
     file = open(path, "ab", buffering=0)  # noqa: SIM115 - as long as the process lives
     faulthandler.register(SIGNAL, file, all_threads=True)
@@ -35,7 +35,7 @@ def write_on_signal(path: Path) -> None:
 
 
 def answers(pid: int) -> bool:
-    """Whether a process catches the signal; it would kill one that does not."""
+    """Return whether a process handles the stack dump signal, which would kill a process that does not."""
     return proc.catches(pid, SIGNAL)
 
 
@@ -47,8 +47,10 @@ def size(path: Path) -> int:
 
 
 def read(path: Path, since: int) -> tuple[str, str]:
-    """(innermost frame of the script, all stacks with the script's first), from what was appended after `since`
-    bytes."""
+    """Parse the stack dump that begins at byte `since`, and return the script's innermost frame and all stacks.
+
+    The main thread's stack comes first. Both strings are empty if there is no dump.
+    """
     try:
         with path.open("rb") as file:
             file.seek(since)
@@ -63,7 +65,7 @@ def read(path: Path, since: int) -> tuple[str, str]:
 
 
 def _innermost(thread: str) -> str:
-    """The innermost frame of the user's own code if there is any: a frame of a library says little."""
+    """Describe a stack's innermost frame of user code, or its innermost frame if all frames belong to libraries."""
     frames = list(_frames(thread))
     libraries = (sysconfig.get_path("stdlib"), os.path.dirname(os.path.dirname(__file__)))
     own = [f for f in frames if "site-packages" not in f[0] and not f[0].startswith((*libraries, "<"))]
@@ -74,7 +76,7 @@ def _innermost(thread: str) -> str:
 
 
 def _frames(thread: str) -> Iterator[tuple[str, str, str]]:
-    """(file, line, function), innermost first, from lines like ``File "x.py", line 3 in f``."""
+    """Yield (file, line, function), innermost first, from lines like ``File "x.py", line 3 in f``."""
     for text in thread.splitlines():
         head, found, name = text.rpartition(" in ")
         file, _, line = head.strip().rpartition('", line ')

@@ -1,8 +1,8 @@
-"""System calls for which some builds of Python have no function.
+"""Wrappers for system calls that some builds of Python lack.
 
-`os.pidfd_open`, `os.memfd_create` and `signal.pidfd_send_signal` exist only where Python was built with the headers of
-a newer kernel. conda-forge's Pythons, and uv's until summer 2026, are built with old ones. So orch always asks the
-kernel itself. An old kernel, or a container's filter, may refuse; each caller says what happens then.
+`os.pidfd_open`, `os.memfd_create` and `signal.pidfd_send_signal` exist only if Python was built with recent kernel
+headers. conda-forge's Pythons, and uv's until summer 2026, are built with old ones, so orch always makes these calls
+through libc. An old kernel or a container's filter may refuse them; each caller documents what happens then.
 """
 
 import ctypes
@@ -18,19 +18,19 @@ _memfd_create = getattr(_libc, "memfd_create", None)  # glibc has it since 2.27
 
 
 def pidfd_open(pid: int) -> int:
-    """A descriptor of a process, which can be read once the process has ended. Raises OSError."""
+    """Return a descriptor of a process that becomes readable when the process ends. Raises OSError."""
     return _checked(_libc.syscall(ctypes.c_long(_PIDFD_OPEN), ctypes.c_int(pid), ctypes.c_uint(0)))
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
-    """Raises OSError."""
+    """Send signal `number` to the process that `pidfd` refers to. Raises OSError."""
     none = ctypes.c_void_p()
     call = ctypes.c_long(_PIDFD_SEND_SIGNAL)
     _checked(_libc.syscall(call, ctypes.c_int(pidfd), ctypes.c_int(number), none, ctypes.c_uint(0)))
 
 
 def memfd_create(name: str) -> int:
-    """A file in memory that can be sealed. Raises OSError."""
+    """Return a descriptor of a new in-memory file that supports sealing. Raises OSError."""
     if _memfd_create is None:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
     return _checked(_memfd_create(name.encode(), ctypes.c_uint(_MFD_CLOEXEC | _MFD_ALLOW_SEALING)))

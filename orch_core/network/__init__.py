@@ -1,11 +1,11 @@
-"""Everything in orch that connects or listens does it through this package.
+"""The network layer, through which all of orch connects and listens.
 
-A caller gives an address and gets something connected: a socket from `links`, a gRPC channel or server from `calls`.
-`hosts` looks names up.
+A caller passes an address and gets a socket from `links`, or a gRPC channel or server from `calls`. `hosts` resolves
+names.
 
-**Connections between hosts are encrypted**, by TLS 1.3, and both ends show a certificate. Callers pass the job's token,
-and need to know no more: `authority` makes certificates of it, and `tls` an encrypted connection that is used like a
-socket. These places do it:
+**Connections between hosts are encrypted** with TLS 1.3, and both ends present a certificate. Callers only pass the
+job's token: `authority` derives certificates from it, and `tls` provides an encrypted connection that works like a
+socket. Encryption is set up here:
 
 =======  ==============  ====================================
          TCP             gRPC
@@ -14,27 +14,27 @@ clients  `links.dial`    `calls.channel`, `calls.aio_channel`
 servers  `links.Server`  `calls.serve`
 =======  ==============  ====================================
 
-Not encrypted is what stays on a host: connections to loopback addresses, and links between workers of one host. With
-`--insecure` nothing is: then the token that is passed, `JobFile.tls_token`, is empty.
+Traffic that stays on a host is not encrypted: connections to loopback addresses, and links between workers of one host.
+With `--insecure` nothing is encrypted, because the token that callers pass, `JobFile.tls_token`, is empty.
 
-**A proxy.** Where ORCH_PROXY names one as ``host:port``, every connection is opened through it, by HTTP's CONNECT. The
-variable is read whenever a connection is opened, because forked workers have an environment of their own. `orch demo
-partition` cuts a network in two in this way where it may not make namespaces.
+**Proxy.** If ORCH_PROXY is set to ``host:port``, every connection is opened through that proxy with HTTP CONNECT. The
+variable is read for each connection, because forked workers have their own environment. `orch demo partition` uses a
+proxy to partition the network where it may not create network namespaces.
 
-gRPC installs fork handlers unless GRPC_ENABLE_FORK_SUPPORT=0 is set before it is first imported. They are wrong here: a
-worker's data loader forks while streams are open, and its children never use gRPC. So this package, through which
-everything in orch uses gRPC, sets the variable first, and `orch run` sets it for its workers. A script under plain
-Python that imports ``grpc`` before ``orch_core`` must set it itself.
+gRPC installs fork handlers unless GRPC_ENABLE_FORK_SUPPORT=0 is set before its first import. They are harmful here: a
+worker's data loader forks while streams are open, and its children never use gRPC. This package therefore sets the
+variable first, and `orch run` sets it for its workers. A script under plain Python that imports ``grpc`` before
+``orch_core`` must set it itself.
 """
 
 import os
 
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # else it prints each failed handshake into the terminal
+os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC prints every failed handshake
 
 PROXY = "ORCH_PROXY"
 
 
 def proxy() -> str:
-    """Its address; "" for none."""
+    """Return the proxy address from ORCH_PROXY, or "" if there is no proxy."""
     return os.environ.get(PROXY, "")

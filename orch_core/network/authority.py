@@ -1,11 +1,11 @@
-"""The job's token is its certificate authority.
+"""A certificate authority derived from the job's token.
 
-Every process derives the same key from the token, and signs a certificate of its own with it when it first needs one.
-So whoever has the token can make a certificate, and nobody else can: there is nothing to distribute or to renew. For
-that reason certificates do not expire either, and hosts with wrong clocks are no problem.
+Every process derives the same authority key from the token, and signs its own certificate with it on first use. Exactly
+those who have the token can therefore make a certificate, and there is nothing to distribute or renew. For the same
+reason certificates never expire, so wrong clocks do no harm.
 
-Anybody who connects is shown a certificate, and could try one token after the other until its signature fits. So the
-token must be too random to be guessed: :func:`check_random`.
+Anyone who connects receives a certificate and could try tokens offline until one matches its signature. The token must
+therefore be too random to guess; see :func:`check_random`.
 """
 
 import datetime
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
 
-NAME = "orch"  # in every certificate: it says that its owner belongs to the job, not at which address it is
+NAME = "orch"  # the name in every certificate, which proves membership in the job, not an address
 ISSUER = "orch job"
 _CONTEXT = b"orch job certificate authority 1"  # of the derived key (RFC 5869, "info")
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # of the curve P-256
@@ -30,7 +30,7 @@ _NO_LAST_DAY = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC) 
 
 
 class Identity(NamedTuple):
-    """PEM: the authority's certificate, and this process's own with its key."""
+    """The authority's certificate, and this process's private key and certificate, all in PEM format."""
 
     authority: bytes
     key: bytes
@@ -38,10 +38,10 @@ class Identity(NamedTuple):
 
 
 def check_random(token: str) -> None:
-    """Raise ConfigurationError unless it has 128 random bits.
+    """Raise ConfigurationError unless `token` looks like at least 128 random bits.
 
-    Nobody can see whether a text is random, and passwords are not. So only hexadecimal digits count: people do not make
-    up so many of them.
+    Randomness cannot be verified, and passwords are not random. So the token must have 32 or more hexadecimal digits,
+    at least 8 of them distinct, which people do not make up by hand.
     """
     if re.fullmatch(r"[0-9a-fA-F]{32,}", token) is None or len(set(token.lower())) < 8:
         raise ConfigurationError(
@@ -52,8 +52,11 @@ def check_random(token: str) -> None:
 
 @functools.cache
 def identity(token: str, host: str = "") -> Identity:
-    """Of this process in the job with this token. `host`: a name or address that the certificate has besides, for
-    clients of others' making, which look for it. Raises ConfigurationError if the token can be guessed."""
+    """Return this process's TLS credentials for the job with `token`, creating them on first use.
+
+    `host` is an additional name or address for the certificate, for third-party clients that verify it. Raises
+    ConfigurationError if the token can be guessed.
+    """
     check_random(token)
     from cryptography import x509  # 100 ms that a job on one host does not need
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -79,7 +82,7 @@ def _named(host: str) -> "list[x509.GeneralName]":
 
 
 def authority_key(token: str) -> "ec.EllipticCurvePrivateKey":
-    """The same in every process."""
+    """Derive the certificate authority's private key from `token`. Every process gets the same key."""
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -95,7 +98,7 @@ def sign(
     extension: "x509.ExtensionType",
     last_day: datetime.datetime = _NO_LAST_DAY,
 ) -> bytes:
-    """A certificate, as PEM."""
+    """Return a PEM certificate for `subject` and its public `key`, signed by `authority` and valid until `last_day`."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.serialization import Encoding

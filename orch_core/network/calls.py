@@ -1,4 +1,4 @@
-"""gRPC channels to a job's coordinators, and servers. It loads grpc, so import it only where gRPC is used."""
+"""Factories for gRPC channels and servers. This module loads grpc, so import it only where gRPC is used."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -15,9 +15,9 @@ from orch_core.network.authority import NAME, identity
 from orch_core.network.hosts import leaves_host
 
 KEEPALIVE_MS = 2_000  # a host that is gone is noticed within twice this; also becomes TCP_USER_TIMEOUT
-CONNECT_MS = 1_000  # with gRPC's own 20 s, TCP's back-off would cost three seconds or more after a cut has healed
+CONNECT_MS = 1_000  # with gRPC's default of 20 s, TCP's back-off would cost 3 s or more after a partition heals
 ANSWER_S = 1.0
-CALLS_LIMIT = 1024  # at a time, of one server
+CALLS_LIMIT = 1024  # concurrent calls per server
 
 _Options = Sequence[tuple[str, Any]]
 _BOTH: _Options = [
@@ -42,10 +42,10 @@ _SERVER: _Options = [
 
 
 def channel(address: str, token: str = "") -> grpc.Channel:
-    """To ``host:port``, for a thread. Connects when it is first used.
+    """Return a blocking gRPC channel to ``host:port``, which connects on first use.
 
-    `token`: the job's, with which the connection is encrypted if it leaves this host; "": it never is. Raises
-    ConfigurationError if that is no address, or a token that can be guessed.
+    If the job's `token` is given, the connection is encrypted unless the address is on loopback. Raises
+    ConfigurationError if a token is given and either the address is malformed or the token can be guessed.
     """
     if token and leaves_host(address):
         return grpc.secure_channel(address, _credentials(token), options=[*_CLIENT, *_way(), _ANY_OF_THE_JOB])
@@ -53,7 +53,7 @@ def channel(address: str, token: str = "") -> grpc.Channel:
 
 
 def aio_channel(address: str, token: str = "") -> grpc.aio.Channel:
-    """As :func:`channel`, for a loop."""
+    """Return an asyncio gRPC channel to ``host:port``. The arguments and errors are those of :func:`channel`."""
     if token and leaves_host(address):
         return grpc.aio.secure_channel(address, _credentials(token), options=[*_CLIENT, *_way(), _ANY_OF_THE_JOB])
     return grpc.aio.insecure_channel(address, options=[*_CLIENT, *_way()])
@@ -64,9 +64,9 @@ def _credentials(token: str) -> grpc.ChannelCredentials:
 
 
 async def is_encrypted(address: str) -> bool | None:
-    """Whether the server there expects encrypted connections; None: nobody answers.
+    """Return whether the gRPC server at `address` expects TLS, or None if it does not answer.
 
-    Without encryption a server's first byte is that of an HTTP/2 frame, a zero (RFC 9113, 3.4).
+    An unencrypted server's first byte is zero, the start of an HTTP/2 frame (RFC 9113, 3.4).
     """
     try:
         async with asyncio.timeout(ANSWER_S):
@@ -80,7 +80,10 @@ async def is_encrypted(address: str) -> bool | None:
 
 
 def _way() -> _Options:
-    """Through orch's own proxy or none: with gRPC's default even loopback goes through $http_proxy."""
+    """Return channel options that select orch's proxy or none.
+
+    By default gRPC sends even loopback through $http_proxy.
+    """
     if address := network.proxy():
         return [("grpc.http_proxy", f"http://{address}")]
     return [("grpc.enable_http_proxy", 0)]
@@ -94,10 +97,17 @@ async def serve(
     reserved: bool = False,
     host: str = "",
 ) -> tuple[grpc.aio.Server, int]:
-    """A started server, and its port: that of `address`, or a free one for 0. Raises ConfigurationError if it is taken.
+    """Start a gRPC server and return it with its port.
 
-    `token`: as for :func:`channel`. `reserved`: the process that started this one holds the port with a socket of its
-    own (`links.reserve`). `host`: under which clients know this one, if some are not orch's own (`identity`).
+    Args:
+        address: The ``host:port`` to listen on. Port 0 selects a free port.
+        add_services: A function that registers the services with the server.
+        token: The job's token. If it is given and the address is not on loopback, clients must use TLS.
+        reserved: Whether the parent process holds the port with a socket from `links.reserve`.
+        host: An additional name for the certificate, for third-party clients; see `identity`.
+
+    Raises:
+        ConfigurationError: If the port is in use, or the token can be guessed.
     """
     options = [*_SERVER, ("grpc.so_reuseport", int(reserved))]
     server = grpc.aio.server(options=options, maximum_concurrent_rpcs=CALLS_LIMIT)

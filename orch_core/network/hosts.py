@@ -1,4 +1,4 @@
-"""Looks hosts up, this one too, and knows which addresses never leave a host."""
+"""Host name resolution, and checks for whether an address or connection stays on this host."""
 
 import asyncio
 import ipaddress
@@ -14,16 +14,24 @@ LOOPBACK_NAMES = ("localhost", "localhost.localdomain", "ip6-localhost", "ip6-lo
 
 
 class Endpoint(NamedTuple):
-    """What the kernel needs to bind or to connect a socket."""
+    """An address family and socket address, ready for `bind` or `connect`."""
 
     family: socket.AddressFamily
     address: tuple[Any, ...]
 
 
 def endpoints(host: str, port: int) -> Sequence[Endpoint]:
-    """The addresses of a host, at least one. Raises ConfigurationError for an unknown name.
+    """Resolve a host name or IP address to TCP endpoints.
 
-    A name's IPv4 addresses come first, whatever the resolver prefers: a server listens on the first one.
+    Args:
+        host: A host name or IP address.
+        port: The port to put into the endpoints.
+
+    Returns:
+        At least one endpoint. IPv4 comes first, whatever the resolver prefers, because servers listen on the first.
+
+    Raises:
+        ConfigurationError: If the name is unknown.
     """
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -36,14 +44,24 @@ def endpoints(host: str, port: int) -> Sequence[Endpoint]:
 
 
 async def look_up(host: str, port: int) -> Sequence[Endpoint]:
-    """As :func:`endpoints`, without blocking the loop."""
+    """Resolve a host like :func:`endpoints`, with the same arguments and errors, without blocking the event loop."""
     if _is_number(host):
         return endpoints(host, port)
     return await asyncio.get_running_loop().run_in_executor(None, endpoints, host, port)
 
 
 def read_list(file: str | Path) -> tuple[str, ...]:
-    """The addresses in a file, at least one. Raises ConfigurationError."""
+    """Read a list of coordinator addresses from a file.
+
+    Args:
+        file: The path of a UTF-8 file with ``host:port`` addresses.
+
+    Returns:
+        The addresses, of which there is at least one.
+
+    Raises:
+        ConfigurationError: If the file is unreadable, empty or malformed.
+    """
     try:
         found = listed(Path(file).read_text(encoding="utf-8"))
     except (OSError, UnicodeError) as error:
@@ -54,10 +72,19 @@ def read_list(file: str | Path) -> tuple[str, ...]:
 
 
 def leaves_host(address: str) -> bool:
-    """Whether ``host:port`` may be reached from other hosts, so that others can listen in.
+    """Return whether other hosts may be able to reach an address, so that its traffic needs encryption.
 
-    The text alone decides that, so both ends of a connection come to the same answer, and nothing is looked up. A name
-    that leads to loopback here (see :func:`to_listen_on`) may lead to this host elsewhere. Raises ConfigurationError.
+    The answer depends only on the text, so both ends of a connection agree and nothing is resolved. A name that
+    resolves to loopback here (see :func:`to_listen_on`) may resolve to this host elsewhere.
+
+    Args:
+        address: An address of the form ``host:port``.
+
+    Returns:
+        False for loopback IP addresses and for names such as ``localhost``, and otherwise True.
+
+    Raises:
+        ConfigurationError: If the address is malformed.
     """
     host, _ = split(address)
     if _is_number(host):
@@ -66,10 +93,18 @@ def leaves_host(address: str) -> bool:
 
 
 def to_listen_on(host: str) -> str:
-    """Where a server must listen so that others reach it under this name or address.
+    """Return the host that a server must bind so that other hosts can reach it as `host`.
 
-    Many hosts know themselves as a loopback address: Debian writes ``127.0.1.1 NAME`` into /etc/hosts. Such a name
-    stands for all addresses of the host. Raises ConfigurationError for an unknown name.
+    Many hosts resolve their own name to a loopback address: Debian writes ``127.0.1.1 NAME`` into /etc/hosts.
+
+    Args:
+        host: The name or IP address that clients use.
+
+    Returns:
+        The wildcard address if `host` is such a name, and otherwise `host` itself.
+
+    Raises:
+        ConfigurationError: If the name is unknown.
     """
     if _is_number(host) or not leaves_host(joined(host, 0)) or not _is_loopback(endpoints(host, 0)[0]):
         return host
@@ -77,10 +112,18 @@ def to_listen_on(host: str) -> str:
 
 
 def own_address(host: str, port: int) -> str:
-    """Under which another host can reach this one: the address that this one has on the way there. If `host` leads to
-    loopback, it is `host` itself.
+    """Return the address at which another host can reach this one. No packet is sent to that host.
 
-    Nothing is sent. Raises ConfigurationError for an unknown name, OSError if there is no way.
+    Args:
+        host: The other host's name or IP address.
+        port: A port on the other host.
+
+    Returns:
+        The local IP address of the route to `host`, or `host` itself if it resolves to loopback.
+
+    Raises:
+        ConfigurationError: If the name is unknown.
+        OSError: If there is no route.
     """
     endpoint = endpoints(host, port)[0]
     if _is_loopback(endpoint):
@@ -91,9 +134,9 @@ def own_address(host: str, port: int) -> str:
 
 
 def stays_here(sock: socket.socket) -> bool:
-    """Whether the other end of a connection is on this host, too. False if it has gone already.
+    """Return whether the peer of the connected socket `sock` is on this host, or False if it has disconnected.
 
-    Nobody else can pretend that: the kernel drops what comes from elsewhere with an address of this host as its sender.
+    A remote peer cannot fake this, because the kernel drops incoming packets with a local source address.
     """
     try:
         other, own = sock.getpeername(), sock.getsockname()

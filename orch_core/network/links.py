@@ -1,7 +1,7 @@
-"""TCP connections between a job's processes: dial an address, or listen and receive each new connection.
+"""TCP connections between a job's processes: dialling, listening and accepting, with optional TLS.
 
-All sockets from here are non-blocking. The kernel's keepalives end an idle link to a host that vanished after three
-seconds. They work while the script holds the GIL in a C call, and need no thread.
+Connections are non-blocking unless stated otherwise. TCP keepalives end an idle connection to a vanished host after
+three seconds. They need no thread, and work even while the script holds the GIL in a C call.
 """
 
 import asyncio
@@ -31,11 +31,11 @@ logger = logging.getLogger(__name__)
 
 
 def configure(sock: socket.socket) -> None:
-    """Non-blocking, no delay, and the kernel's keepalives.
+    """Make `sock` non-blocking and, if it is a TCP socket, enable TCP_NODELAY and keepalives.
 
-    Not TCP_USER_TIMEOUT: it also ends a link whose peer is alive, acknowledges everything and reads nothing, which is
-    what a member in a long pass does. `dataplane.tcp.unreachable` checks links with data in flight. Whether a *process*
-    is silent is judged by its statuses.
+    TCP_USER_TIMEOUT is not set, because it also ends a connection whose peer is alive but does not read, as a member
+    does during a long pass. `dataplane.wire.tcp.unreachable` checks connections with data in flight. An unresponsive
+    *process* is detected by its missing statuses.
     """
     sock.setblocking(False)
     if sock.family in (socket.AF_INET, socket.AF_INET6):
@@ -47,8 +47,10 @@ def configure(sock: socket.socket) -> None:
 
 
 def opened() -> Sequence[socket.socket]:
-    """The sockets that this process has dialled, accepted or listens on: a forked child closes them. Some may be closed
-    already."""
+    """Return the sockets that this process has dialled, accepted or bound, so that a forked child can close them.
+
+    Some of the sockets may be closed already.
+    """
     return list(_opened)
 
 
@@ -56,21 +58,32 @@ def opened() -> Sequence[socket.socket]:
 
 
 async def dial(address: str, timeout_s: float, token: str = "", *, spares_host: bool = False) -> socket.socket:
-    """A connection to ``host:port``. A name's addresses are tried in turn, for `timeout_s` each.
+    """Open a TCP connection, through the proxy in ORCH_PROXY if there is one.
 
-    `token`: the job's, with which the connection is encrypted unless the address is on loopback; "": it never is.
-    `spares_host`: see :class:`Server`. Raises ConfigurationError if that is no address or an unknown name, OSError if
-    nobody of the job answers there.
+    Args:
+        address: The ``host:port`` to connect to. The addresses of a name are tried in turn.
+        timeout_s: The timeout for each address, or for connecting through the proxy.
+        token: The job's token, with which the connection is encrypted unless the address is on loopback. With "", it is
+            never encrypted.
+        spares_host: Whether to skip encryption if the peer turns out to be on this host. The :class:`Server` must have
+            this option, too.
+
+    Returns:
+        A connected, non-blocking socket, which the caller must close.
+
+    Raises:
+        ConfigurationError: If the address is malformed, the name is unknown, or the token can be guessed.
+        OSError: If the connection or the TLS handshake fails or times out.
     """
     via = network.proxy()
     sock = await (_dial_through(via, address, timeout_s) if via else dial_directly(address, timeout_s))
     if not token or not leaves_host(address) or (spares_host and not via and stays_here(sock)):
         return sock
-    return _noted(await tls.seal(sock, token, accepted=False))  # a proxy forwards it as it is
+    return _noted(await tls.seal(sock, token, accepted=False))  # a proxy forwards TLS unchanged
 
 
 async def dial_directly(address: str, timeout_s: float) -> socket.socket:
-    """As :func:`dial`, for a proxy itself."""
+    """Open a connection like :func:`dial`, but without a proxy and without encryption."""
     *others, last = await look_up(*split(address))
     for endpoint in others:
         try:
@@ -81,7 +94,7 @@ async def dial_directly(address: str, timeout_s: float) -> socket.socket:
 
 
 def dial_and_wait(address: str, timeout_s: float, token: str = "", *, spares_host: bool = False) -> socket.socket:
-    """As :func:`dial`, for a thread that has no loop. The socket is a blocking one."""
+    """Open a connection like :func:`dial`, from a thread without an event loop, and return a blocking socket."""
     sock = asyncio.run(dial(address, timeout_s, token, spares_host=spares_host))
     sock.setblocking(True)
     return sock
@@ -100,7 +113,7 @@ async def _connect(endpoint: Endpoint, timeout_s: float) -> socket.socket:
 
 
 async def _dial_through(proxy: str, address: str, timeout_s: float) -> socket.socket:
-    """HTTP's CONNECT (RFC 9110, 9.3.6)."""
+    """Connect to `address` through `proxy` with HTTP CONNECT (RFC 9110, 9.3.6)."""
     async with asyncio.timeout(timeout_s):
         sock = await dial_directly(proxy, timeout_s)
         try:
@@ -116,7 +129,14 @@ async def _dial_through(proxy: str, address: str, timeout_s: float) -> socket.so
 
 
 async def read_head(sock: socket.socket) -> bytes:
-    """Of an HTTP message, and not a byte more: what follows belongs to others. Raises ConnectionResetError."""
+    """Read the head of an HTTP message from a non-blocking socket, leaving all later bytes unread.
+
+    Returns:
+        The start line and headers, including the final blank line.
+
+    Raises:
+        ConnectionResetError: If the connection ends first, or the head is longer than HEAD_LIMIT.
+    """
     loop, head = asyncio.get_running_loop(), b""
     while not head.endswith(b"\r\n\r\n"):
         if not (byte := await loop.sock_recv(sock, 1)) or len(head) == HEAD_LIMIT:
@@ -129,10 +149,18 @@ async def read_head(sock: socket.socket) -> bytes:
 
 
 def reserve(address: str) -> socket.socket:
-    """Hold a port, without listening, for a process that will listen on it later. Sockets of other users cannot bind
-    it.
+    """Bind a port without listening, to hold it for a process that will listen on it later.
 
-    Port 0 is any free one. Raises ConfigurationError.
+    Other sockets with SO_REUSEPORT can bind the port, but only if they belong to the same user.
+
+    Args:
+        address: The ``host:port`` to bind. Port 0 selects a free port.
+
+    Returns:
+        The bound socket, which holds the port until it is closed.
+
+    Raises:
+        ConfigurationError: If the address is malformed or cannot be bound.
     """
     try:
         return _bind(*split(address), socket.SO_REUSEPORT)
@@ -141,7 +169,16 @@ def reserve(address: str) -> socket.socket:
 
 
 def listen(host: str, port: int = 0) -> socket.socket:
-    """Listen on a free port; 0: any. Raises OSError, and ConfigurationError for an unknown name."""
+    """Return a TCP socket that listens on `host`.
+
+    Args:
+        host: The name or IP address to bind.
+        port: The port to bind, or 0 for any free port.
+
+    Raises:
+        ConfigurationError: If the name is unknown.
+        OSError: If the port cannot be bound.
+    """
     listener = _bind(host, port, socket.SO_REUSEADDR)
     try:
         listener.listen(BACKLOG)
@@ -164,10 +201,22 @@ def _bind(host: str, port: int, option: int) -> socket.socket:
 
 
 class Server:
-    """Passes each new connection on `listener` to `receive`, in a task of its own, from :meth:`start` on.
+    """A TCP server that passes each accepted connection to a coroutine function, in a task of its own.
 
-    A connection is closed here only if that task is cancelled, even before it has begun, or fails. After an error
-    `failed` is called with it, and the server goes on.
+    Args:
+        listener: A bound socket, from :func:`listen` or :func:`reserve`. The server closes it when it stops.
+        receive: The coroutine function that takes over each connection. The server closes a connection only if its task
+            fails or is cancelled, even before it has started.
+        failed: A function that is called with the exception of a failed task. The server keeps running.
+        token: The job's token if connections must be encrypted, and otherwise "".
+        spares_host: Whether to accept unencrypted connections from this host even with a `token`.
+
+    Example::
+
+        server = Server(listen("127.0.0.1"), receive, failed)
+        server.start()
+        ...
+        await server.close()
     """
 
     def __init__(
@@ -179,8 +228,6 @@ class Server:
         *,
         spares_host: bool = False,
     ) -> None:
-        """`token`: the job's, if connections must be encrypted; "": they are not. `spares_host`: those between two
-        processes of one host are not, either."""
         self._listener = listener
         self._receive = receive
         self._failed = failed
@@ -189,13 +236,17 @@ class Server:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self) -> None:
-        """Raises OSError if another socket listens there."""
+        """Start accepting connections on the running event loop.
+
+        Raises:
+            OSError: If another socket already listens on the address.
+        """
         self._listener.setblocking(False)
         self._listener.listen(BACKLOG)
         self._go_on()
 
     def abort(self) -> None:
-        """Stop listening and cancel all tasks, at once. Idempotent."""
+        """Stop listening and cancel all connection tasks, without waiting for them. May be called more than once."""
         if self._listener.fileno() >= 0:
             asyncio.get_running_loop().remove_reader(self._listener)
             self._listener.close()
@@ -203,7 +254,7 @@ class Server:
             task.cancel()
 
     async def close(self) -> None:
-        """As :meth:`abort`, and wait for the tasks."""
+        """Stop listening, cancel all connection tasks and wait until they have ended."""
         self.abort()
         if self._tasks:
             await asyncio.wait(self._tasks)
@@ -213,13 +264,16 @@ class Server:
             asyncio.get_running_loop().add_reader(self._listener, self._accept)
 
     def _accept(self) -> None:
-        """In a callback, not a task: a cancelled task may lose a connection that it has accepted already."""
+        """Accept one connection and start its task.
+
+        This is a callback and not a task, because a cancelled task could lose a connection that it has just accepted.
+        """
         loop = asyncio.get_running_loop()
         try:
             sock = _noted(self._listener.accept()[0])
         except BlockingIOError:
-            return  # the caller has gone again
-        except OSError as error:  # no descriptor left, say
+            return  # the client has disconnected
+        except OSError as error:  # for example, out of file descriptors
             logger.warning("event=accept-failed cause=%r", str(error))
             loop.remove_reader(self._listener)
             loop.call_later(ACCEPT_AGAIN_S, self._go_on)
@@ -229,19 +283,20 @@ class Server:
         task.add_done_callback(partial(self._received, sock))
 
     async def _welcome(self, sock: socket.socket) -> None:
+        """Configure an accepted connection, perform the TLS handshake if required, and pass it to `receive`."""
         caller: object = None
         try:
             caller = sock.getpeername()
             configure(sock)
             if self._token and not (self._spares_host and await tls.is_plain_from_here(sock)):
                 sock = _noted(await tls.seal(sock, self._token, accepted=True))
-        except OSError as error:  # the caller has gone again, or does not belong to the job
+        except OSError as error:  # the client has disconnected, or does not belong to the job
             logger.info("event=connection-lost caller=%s cause=%r", caller, str(error) or type(error).__name__)
             sock.close()
             return
         try:
             await self._receive(sock)
-        except BaseException:  # `_received` knows the socket as it was before
+        except BaseException:  # `_received` only has the socket from before the TLS handshake
             sock.close()
             raise
 
@@ -258,9 +313,17 @@ class Server:
 
 
 async def streams(sock: socket.socket, *, unanswered_ms: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """A connection as asyncio's streams. They end when data has not been acknowledged for `unanswered_ms`.
+    """Wrap a connected socket in asyncio streams.
 
-    The streams own the socket from now on; it is closed if this fails.
+    Args:
+        sock: The socket, which the streams then own. It is closed if this function fails.
+        unanswered_ms: How long sent data may stay unacknowledged before the connection fails (TCP_USER_TIMEOUT).
+
+    Returns:
+        The reader and the writer.
+
+    Raises:
+        OSError: If the socket cannot be set up.
     """
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, unanswered_ms)
@@ -271,5 +334,6 @@ async def streams(sock: socket.socket, *, unanswered_ms: int) -> tuple[asyncio.S
 
 
 def _noted(sock: socket.socket) -> socket.socket:
+    """Register `sock` for :func:`opened` and return it."""
     _opened.add(sock)
     return sock

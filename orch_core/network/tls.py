@@ -1,11 +1,11 @@
-"""TLS 1.3 on a connected socket: both ends show a certificate of the job (:mod:`orch_core.network.authority`).
+"""Mutual TLS 1.3 on a connected socket, with the job's certificates from :mod:`orch_core.network.authority`.
 
-:class:`Sealed` has a socket's methods, so nobody else has to know whether a connection is encrypted. An
-``ssl.SSLSocket`` alone would not do: asyncio refuses it, and it can neither scatter nor gather.
+:class:`Sealed` has the methods of a socket, so other code need not know whether a connection is encrypted. A plain
+``ssl.SSLSocket`` is not enough: asyncio refuses it, and it has no scatter/gather I/O.
 
-Links are dialled anew in each view, so a handshake is part of every recovery. With OpenSSL 3.0 the curve P-256 costs a
-third of the processor time of the default. No session tickets are sent: the dialling end of a link never reads, and
-what lies unread when a socket is closed turns its end into a reset.
+Links are redialled in each view, so every recovery includes a handshake. With OpenSSL 3.0, the curve P-256 needs a
+third of the CPU time of the default curve. No session tickets are sent, because the dialling end of a link never reads,
+and closing a socket with unread data resets the connection.
 """
 
 import asyncio
@@ -21,17 +21,17 @@ from typing import Any, Self, cast
 from orch_core.network.authority import NAME, Identity, identity
 from orch_core.network.hosts import stays_here
 
-HANDSHAKE_S = 2.0  # many at once may share a processor
+HANDSHAKE_S = 2.0  # many concurrent handshakes may share a CPU
 RECORD = 16 * 1024  # bytes: the most that TLS encrypts at once
-TURN = 64 * RECORD  # bytes of one call, however much there is: a caller has other links, too
+TURN = 64 * RECORD  # bytes after which a call returns, so that the caller can serve its other links
 _HANDSHAKE = b"\x16"  # a record's first byte (RFC 8446, 5.1)
 
 
 class Sealed:
-    """A socket over TLS. What it does not define is the socket's own.
+    """A TLS connection with the interface of a plain socket. Other attributes are delegated to the SSLSocket.
 
-    Errors are those of a socket. OpenSSL alone reports every connection that broke as one that was closed, so the
-    kernel is asked first. One thread may read or write; :meth:`shutdown` is for any thread.
+    It raises the errors of a plain socket. OpenSSL reports every broken connection as closed, so the kernel is checked
+    for an error first. Only one thread may read or write, but any thread may call :meth:`shutdown`.
     """
 
     def __init__(self, sock: ssl.SSLSocket) -> None:
@@ -49,12 +49,18 @@ class Sealed:
         self._sock.close()
 
     def shutdown(self, how: int) -> None:
-        """An SSLSocket's own method ends the encryption, too, and whoever reads then gets what it cannot decrypt."""
+        """Shut down the underlying socket and keep TLS active.
+
+        `SSLSocket.shutdown` would also turn TLS off, and a concurrent reader would then receive ciphertext.
+        """
         socket.socket.shutdown(self._sock, how)
 
     def recv(self, size: int) -> bytes:
-        """Of one record. What is left of it is decrypted, so poll() sees nothing of it: read again before you wait. If
-        `size` is at least RECORD, nothing is left, and asyncio's transports rely on that."""
+        """Return up to `size` bytes from one TLS record.
+
+        The rest of the record is already decrypted and invisible to poll(), so read again before waiting. If `size` is
+        at least RECORD, nothing is left over; asyncio's transports rely on that.
+        """
         self._ask_kernel()
         try:
             return self._sock.recv(size)
@@ -62,12 +68,18 @@ class Sealed:
             raise BlockingIOError from error
 
     def recv_into(self, buffer: memoryview) -> int:
-        """As :meth:`recv`."""
+        """Read from one TLS record into `buffer` and return the number of bytes.
+
+        See :meth:`recv` about leftover data.
+        """
         self._ask_kernel()
         return self._read(buffer)
 
     def recvmsg_into(self, buffers: Iterable[memoryview]) -> tuple[int]:
-        """Of a non-blocking socket: read until it raises BlockingIOError before you wait."""
+        """Read available data from a non-blocking socket into `buffers`, and return a 1-tuple with the number of bytes.
+
+        Call this until it raises BlockingIOError before waiting for the socket.
+        """
         self._ask_kernel()
         done = 0
         for buffer in buffers:
@@ -86,7 +98,10 @@ class Sealed:
         return (done,)
 
     def _ask_kernel(self) -> None:
-        """Whether it has given the connection up, and why: what it says once it does not say again."""
+        """Raise the socket's pending error, if any.
+
+        The kernel reports an error only once, and OpenSSL would hide it.
+        """
         try:
             socket.socket.recv(self._sock, 1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except BlockingIOError:
@@ -102,8 +117,10 @@ class Sealed:
         return self.sendmsg([memoryview(data)])
 
     def sendmsg(self, buffers: Iterable[memoryview], ancillary: object = (), flags: int = 0) -> int:
-        """Small buffers travel in one record. After a BlockingIOError the next call must begin with the same bytes:
-        they are encrypted already."""
+        """Send data from `buffers`, packing small buffers into one TLS record, and return the number of bytes sent.
+
+        After a BlockingIOError, the next call must begin with the same bytes, because they are already encrypted.
+        """
         socket.socket.send(self._sock, b"", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
         queue, done = [memoryview(buffer) for buffer in buffers], 0
         while queue and done < TURN:
@@ -113,7 +130,7 @@ class Sealed:
                 if done:
                     return done
                 raise BlockingIOError from error
-            except ssl.SSLEOFError as error:  # it broke meanwhile
+            except ssl.SSLEOFError as error:  # the connection broke after the check above
                 raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)) from error
             done += count
             while queue and count >= len(queue[0]):
@@ -124,7 +141,7 @@ class Sealed:
 
 
 def _record(buffers: Sequence[memoryview]) -> bytes | memoryview:
-    """What comes next, a whole record if there is so much."""
+    """Return the next data to send: a large or sole first buffer, or else the buffers joined up to one TLS record."""
     if len(buffers) == 1 or len(buffers[0]) >= RECORD:
         return buffers[0]
     parts, room = [], RECORD
@@ -137,15 +154,16 @@ def _record(buffers: Sequence[memoryview]) -> bytes | memoryview:
 
 
 def prepare(token: str) -> None:
-    """Do now what the first connection would wait for, 100 ms. Processes that are forked later need not do it again."""
+    """Build the TLS contexts now, which saves the first connection 100 ms. Processes forked later inherit them."""
     for accepted in (False, True):
         _context(token, accepted)
 
 
 async def seal(sock: socket.socket, token: str, *, accepted: bool) -> socket.socket:
-    """Encrypt a non-blocking connection, and check that the other end belongs to the job, too.
+    """Perform a TLS handshake on a non-blocking socket, verify that the peer belongs to the job, and return the result.
 
-    The socket is used up, and closed if this fails. Raises OSError, and ConfigurationError if the token can be guessed.
+    `accepted` selects the server side. `sock` must not be used afterwards, and is closed on failure. Raises OSError, or
+    ConfigurationError if the token can be guessed.
     """
     try:
         sealed = _context(token, accepted).wrap_socket(sock, server_side=accepted, do_handshake_on_connect=False)
@@ -162,7 +180,7 @@ async def seal(sock: socket.socket, token: str, *, accepted: bool) -> socket.soc
 
 
 def greeting() -> bytes:
-    """With which anybody may begin: a server answers it, if only to say that more is needed."""
+    """Return a TLS ClientHello that needs no credentials and that any TLS server answers, if only with an alert."""
     said, context = ssl.MemoryBIO(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.wrap_bio(ssl.MemoryBIO(), said, server_hostname=NAME).do_handshake()
@@ -172,7 +190,7 @@ def greeting() -> bytes:
 
 
 async def is_plain_from_here(sock: socket.socket) -> bool:
-    """Whether the other end is on this host, too, and does not begin with a handshake. Raises OSError."""
+    """Return whether the peer is on this host and does not begin with a TLS handshake. Raises OSError."""
     if not stays_here(sock):
         return False
     async with asyncio.timeout(HANDSHAKE_S):
@@ -191,7 +209,7 @@ async def _shake_hands(sock: ssl.SSLSocket) -> None:
 
 
 async def ready(sock: socket.socket, *, to_write: bool = False) -> None:
-    """Wait until there is something to read, or room to write."""
+    """Wait until `sock` is readable or, with `to_write`, writable."""
     loop, fd = asyncio.get_running_loop(), sock.fileno()
     add, remove = (loop.add_writer, loop.remove_writer) if to_write else (loop.add_reader, loop.remove_reader)
     event = asyncio.Event()
@@ -218,7 +236,9 @@ def _context(token: str, accepted: bool) -> ssl.SSLContext:
 
 
 def _load(context: ssl.SSLContext, known: Identity) -> None:
-    """OpenSSL reads files only, and the key should be in none."""
+    """Load the certificate and key into `context` through pipes: OpenSSL only reads paths, and the key must stay off
+    disk.
+    """
     ends = [os.pipe(), os.pipe()]
     try:
         for (_, write), text in zip(ends, (known.certificate, known.key), strict=True):

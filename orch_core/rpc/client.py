@@ -1,4 +1,4 @@
-"""Questions and commands, for the command line. Blocking."""
+"""Blocking status queries and commands that the command line sends to a job's coordinators."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -25,20 +25,20 @@ StatusJson = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class CommandDone:
-    """The command is part of the committed document of this revision."""
+    """The result of a successful command: the revision of the committed cluster state that includes it."""
 
     revision: int
 
 
 class Inspector:
-    """Asks the coordinators of one job again and again, over connections that it keeps: half the work of new ones.
+    """A client that queries one job's status repeatedly and keeps its connections, which halves the cost.
 
-    gRPC is used in a thread, because an exception must not strike between its lines, as that of Ctrl-C does in the main
-    thread: its channel may then wait forever for a call that was never started.
+    All gRPC calls run in a separate thread, out of reach of asynchronous exceptions such as KeyboardInterrupt. A
+    channel that is interrupted may wait forever for a call that was never started.
     """
 
     def __init__(self, addresses: Sequence[str], token: str, tls_token: str = "") -> None:
-        """`tls_token`: see `JobFile`."""
+        """Prepare to query the coordinators at `addresses`. For `token` and `tls_token`, see `JobFile`."""
         self._addresses, self._token, self._tls_token = addresses, token, tls_token
         self._connections: dict[str, tuple[ExitStack, Any]] = {}
         self._thread: ThreadPoolExecutor | None = None
@@ -56,7 +56,7 @@ class Inspector:
             thread.shutdown()
 
     def inspect(self, timeout_s: float = INSPECT_S) -> StatusJson:
-        """As :func:`inspect`."""
+        """Return the job's status, with the same result and errors as the module-level :func:`inspect`."""
         if self._thread is None:
             self._thread = ThreadPoolExecutor(1, thread_name_prefix="orch-inspector")
         return self._thread.submit(self._inspect, timeout_s).result()
@@ -96,7 +96,7 @@ class Inspector:
 
 
 class Watcher:
-    """:func:`inspect` again and again. It keeps its connections as long as the job's coordinators are the same."""
+    """A client for repeated status queries that keeps its connections until the addresses or tokens change."""
 
     def __init__(self) -> None:
         self._asked: tuple[Sequence[str], str, str] | None = None
@@ -121,17 +121,18 @@ class Watcher:
 
 
 def inspect(addresses: Sequence[str], token: str, tls_token: str = "", *, timeout_s: float = INSPECT_S) -> StatusJson:
-    """What `orch status --json` prints: the leader's answer if there is one, else the newest one, marked stale.
+    """Return the job's status as `orch status --json` prints it.
 
-    Asks all replicas at once; those that do not answer within `timeout_s` show as unreachable. Raises Unreachable if
-    none answers, ConfigurationError if the token is refused.
+    All replicas are queried at once. The result is the leader's answer if there is one, and otherwise the newest
+    answer, marked stale. Replicas that do not answer within `timeout_s` show as unreachable. Raises Unreachable if none
+    answers, and ConfigurationError if the token is refused.
     """
     with Inspector(addresses, token, tls_token) as inspector:
         return inspector.inspect(timeout_s)
 
 
 def merge(answers: Sequence[StatusJson]) -> StatusJson:
-    """One status out of those of several replicas, each of which knows best about itself."""
+    """Merge several replicas' statuses: take the most current one, with each coordinator's row from its own answer."""
 
     def rank(answer: StatusJson) -> tuple[bool, int, int]:
         return not answer.get("stale", True), answer.get("term", 0), answer.get("revision", 0)
@@ -154,13 +155,13 @@ def command(
     timeout_s: float = COMMAND_S,
     tls_token: str = "",
 ) -> CommandDone:
-    """Ask the leader to change the document, and wait until that is durable.
+    """Send a command to the leader and wait until its effect on the cluster state is committed.
 
-    Follows redirects and elections for `timeout_s`, so a command may be carried out twice: commands are idempotent.
-    Raises Unreachable if no leader could be found, ConfigurationError if the leader or the token says no.
+    Redirects and elections cause retries for up to `timeout_s`, so a command may be executed twice; commands are
+    idempotent. Raises Unreachable if no leader is found, and ConfigurationError if the command or the token is refused.
     """
     request = pb.CommandRequest(version=wire.VERSION, name=name, args=json.dumps(dict(args)).encode())
-    with ThreadPoolExecutor(1, thread_name_prefix="orch-command") as thread:  # for the reason of Inspector
+    with ThreadPoolExecutor(1, thread_name_prefix="orch-command") as thread:  # see Inspector for the reason
         for attempt in _again(timeout_s):
             with attempt:
                 return thread.submit(_ask_leader, addresses, token, tls_token, request, timeout_s).result()
@@ -168,7 +169,7 @@ def command(
 
 
 def _again(timeout_s: float) -> Retrying:
-    """The policy: soon, and for a bounded time."""
+    """Return a policy that retries on Unreachable every 50 to 100 ms, for up to `timeout_s`."""
     return Retrying(
         retry=retry_if_exception_type(Unreachable),
         wait=wait_fixed(0.05) + wait_random(0, 0.05),
@@ -180,6 +181,7 @@ def _again(timeout_s: float) -> Retrying:
 def _ask_leader(
     addresses: Sequence[str], token: str, tls_token: str, request: pb.CommandRequest, timeout_s: float
 ) -> CommandDone:
+    """Try each coordinator once, following redirects, until the leader executes or refuses the request."""
     todo, asked, refusals = list(addresses), set[str](), 0
     with ExitStack() as stack:
         while todo:
@@ -218,11 +220,12 @@ def _status(data: bytes) -> StatusJson:
 
 
 def _code(error: grpc.RpcError) -> grpc.StatusCode | None:
-    code = getattr(error, "code", None)  # gRPC's errors are calls, which their types do not say
+    code = getattr(error, "code", None)  # gRPC's errors are also Call objects, although their types do not declare it
     return code() if callable(code) else None
 
 
 def _nobody(addresses: Sequence[str], refusals: int, *, leads: bool = False) -> ConfigurationError | Unreachable:
+    """Return the error to raise when no coordinator answered or, with `leads`, when no leader was found."""
     if refusals:
         return ConfigurationError("the coordinators refuse the token: use the job.json of the job that runs there")
     where = ", ".join(addresses)

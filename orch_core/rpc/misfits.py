@@ -1,8 +1,8 @@
-"""Finds out that a job was started with `--insecure` on some hosts only, and tells both sides.
+"""Detection of a job that was started with `--insecure` on only some of its hosts.
 
-One side encrypts its connections, the other does not, so each looks to the other as if it were not there. Therefore
-whoever starts later asks the coordinators what they expect, and ends if that is not what it does itself. Before that it
-calls them in the way that they expect, and they report it in their terminals.
+One side encrypts its connections and the other does not, so each looks absent to the other. A process that starts later
+therefore probes whether the coordinators expect TLS, and exits if that differs from its own setting. Before it exits,
+it calls the coordinator in the way that it expects, so that the coordinator reports the mismatch in its terminal, too.
 """
 
 import asyncio
@@ -24,9 +24,9 @@ logger = logging.getLogger(__name__)
 
 
 async def check_fit(addresses: Sequence[str], token: str, tls_token: str, who: str) -> None:
-    """Raise ConfigurationError if a coordinator at one of these addresses answers, but in the other way.
+    """Raise ConfigurationError if a coordinator at one of `addresses` disagrees with this process about encryption.
 
-    `who`: the name of this process, for the other side.
+    Coordinators that do not answer are ignored. `who` names this process in the coordinator's warning.
     """
     found = await asyncio.gather(*map(is_encrypted, addresses))
     for address, encrypted in zip(addresses, found, strict=True):
@@ -40,17 +40,17 @@ async def check_fit(addresses: Sequence[str], token: str, tls_token: str, who: s
 
 
 def difference(*, insecure: bool) -> str:
-    """What follows the name of the other side, which has been started in this way."""
+    """Return the mismatch message that follows the peer's name. `insecure` is the peer's setting."""
     theirs, ours = ("with", "without") if insecure else ("without", "with")
     return f"was started {theirs} --insecure, and this one {ours} it: give it on all hosts of a job, or on none"
 
 
 async def _tell(address: str, tls_token: str, who: str) -> None:
-    """Never the token itself, which may be heard."""
+    """Notify the coordinator at `address` of the mismatch, without sending the token, which could be overheard."""
     try:
         async with aio_channel(address, tls_token) as channel:
             metadata = (*wire.metadata("", who), (wire.MISFIT_KEY, "yes"))
             stub = control_pb2_grpc.CoordinatorStub(channel)
             await stub.Inspect(pb.InspectRequest(version=wire.VERSION), metadata=metadata, timeout=TOLD_S)
-    except (grpc.RpcError, ConfigurationError) as error:  # it refuses the call in any case
+    except (grpc.RpcError, ConfigurationError) as error:  # without a token, the call is always refused
         logger.debug("event=misfit-told address=%s answer=%r", address, str(error))

@@ -1,13 +1,13 @@
-"""The stream that finds the leader: a worker's or an agent's only tie to the coordinators.
+"""The gRPC stream to the current leader, which is a worker's or agent's only connection to the coordinators.
 
-Whole statuses go up, the newest wins; documents and progress come down, the newest wins. Both sides have one slot, so
-neither a slow leader nor a slow reader can make memory grow. An unreachable coordinator is no news: the stream dials
-for ever and its user hears nothing.
+The client sends complete statuses and receives cluster states and progress. Each direction buffers only the newest
+value, so neither a slow leader nor a slow reader makes memory grow. An unreachable coordinator is not an error: the
+stream redials forever, and its user is not notified.
 
-Who leads is found by asking. A follower answers with the leader's address; a reset connection means that this one is
-gone, so the others are asked at once. A replica that does not answer (stopped, or starved of CPU) holds nobody up:
-after a moment the next one is asked beside it. If none of them leads, they may have moved: then a file is read again,
-if there is one that says where they are.
+The stream finds the leader by asking. A follower answers with the leader's address. A reset connection means that a
+replica is gone, so the others are asked at once. A replica that does not answer (stopped, or starved of CPU) blocks
+nothing: after a short delay the next one is asked in parallel. If none of them leads, the coordinators may have moved,
+so the stream rereads the file with their addresses, if there is one.
 """
 
 import asyncio
@@ -33,20 +33,20 @@ from orch_core.rpc.v1 import control_pb2_grpc
 from orch_core.rpc.wire import Redirect, Update
 
 FIRST_WAIT_S, LONGEST_WAIT_S = 0.02, 0.5
-STAGGER_S = 0.1  # a replica that has not answered for so long is no reason not to ask the next
-ANSWER_S = 3.0  # ... and after so long it is given up
-SILENCE_S = 1.5  # a leader says something every 500 ms at least
+STAGGER_S = 0.1  # after this long without an answer, the next replica is asked in parallel
+ANSWER_S = 3.0  # after this long without an answer, a replica is given up
+SILENCE_S = 1.5  # a leader sends a message at least every 500 ms
 STEADY_S = 0.1  # a stream that ends earlier than this counts as a failed attempt
 
 logger = logging.getLogger(__name__)
 
 
 class NoLeader(OrchError):
-    """There is no leader, or no coordinator can be reached. Raised inside this module only."""
+    """An internal signal that there is no leader or that no coordinator can be reached. It never leaves this module."""
 
 
 def redial() -> AsyncRetrying:
-    """The policy: for ever, soon at first, never rarely."""
+    """Return a policy that retries on NoLeader forever, with exponential back-off capped at about LONGEST_WAIT_S."""
     return AsyncRetrying(
         retry=retry_if_exception_type(NoLeader),
         wait=wait_exponential(multiplier=FIRST_WAIT_S, max=LONGEST_WAIT_S) + wait_random(0, FIRST_WAIT_S),
@@ -66,31 +66,37 @@ class _Line:
 
 
 class LeaderStream:
-    """``async with LeaderStream(addresses, token, who) as stream:`` runs one task; leaving ends it.
+    """A connection to the current leader that finds the leader and reconnects by itself.
 
-    `addresses`: the coordinators', host:port. `who`: this process's id, as in the log of the leader; a worker's id
-    gets the short form of the document that workers need. `tls_token`, `whereabouts`: see `JobFile`. All methods belong
-    to the loop that entered.
+    ``async with LeaderStream(addresses, token, who) as stream:`` starts one background task, and leaving the block ends
+    it. All methods must be called on the event loop that entered the block.
+
+    Args:
+        addresses: The coordinators' addresses, as ``host:port``.
+        token: The job's token.
+        who: This process's id, for the leader's log. A worker id selects the short form of the cluster state.
+        tls_token: The token from which TLS certificates are derived, or "" for no encryption.
+        whereabouts: The path of a file that lists the coordinators' current addresses, or "".
     """
 
     def __init__(
         self, addresses: Sequence[str], token: str, who: str, tls_token: str = "", whereabouts: str = ""
     ) -> None:
-        self.leader: str | None = None  # the address that is streaming now
-        self.has_forgotten = False  # the leader does not know a document that came before
+        self.leader: str | None = None  # address of the connected leader
+        self.has_forgotten = False  # the leader lacks a cluster state that this stream received earlier
         self._addresses = tuple(addresses)
         self._metadata = wire.metadata(token, who)
         self._tls_token = tls_token
         self._whereabouts = whereabouts
-        self._reading: asyncio.Future[tuple[str, ...]] | None = None  # that file, in another thread
+        self._reading: asyncio.Future[tuple[str, ...]] | None = None  # a pending read of that file, in a thread
         self._who = who
         self._status: Status | None = None
         self._status_changed = asyncio.Event()
         self._news: Update | None = None
         self._news_came = asyncio.Event()
-        self._newest: bytes | None = None  # document that came
-        self._mark: Mark = (("", -1),)  # its
-        self._reminds = False  # the leader has to be sent that
+        self._newest: bytes | None = None  # the newest cluster state received
+        self._mark: Mark = (("", -1),)  # the lineage and revision of `_newest`
+        self._reminds = False  # `_newest` must be sent back to the leader
         self._task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
@@ -110,12 +116,15 @@ class LeaderStream:
             raise failure
 
     def send(self, status: Status) -> None:
-        """Replace the status that is on its way or waits for a leader. Never blocks; sent again to each new leader."""
+        """Set the status to send, replacing any unsent one. Never blocks. The status is resent to each new leader."""
         self._status = status
         self._status_changed.set()
 
     async def updates(self) -> AsyncIterator[Update]:
-        """News, the newest document and progress each, for one reader. A document comes once. Ends with the stream."""
+        """Yield the newest cluster state and progress as they arrive, until the stream ends.
+
+        Only one reader is supported. No cluster state is yielded twice, and a slow reader skips intermediate ones.
+        """
         while True:
             await self._news_came.wait()
             self._news_came.clear()
@@ -129,7 +138,7 @@ class LeaderStream:
 
     async def _run(self) -> None:
         order = deque(self._addresses)
-        while True:  # each turn: a leader that was found, followed for a while and lost
+        while True:  # each iteration finds a leader and reads from it until it is lost
             async for attempt in redial():
                 with attempt:
                     line = await self._find(order)
@@ -142,7 +151,7 @@ class LeaderStream:
                     _move(order, successor, to_front=True)
 
     async def _find(self, order: deque[str]) -> _Line:
-        """Raises NoLeader."""
+        """Return a stream to the leader. If there is none, reread the address file and raise NoLeader."""
         try:
             return await self._search(order)
         except NoLeader:
@@ -151,7 +160,10 @@ class LeaderStream:
             raise
 
     async def _look_up(self, order: deque[str]) -> None:
-        """A file system that does not answer holds up one thread, and this one for a moment."""
+        """Replace `order` with the addresses in the address file, if they have changed.
+
+        A hanging file system blocks at most one thread, and delays this task by at most ANSWER_S.
+        """
         reading = self._reading or asyncio.ensure_future(asyncio.to_thread(read_list, self._whereabouts))
         done, _ = await asyncio.wait([reading], timeout=ANSWER_S)
         self._reading = None if done else reading
@@ -159,7 +171,7 @@ class LeaderStream:
             return
         try:
             found = reading.result()
-        except ConfigurationError as error:  # it is being written
+        except ConfigurationError as error:  # the file is being written
             logger.debug("event=whereabouts-unreadable who=%s why=%r", self._who, str(error))
             return
         if {*found} != {*order}:
@@ -168,7 +180,7 @@ class LeaderStream:
             order.extend(found)
 
     async def _search(self, order: Sequence[str]) -> _Line:
-        """Ask everybody, one after the other or side by side if they are slow. Raises NoLeader."""
+        """Ask the coordinators in order, overlapping slow ones, and return a stream to the leader. Raises NoLeader."""
         todo, asked = deque(order), set[str]()
         tasks = set[asyncio.Task[_Line | Redirect]]()
         try:
@@ -210,9 +222,9 @@ class LeaderStream:
             return _Line(address, call, answer, stack.pop_all())
 
     async def _follow(self, line: _Line) -> str:
-        """Until the leader is lost; the address of its successor, if it has named one.
+        """Exchange messages with the leader until it is lost, and return its successor's address, or "" if unknown.
 
-        Raises NoLeader if that was so soon that the next try had better wait.
+        Raises NoLeader if the stream lasted less than STEADY_S, so that the next attempt backs off.
         """
         loop = asyncio.get_running_loop()
         began, successor = loop.time(), ""
@@ -249,9 +261,11 @@ class LeaderStream:
                 if self._status is not None:
                     await call.write(wire.pack_status(self._status))
         except (grpc.RpcError, asyncio.InvalidStateError) as error:
-            logger.debug("event=status-unsent who=%s cause=%r", self._who, _cause(error))  # the reader hears of it, too
+            # the reader gets the error, too
+            logger.debug("event=status-unsent who=%s cause=%r", self._who, _cause(error))
 
     def _take(self, update: Update) -> None:
+        """Merge `update` into the pending update for the reader, dropping a cluster state that is stale or repeated."""
         if update.cluster_state is not None:
             new = mark(update)
             self.has_forgotten = self._reminds = not knows(new, self._mark)
@@ -278,7 +292,7 @@ class LeaderStream:
 
 
 async def _read(call: Any) -> Update | Redirect:
-    """The next message; a stream that ends without a word ends like a follower's."""
+    """Read the next message. The end of the stream counts as a redirect to an unknown leader."""
     message = await call.read()
     if message is grpc.aio.EOF:  # type: ignore[attr-defined]
         return Redirect("")
@@ -292,6 +306,7 @@ def _move(order: deque[str], address: str, *, to_front: bool) -> None:
 
 
 async def _cancel(tasks: set[asyncio.Task[Any]]) -> None:
+    """Cancel `tasks`, wait for them, and close any stream that one of them has already opened."""
     for task in tasks:
         task.cancel()
     if tasks:

@@ -1,4 +1,4 @@
-"""Protobuf <-> contracts, and what every call of the control plane carries."""
+"""Conversion between protobuf messages and contract types, and the metadata of every control plane call."""
 
 import hmac
 from dataclasses import dataclass
@@ -12,25 +12,28 @@ from orch_core.rpc.v1 import control_pb2 as pb
 
 VERSION = 1
 TOKEN_KEY, WHO_KEY = "orch-token", "orch-who"
-MISFIT_KEY = "orch-misfit"  # the caller has come to say that it cannot take part: see `misfits`
+MISFIT_KEY = "orch-misfit"  # the caller only reports that it disagrees about --insecure: see `misfits`
 
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """News from the leader. Bytes, so that only readers that need the document's content decode it."""
+    """A message from the leader with a new cluster state, new progress, or both.
 
-    cluster_state: bytes | None  # contracts.document.Document, committed
-    progress: bytes | None  # contracts.status.Progress
+    The payloads stay encoded, so that only readers that need their content pay for decoding.
+    """
+
+    cluster_state: bytes | None  # an encoded, committed ClusterState
+    progress: bytes | None  # an encoded Progress
     term: Term
     revision: int = 0  # of `cluster_state`
-    lineage: tuple[tuple[str, int], ...] = ()  # the same
+    lineage: tuple[tuple[str, int], ...] = ()  # of `cluster_state`
 
 
 @dataclass(frozen=True, slots=True)
 class Redirect:
-    """The replica that was asked does not lead."""
+    """The answer of a replica that is not the leader, with the leader's address if it is known."""
 
-    leader: str  # host:port; empty: it knows no leader
+    leader: str  # host:port, or empty if the replica knows no leader
 
 
 def metadata(token: str, who: str) -> tuple[tuple[str, str], ...]:
@@ -38,7 +41,7 @@ def metadata(token: str, who: str) -> tuple[tuple[str, str], ...]:
 
 
 def knows(token: str, given: str | bytes) -> bool:
-    """Whether a call carries the job's secret. Takes as long whatever was given."""
+    """Return whether `given` equals the job's token, using a constant-time comparison."""
     return hmac.compare_digest(token.encode(), given if isinstance(given, bytes) else given.encode())
 
 
@@ -51,12 +54,12 @@ def pack_status(status: Status) -> pb.StatusUp:
 
 
 def pack_cluster_state(cluster_state: bytes) -> pb.StatusUp:
-    """The newest one that came, for a leader that does not know it."""
+    """Wrap a client's newest encoded cluster state, to send it to a leader that does not know it."""
     return pb.StatusUp(version=VERSION, document=cluster_state)
 
 
 def unpack_status(message: pb.StatusUp) -> Status | ClusterState:
-    """Raises MalformedMessage."""
+    """Decode a client's message into a status or a cluster state. Raises MalformedMessage."""
     _check(message.version)
     match message.WhichOneof("status"):
         case "worker":
@@ -84,7 +87,7 @@ def pack_redirect(leader: str) -> pb.Update:
 
 
 def unpack_update(message: pb.Update) -> Update | Redirect:
-    """Raises MalformedMessage."""
+    """Decode a coordinator's message. Raises MalformedMessage if it has another protocol version."""
     _check(message.version)
     if message.redirect:
         return Redirect(message.leader)

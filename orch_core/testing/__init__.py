@@ -1,1 +1,1 @@
-"""The public kit for tests: fakes, conformance suites and the simulator. May import every room; none imports it."""
+"""Test support for plugin authors and the demo plugin: conformance suites, fakes, and helpers that run real jobs."""

@@ -1,14 +1,14 @@
-"""`python -m orch_core.testing.check NAME OPTIONS`: the conformance suite for an installed strategy, without pytest.
+"""A runner of the sync conformance suite without pytest: `python -m orch_core.testing.check NAME OPTIONS`.
 
-`orch plugins check` starts it in a process of its own, so that a strategy that hangs or crashes ends nothing else. It
-writes what it does to its standard output, one JSON object a line; what the strategy prints goes to standard error::
+`orch plugins check` starts it as a separate process, so that a strategy that hangs or crashes affects nothing else. It
+reports on standard output, one JSON object per line. The strategy's own output goes to standard error::
 
     {"begins": "any deal gives the same bits"}
     {"ended": "any deal gives the same bits", "broken": [{"sentence": ..., "file": ..., "line": 12, "source": ...}]}
-    {"sent": 0.02}                 a share of what all-reduce sends, if nothing is broken
-    {"left_out": 8}                so many checks would only show what follows from the broken rule
-    {"refused": "..."}             instead of all this: the strategy cannot be made
-    {"done": true}                 last; without it, the strategy has ended the process
+    {"sent": 0.02}                 traffic as a fraction of all-reduce's, if no rule is broken
+    {"left_out": 8}                the number of checks skipped, as they would only repeat the failure
+    {"refused": "..."}             instead of all the above: the strategy cannot be created
+    {"done": true}                 the last line; if it is missing, the strategy has ended the process
 """
 
 import itertools
@@ -29,23 +29,24 @@ from orch_core.contracts.sync import GradientSync
 from orch_core.testing.observed import Broken, RuleBroken, author_of, line_of, raised_in
 from orch_core.testing.sync import SyncSuite, traffic
 
-LIMIT_S = 30.0  # for each promise: it takes a second or two
+LIMIT_S = 30.0  # per check, which normally takes a second or two
 
 
 class Suite(SyncSuite):
-    """The one that pytest runs, for a strategy that somebody has named."""
+    """The sync conformance suite for a strategy factory that is chosen at run time."""
 
     def __init__(self, make: Callable[[], GradientSync[Tensor]]) -> None:
         self.make = make  # type: ignore[method-assign]
 
     def promises(self) -> list[str]:
-        """The names of its tests, in their order. Without a limit there is nothing to say about traffic."""
+        """Return the names of the suite's tests in order, omitting the traffic test if there is no `most_sent` limit.
+        """
         names = [name for name in vars(SyncSuite) if name.startswith("test_")]
         return [name for name in names if self.most_sent is not None or name != "test_it_sends_as_little_as_it_says"]
 
 
 def check(make: Callable[[], GradientSync[Tensor]], limit_s: float = LIMIT_S) -> Iterator[Mapping[str, Any]]:
-    """See the top of this file."""
+    """Run the conformance checks on a strategy, and yield the progress reports that the module docstring describes."""
     suite, author = Suite(make), author_of(make())
     any_broken = False
     promises = suite.promises()
@@ -64,7 +65,7 @@ def check(make: Callable[[], GradientSync[Tensor]], limit_s: float = LIMIT_S) ->
 
 
 def _broken(test: Callable[[], None], author: str, limit_s: float) -> tuple[tuple[Broken, ...], bool]:
-    """What a test finds, and whether it hangs."""
+    """Run one test in a thread, and return the rule violations that it finds and whether it hangs."""
     found: list[tuple[Broken, ...]] = []
 
     def run() -> None:
@@ -96,7 +97,7 @@ def _plain(broken: Broken) -> dict[str, object]:
 
 def main() -> None:
     name, options = sys.argv[1], json.loads(sys.argv[2])
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # who asked has gone
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # exit if the parent stops reading
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     torch.set_num_threads(1)
@@ -109,7 +110,7 @@ def main() -> None:
     for said in itertools.chain(check(lambda: installed.make_sync(name, options)), [{"done": True}]):
         print(json.dumps(said), file=out, flush=True)
     sys.stderr.flush()
-    os._exit(0)  # whatever still hangs
+    os._exit(0)  # do not wait for hanging threads
 
 
 if __name__ == "__main__":

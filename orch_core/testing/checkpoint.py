@@ -1,6 +1,6 @@
-"""For authors of checkpoint stores: a suite that a store must pass, and a store in memory.
+"""Test support for checkpoint store plugins: a conformance suite and an in-memory store.
 
-::
+Example::
 
     from orch_core.testing.checkpoint import CheckpointSuite
 
@@ -28,7 +28,11 @@ RACES = 20
 
 
 class MemoryStore(CheckpointStore):
-    """Lasts as long as the object."""
+    """A thread-safe checkpoint store that keeps its objects in memory.
+
+    Attributes:
+        objects: The stored bytes by key, which tests may inspect or modify.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -60,8 +64,18 @@ class MemoryStore(CheckpointStore):
 def write_empty(
     store: CheckpointStore, started_at: float, step: int, header: Mapping[str, Any] | None = None, **facts: Any
 ) -> str:
-    """A checkpoint without tensors, for tests of what reads only manifests; its name. `started_at`: when its run did,
-    Unix seconds."""
+    """Write a checkpoint without tensors, for tests of code that reads only manifests.
+
+    Args:
+        store: The store to write to.
+        started_at: The Unix time in seconds at which the checkpoint's run started.
+        step: The checkpoint's global step.
+        header: Entries that override or extend the manifest's default header.
+        **facts: Entries that override or extend the manifest itself.
+
+    Returns:
+        The name of the checkpoint.
+    """
     name = manifests.name_of(started_at, step, 1)
     part = {"key": f"{name}/part-0-of-1.safetensors", "bytes": 0, "crc32": 0}
     training = astuple(Training(epochs=3, samples=20, batch_size=10))
@@ -81,7 +95,11 @@ def write_empty(
 
 
 class CheckpointSuite:
-    """Subclass it with a fixture `store` that gives an empty one."""
+    """The pytest conformance suite for checkpoint stores.
+
+    Subclass it under a name that begins with ``Test``, and define a fixture `store` that returns an empty store. The
+    suite checks atomic writes, range reads, sorted listing, deletion and `put_if_absent` under concurrent writers.
+    """
 
     def test_an_object_is_what_was_put_last(self, store: CheckpointStore) -> None:
         for data in (b"one", b"", bytes(range(256)) * 5000):
@@ -141,7 +159,7 @@ class CheckpointSuite:
         assert store.get("once") == b"first"
 
     def test_one_of_several_racing_writers_wins(self, store: CheckpointStore) -> None:
-        """By a race, and not by writing twice: some servers honour the condition only for what they wrote long ago."""
+        """Check `put_if_absent` with a real race, because some servers honour the condition only for older objects."""
         for race in range(RACES):
             won: list[int] = []
             start = threading.Barrier(WRITERS)

@@ -1,4 +1,6 @@
-"""What every consensus backend must do. Its test is one subclass with one fixture::
+"""The conformance suite for consensus backends.
+
+A backend's test is one subclass with one fixture::
 
     from orch_core.testing.consensus import ConsensusConformance, Replicas
 
@@ -7,9 +9,10 @@
         def make_replicas(self, tmp_path):
             return lambda count: RaftReplicas(tmp_path, count)
 
-`Replicas` is how the suite makes, kills and restarts replicas of the backend. A backend that does not elect among its
-replicas (a client of a cluster, say) gives each of them the same cluster. The tests run real time, but wait for events;
-`PATIENCE_S` only bounds a hang.
+The suite creates, kills and restarts replicas through a subclass of :class:`Replicas`. A backend whose replicas do not
+elect among themselves, such as a client of an external cluster, gives all replicas the same cluster. As in the
+consensus contract, a *document* is the opaque byte string that is replicated. The tests run in real time but wait for
+events; `PATIENCE_S` only bounds a hang.
 """
 
 import asyncio
@@ -28,7 +31,14 @@ PATIENCE_S = 30.0
 
 
 class Replicas(ABC):
-    """Replicas of one job's document. All methods are called from one loop."""
+    """The set of replicas that a conformance test runs against. Subclass it for each backend.
+
+    A subclass sets `ids` and implements :meth:`make` and :meth:`kill`. All methods are called on one event loop.
+
+    Attributes:
+        ids: The ids of all replicas.
+        alive: The running replicas, by id.
+    """
 
     ids: tuple[CoordinatorId, ...]
 
@@ -37,28 +47,37 @@ class Replicas(ABC):
 
     @abstractmethod
     def make(self, replica: CoordinatorId) -> Consensus:
-        """A new life of `replica`, with the memory of the last one. Not started."""
+        """Return a new, unstarted instance of `replica` that has the persistent state of its previous instance."""
 
     @abstractmethod
     async def kill(self, replica: CoordinatorId) -> None:
-        """End `replica` as SIGKILL would, as its peers see it, and free its ports and files. Not its memory."""
+        """Stop `replica` so that its peers see a SIGKILL, and free its ports and files, but keep its persistent state.
+        """
 
     async def start(self, *replicas: CoordinatorId) -> None:
-        """Start these, or all."""
+        """Create and start the given replicas, or all replicas if none is given, and add them to `alive`."""
         for replica in replicas or self.ids:
             self.alive[replica] = self.make(replica)
         await asyncio.gather(*(self.alive[replica].start() for replica in replicas or self.ids))
 
     async def end(self, replica: CoordinatorId) -> None:
-        """Kill `replica` and forget it."""
+        """Kill `replica` and remove it from `alive`."""
         await self.kill(replica)
         del self.alive[replica]
 
     async def close(self) -> None:
+        """Close all running replicas."""
         await asyncio.gather(*(consensus.close() for consensus in self.alive.values()))
 
     async def leader(self, among: Iterable[CoordinatorId] | None = None) -> tuple[CoordinatorId, Leadership]:
-        """Whoever of these leads next."""
+        """Wait until one of the replicas is the leader.
+
+        Args:
+            among: The replicas to wait for. By default, all running replicas.
+
+        Returns:
+            The leader's id and its leadership.
+        """
         tasks = {asyncio.create_task(self.alive[one].lead()): one for one in among or list(self.alive)}
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -71,10 +90,14 @@ class Replicas(ABC):
 
 
 class ConsensusConformance:
-    """Subclass it, and define the fixture `make_replicas`."""
+    """The pytest conformance suite for consensus backends, with tests for one replica and for three.
+
+    Subclass it under a name that begins with ``Test``, and override the fixture `make_replicas`.
+    """
 
     @pytest.fixture
     def make_replicas(self) -> Callable[[int], Replicas]:
+        """Return a function that takes a replica count and returns that many unstarted :class:`Replicas`."""
         raise NotImplementedError("a conformance test defines the fixture make_replicas")
 
     # ---- one replica -------------------------------------------------------------------------------------------------
@@ -358,7 +381,7 @@ async def _newest(consensus: Consensus) -> Committed:
 
 
 async def _until(consensus: Consensus, document: bytes) -> list[Committed]:
-    """What `watch` yields up to `document`."""
+    """Watch `consensus` until `document` is committed, and return all commits seen, including that one."""
     seen = []
     async for committed in _closing(consensus.watch()):
         seen.append(committed)

@@ -1,6 +1,6 @@
-"""Consensus without a network: replicas that share one committed document, and a test that says who leads.
+"""An in-memory consensus backend whose replicas share one committed document and whose leader the test chooses.
 
-A commit can be held, so that a test can look at what is visible before it is in.
+A test can hold commits back, to inspect what is visible before they complete.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from orch_core.contracts.ids import CoordinatorId, Term
 
 
 class FakeCluster:
-    """The replicas of one job, in one event loop."""
+    """The shared state of one job's fake consensus replicas, which all run on one event loop."""
 
     def __init__(self, ids: Sequence[CoordinatorId]) -> None:
         self.committed: Committed | None = None
@@ -22,14 +22,14 @@ class FakeCluster:
         self.quorum = True
         self.unheard: tuple[CoordinatorId, ...] = ()
         self.refused: tuple[CoordinatorId, ...] = ()
-        self.commits_pass = asyncio.Event()  # cleared: commits wait
+        self.commits_pass = asyncio.Event()  # commits wait while this is cleared
         self.commits_pass.set()
-        self.waiting = 0  # commits that wait
+        self.waiting = 0  # the number of waiting commits
         self.changed = asyncio.Condition()
         self.replicas = {name: FakeConsensus(self, name) for name in ids}
 
     async def elect(self, leader: CoordinatorId | None) -> None:
-        """End the present leadership and begin the next; None: nobody leads."""
+        """End the current leadership and make `leader` the leader of a new term, or leave no leader if it is None."""
         async with self.changed:
             self.leader = leader
             if leader is not None:

@@ -1,19 +1,18 @@
-"""An accelerator without hardware: tensors on ``fake:0``, whose memory is the host's, but which refuse what those of a
-GPU refuse.
+"""A simulated accelerator: tensors on ``fake:0`` live in host memory but enforce the restrictions of GPU tensors.
 
 ::
 
-    fake_device.install()                       # once in a process, as `import torch_npu` does
+    fake_device.install()                       # once per process, like `import torch_npu`
     model.to("fake")                            # run.device is fake:0 from now on
     fake_device.counts()                        # transfers, and waits for the device
 
-* Tensors of two devices do not mix, and the host sees no memory of the device.
-* The device has generators of its own, and they give other numbers than the CPU's.
-* Work is queued in streams. Whoever reads what another stream may still be writing gets an error here; a GPU would give
-  wrong numbers, now and then.
-* Under autocast matrix products have its dtype.
+* An operation cannot mix tensors of two devices, and the host cannot access the device's memory.
+* The device has its own random generator, which yields different numbers than the CPU's.
+* Work is queued in streams. Reading a tensor that another stream may still be writing raises an error, where a GPU
+  would occasionally return wrong numbers.
+* Under autocast, matrix products use the autocast dtype.
 
-PyTorch has room for a device that it does not know (PrivateUse1). Each tensor here wraps one of the CPU.
+The device uses PyTorch's backend for out-of-tree devices (PrivateUse1). Each of its tensors wraps a CPU tensor.
 """
 
 import contextlib
@@ -33,12 +32,12 @@ DEVICE = "fake:0"
 
 _COPIES = {"copy_", "_to_copy", "_foreach_copy_"}
 _READS = {"_local_scalar_dense", "equal", "is_nonzero", "nonzero"}  # the host waits for their results
-_TAKES_INDICES = {"index", "index_put", "index_put_", "_index_put_impl_"}  # those of the host, too
+_TAKES_INDICES = {"index", "index_put", "index_put_", "_index_put_impl_"}  # these also accept indices on the host
 _MATRIX_PRODUCTS = ("linear", "matmul", "mm", "bmm", "addmm")
 
 
 class Queue:
-    """A stream. `seen`: how much of the other ones' work is done before what is queued here next."""
+    """A simulated device stream. `seen` records how much of each other stream's work this stream has waited for."""
 
     def __init__(self) -> None:
         self.done = 0
@@ -56,7 +55,7 @@ class Queue:
         self.wait_event(other.record_event())
 
     def synchronize(self) -> None:
-        """The host waits. It is another queue in that."""
+        """Make the host wait for this stream, and count the wait. The host is modelled as another stream."""
         _module.counts["waits"] += 1
         _module.host.wait_stream(self)
 
@@ -65,13 +64,15 @@ class Queue:
         tensor.written = self, self.done
 
     def check(self, tensor: "FakeTensor") -> None:
+        """Raise RuntimeError if another stream wrote `tensor` and neither this stream nor the host has waited for that.
+        """
         writer, done = tensor.written
         if writer is not self and max(queue.seen.get(writer, 0) for queue in (self, _module.host)) < done:
             raise RuntimeError("a stream reads what another one may still be writing: let it wait for that stream")
 
 
 class Module:
-    """What ``torch.fake`` is."""
+    """The device module ``torch.fake``, the counterpart of ``torch.cuda``."""
 
     Stream = Queue
 
@@ -82,8 +83,8 @@ class Module:
         self.lock = threading.RLock()  # autograd has a thread for each device
         self.host = Queue()
         self.free = 1 << 34  # bytes
-        self._stream = Queue()  # of the script, and so of autograd
-        self._own = threading.local()  # of threads that have set one
+        self._stream = Queue()  # the script's current stream, which autograd uses, too
+        self._own = threading.local()  # the streams of threads that called set_stream
 
     def is_available(self) -> bool:
         return self.available
@@ -134,11 +135,11 @@ class Module:
 
 
 _module = Module()
-_libraries: list[torch.library.Library] = []  # what they have registered goes with them
+_libraries: list[torch.library.Library] = []  # kept alive, or their registrations would be dropped
 
 
 class FakeTensor(Tensor):
-    """`memory`: a tensor of the CPU, which nobody outside of this file sees."""
+    """A tensor on the fake device, which wraps the CPU tensor `memory`. Only this module may access `memory`."""
 
     memory: Tensor
     written: tuple[Queue, int]
@@ -161,7 +162,7 @@ class FakeTensor(Tensor):
         return f"{self.memory!r} on {DEVICE}"
 
     def __tensor_flatten__(self) -> tuple[list[str], None]:
-        """By this `Module.to()` knows that it has to swap parameters."""
+        """Declare the inner tensor, which makes `Module.to()` swap parameters instead of assigning their data."""
         return ["memory"], None
 
     @staticmethod
@@ -175,7 +176,10 @@ class FakeTensor(Tensor):
 
 
 class Backend:
-    """Of ``torch.distributed``. As NCCL it moves memory of the device, which is no transfer to the host."""
+    """A ``torch.distributed`` backend for the fake device.
+
+    Like NCCL, it moves device memory without a host transfer.
+    """
 
     def __init__(self, *args: Any) -> None:
         self._gloo = gloo(*args)
@@ -196,7 +200,7 @@ class Backend:
 
 
 def install() -> None:
-    """Make it the accelerator of this process."""
+    """Register the fake device and make it this process's accelerator."""
     if not hasattr(torch, NAME):
         _setup_privateuseone_for_python_backend(NAME, backend_module=_module)
         torch.distributed.Backend.register_backend("orch_fake", Backend, devices=[NAME])
@@ -211,12 +215,13 @@ def install() -> None:
 
 
 def remove() -> None:
-    """There is none any more. PyTorch cannot forget its name."""
+    """Make the fake device unavailable. Its name stays registered, because PyTorch cannot unregister it."""
     _module.available = False
 
 
 def counts() -> Counter[str]:
-    """So far: `to_device` and `to_host` are transfers; `waits`: how often the host has waited for the device."""
+    """Return the counts so far of transfers (`to_device`, `to_host`) and of the host's waits for the device (`waits`).
+    """
     return _module.counts.copy()
 
 
@@ -250,7 +255,7 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
 
 
 def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-    """On the CPU, with the device's generator."""
+    """Run an operator on the underlying CPU tensors, using the device's random generator."""
     inner = {key: value for key, value in kwargs.items() if key != "pin_memory"}
     if "device" in inner:
         inner["device"] = torch.device("cpu")
@@ -267,7 +272,7 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
 
 
 def _each(change: Callable[[Tensor], Any], value: Any) -> Any:
-    """What an operation takes or returns, with its tensors changed."""
+    """Apply `change` to every tensor in a nested structure of tuples, lists and dicts, and return the new structure."""
     if isinstance(value, Tensor):
         return change(value)
     if isinstance(value, tuple | list):
@@ -278,7 +283,7 @@ def _each(change: Callable[[Tensor], Any], value: Any) -> Any:
 
 
 def _count(name: str, args: Any, kwargs: dict[str, Any]) -> None:
-    """A transfer waits until the device is through, unless it comes from the host and need not wait."""
+    """Count the transfers of a copy operator. Each waits for the device, except a non-blocking copy from the host."""
     if name == "_to_copy":
         device = kwargs.get("device")
         pairs = [(device is None or torch.device(device).type == NAME, isinstance(args[0], FakeTensor))]

@@ -1,7 +1,16 @@
-"""A real ``orch run`` under test: start it, watch it by ``status``, kill parts of it, and look at what it leaves.
+"""Helpers that run a real ``orch run`` in a test: start a job, poll its status, kill its processes, check the result.
 
-Every process of the job carries a marker in its environment, so that leftovers are found in /proc whoever their
-parent is by then.
+Every process of the job carries a marker in its environment, so leftover processes can be found in /proc even after
+they have been reparented.
+
+Example::
+
+    with LiveJob(tmp_path, SCRIPT, workers=3) as job:
+        job.wait_step(10)
+        job.kill_worker()
+        ended = job.finish()
+    assert ended.code == 0
+    assert ended.summary["weights_sha256"] == plain_weights(SCRIPT)
 """
 
 import functools
@@ -33,16 +42,24 @@ T = TypeVar("T")
 
 
 class Hung(AssertionError):
-    """Something did not happen in time. The text says what, and ends with the job's output."""
+    """The failure of a wait that timed out or outlasted the job. The message ends with the tail of the job's output."""
 
 
 class Refused(AssertionError):
-    """A command of orch that did not end with 0. The text holds what it said."""
+    """The failure of an orch subcommand that exited with a non-zero code. The message includes its error output."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """What an ``orch run`` left."""
+    """The result of a finished job.
+
+    Attributes:
+        code: The exit code.
+        output: The combined standard output and standard error.
+        summary: The parsed summary file, or None if none was written.
+        wall_s: The duration in seconds.
+        leftovers: The pid and command line of each process that outlived the job.
+    """
 
     code: int
     output: str
@@ -52,9 +69,19 @@ class Ended:
 
 
 class LiveJob:
-    """One job in a folder of its own. A context manager: whatever is left at its end is killed.
+    """A context manager that starts ``orch run`` on entry and kills all of the job's remaining processes on exit.
 
-    `shards`: the same number as :func:`run_plain` uses, so that weights can be compared; None: orch's default.
+    Args:
+        folder: The job's working directory, which also holds its ORCH_HOME, output and summary.
+        script: The training script.
+        *args: The script's arguments.
+        workers: The number of workers.
+        shards: The shard count, or None for orch's default. The default here is that of :func:`run_plain`, so that the
+            weights can be compared.
+        seed: The job's seed.
+        options: Additional options for ``orch run``.
+        env: Additional environment variables.
+        name: The job's name.
     """
 
     def __init__(
@@ -103,7 +130,7 @@ class LiveJob:
                 stdout=out,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
-                preexec_fn=end_with_parent,  # its guardian ends the rest
+                preexec_fn=end_with_parent,  # the agent's guardian process ends the rest
             )
         return self
 
@@ -121,9 +148,11 @@ class LiveJob:
     # looking
 
     def output(self) -> str:
+        """Return everything that the job has printed so far."""
         return self.output_path.read_text(errors="replace") if self.output_path.exists() else ""
 
     def job_file(self) -> dict[str, Any] | None:
+        """Return the job's parsed ``job.json``, or None if it cannot be read yet."""
         try:
             found: dict[str, Any] = json.loads((self.home / self.name / "job.json").read_text())
         except (OSError, ValueError):
@@ -131,11 +160,12 @@ class LiveJob:
         return found
 
     def status(self, timeout_s: float = 1.0) -> dict[str, Any] | None:
-        """What ``orch status --json`` says; None while nobody answers."""
+        """Return the job's status in the format of ``orch status --json``, or None if no coordinator answers in time.
+        """
         if self.inspector is None:
             job = self.job_file()
             if job is None or self.process is None or job["agent_pid"] != self.process.pid:
-                return None  # or it is what an earlier job has left in this folder
+                return None  # no job.json yet, or only one that an earlier job left in this folder
             self.inspector = client.Inspector([c["address"] for c in job["coordinators"]], job["token"])
         try:
             return self.inspector.inspect(timeout_s)
@@ -143,7 +173,19 @@ class LiveJob:
             return None
 
     def wait(self, what: str, found: Callable[[dict[str, Any]], Any], timeout_s: float = HANG_S) -> dict[str, Any]:
-        """Poll the status until `found` says yes. Raises Hung when time is up or the job has ended before."""
+        """Poll the job's status until it satisfies a condition.
+
+        Args:
+            what: A description of the condition, for the error message.
+            found: The condition, which is called with each status.
+            timeout_s: The maximum time to wait.
+
+        Returns:
+            The first status for which `found` is true.
+
+        Raises:
+            Hung: If the timeout expires or the job ends first.
+        """
 
         def look() -> dict[str, Any] | None:
             status = self.status()
@@ -152,7 +194,19 @@ class LiveJob:
         return self.until(what, look, timeout_s)
 
     def until(self, what: str, look: Callable[[], T | None], timeout_s: float = HANG_S) -> T:
-        """Poll whatever `look` looks at until it returns something true, which is returned. Raises as :meth:`wait`."""
+        """Poll a function until it returns a true value.
+
+        Args:
+            what: A description of the condition, for the error message.
+            look: The function to poll.
+            timeout_s: The maximum time to wait.
+
+        Returns:
+            The first true value that `look` returns.
+
+        Raises:
+            Hung: If the timeout expires or the job ends first.
+        """
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             ended = self.process is not None and self.process.poll() is not None
@@ -164,47 +218,69 @@ class LiveJob:
         raise Hung(f"{what}: not within {timeout_s:.0f} s\n{self.output()[-4000:]}")
 
     def wait_step(self, step: int, timeout_s: float = HANG_S) -> dict[str, Any]:
+        """Wait until the job has reached global step `step`, and return its status. Raises Hung like :meth:`wait`."""
         return self.wait(f"step {step}", lambda s: s["step"] >= step, timeout_s)
 
     def wait_members(self, count: int, timeout_s: float = HANG_S) -> dict[str, Any]:
-        """Until the present view has `count` members and all of them are alive."""
+        """Wait until the current view has at least `count` live members, and return the status. Raises Hung like
+        :meth:`wait`.
+        """
         return self.wait(f"{count} members", lambda s: len(members(s)) >= count, timeout_s)
 
     def wait_out(self, worker: str, timeout_s: float = HANG_S) -> dict[str, Any]:
-        """Until the present view goes on without `worker`."""
+        """Wait until `worker` is not a live member of the current view, and return the status. Raises Hung like
+        :meth:`wait`.
+        """
         return self.wait(f"a view without {worker}", lambda s: worker not in {w["id"] for w in members(s)}, timeout_s)
 
     def wait_settled(self, count: int, timeout_s: float = HANG_S) -> set[str]:
-        """Until `count` members train in a formed view and no process of another worker is left; who they are."""
+        """Wait until a formed view has exactly `count` members and no other worker process exists.
+
+        Returns:
+            The members' ids.
+
+        Raises:
+            Hung: If the timeout expires or the job ends first.
+        """
 
         def is_settled(status: dict[str, Any]) -> bool:
             living = [w for w in status["workers"] if w["state"] != "gone"]
             if not len(members(status)) == len(living) == count or status["formed"] != status["view"]["number"]:
                 return False
-            return set(self.workers()) == {w["pid"] for w in members(status)}  # not so just after somebody was killed
+            return set(self.workers()) == {w["pid"] for w in members(status)}  # false just after a kill
 
         status = self.wait(f"{count} workers, and nobody else", is_settled, timeout_s)
         return {str(w["id"]) for w in members(status)}
 
     def wait_leader(self, other_than: int | None = None, timeout_s: float = HANG_S) -> int:
-        """Until a coordinator leads, another one than the process `other_than`; its pid."""
+        """Wait for a leader whose pid is not `other_than`, and return its pid. Raises Hung like :meth:`wait`."""
         status = self.wait("a leader", lambda s: (leader(s) or {"pid": other_than})["pid"] != other_than, timeout_s)
         found = leader(status)
         assert found is not None
         return int(found["pid"])
 
     def processes(self) -> list[int]:
-        """Every living process of this job, found by its marker."""
+        """Return the pids of all live processes of this job, found by their marker."""
         return marked(self.marker)
 
     def workers(self) -> list[int]:
-        """Every living worker's process, whether anybody knows of it or not."""
+        """Return the pids of all live worker processes of this job, including any that the leader does not know."""
         return workers_of(self.marker)
 
     # acting
 
     def orch(self, *argv: str) -> str:
-        """`orch VERB ... --job` of this job: what it prints. Raises Refused if it fails."""
+        """Run an orch subcommand against this job.
+
+        Args:
+            *argv: The subcommand and its arguments. ``--job`` is added.
+
+        Returns:
+            The subcommand's standard output.
+
+        Raises:
+            Refused: If the subcommand fails.
+        """
         command = [sys.executable, "-m", "orch_core.cli.main", *argv, "--job", self.name]
         done = subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=60, check=False)
         if done.returncode != 0:
@@ -212,24 +288,46 @@ class LiveJob:
         return done.stdout
 
     def kill(self, pid: int, sig: int = signal.SIGKILL) -> None:
+        """Send signal `sig` to process `pid`, unless the process is gone."""
         _signal(pid, sig)
 
     def kill_worker(self, worker: str | None = None, sig: int = signal.SIGKILL) -> str:
-        """Signal one member, the last of the view unless named; its id."""
+        """Send a signal to a member of the current view, first waiting until the view has one.
+
+        Args:
+            worker: The member's id. By default, the last member in the status.
+            sig: The signal to send.
+
+        Returns:
+            The member's id.
+        """
         status = self.wait_members(1)
         row = next(w for w in reversed(members(status)) if worker in (None, w["id"]))
         _signal(row["pid"], sig)
         return str(row["id"])
 
     def leader_pid(self) -> int:
+        """Wait for a leader and return its pid."""
         return self.wait_leader()
 
     def coordinator_pids(self) -> dict[str, int]:
+        """Wait until all coordinators answer, and return their pids by id."""
         status = self.wait("all coordinators", lambda s: all(c["pid"] for c in s["coordinators"]))
         return {c["id"]: int(c["pid"]) for c in status["coordinators"]}
 
     def finish(self, timeout_s: float = HANG_S, grace_s: float = 5.0) -> Ended:
-        """Wait for the end of `orch run`, then for its processes; Hung if it does not end."""
+        """Wait for the job to end.
+
+        Args:
+            timeout_s: The maximum time to wait for ``orch run`` to exit.
+            grace_s: How long its other processes then have before they count as leftovers.
+
+        Returns:
+            The job's result.
+
+        Raises:
+            Hung: If ``orch run`` does not exit in time.
+        """
         assert self.process is not None
         try:
             code = self.process.wait(timeout_s)
@@ -241,7 +339,9 @@ class LiveJob:
         return Ended(code, self.output(), summary, wall_s, left)
 
     def leftovers(self, grace_s: float) -> tuple[str, ...]:
-        """Processes that are still there `grace_s` seconds from now; returns as soon as there is none."""
+        """Wait up to `grace_s` for all of the job's processes to end, and return the pid and command of each that
+        remains.
+        """
         deadline = time.monotonic() + grace_s
         while (pids := self.processes()) and time.monotonic() < deadline:
             time.sleep(POLL_S)
@@ -249,18 +349,21 @@ class LiveJob:
 
 
 def marked(marker: str) -> list[int]:
-    """Every living process that was started with MARKER set to this, or by such a one."""
+    """Return the pids of all other live processes whose environment has MARKER set to `marker`."""
     needle = f"{MARKER}={marker}".encode()
     return [pid for pid in _pids() if pid != os.getpid() and needle in _environment(pid) and not _zombie(pid)]
 
 
 def workers_of(marker: str) -> list[int]:
-    """Those of them that are workers."""
+    """Return the pids of the live worker processes whose environment has MARKER set to `marker`."""
     return [pid for pid in marked(marker) if "orch_core.worker.main" in _command(pid)]
 
 
 def kill_marked(marker: str, grace_s: float = 10.0) -> None:
-    """Kills them, also those that one of them has started just before its end. Returns when none is left."""
+    """Kill all processes marked with `marker`, repeating until none is left or `grace_s` has passed.
+
+    The repetition catches children that a process starts just before it dies.
+    """
     deadline = time.monotonic() + grace_s
     while (pids := marked(marker)) and time.monotonic() < deadline:
         for pid in pids:
@@ -269,18 +372,21 @@ def kill_marked(marker: str, grace_s: float = 10.0) -> None:
 
 
 def members(status: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Rows of the workers that are in the present view."""
+    """Return the rows in `status` of the live workers that are members of the current view."""
     present = {m["worker"] if isinstance(m, dict) else m for m in (status.get("view") or {}).get("members", ())}
     return [w for w in status["workers"] if w["id"] in present and w["state"] == "member" and w["pid"]]
 
 
 def leader(status: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The row of the leading coordinator."""
+    """Return the row in `status` of the leading coordinator, or None if no reachable coordinator leads."""
     return next((c for c in status["coordinators"] if c["role"] == "leader" and c["pid"]), None)
 
 
 def run_job(folder: Path, script: Path | str, *args: str, **options: Any) -> Ended:
-    """Start a job and wait for its end, undisturbed."""
+    """Run a job to its end without injecting faults, and return its result.
+
+    The arguments are those of :class:`LiveJob`. Raises Hung if the job does not end within HANG_S.
+    """
     with LiveJob(folder, script, *args, **options) as job:
         return job.finish()
 
@@ -293,7 +399,22 @@ def run_plain(
     shards: int | str | None = DEFAULT_SHARDS,
     env: Mapping[str, str] | None = None,
 ) -> Ended:
-    """The same script under plain Python: a job of one."""
+    """Run a script under plain Python, as a job with a single worker.
+
+    Args:
+        folder: The working directory, which also receives the summary.
+        script: The training script.
+        *args: The script's arguments.
+        seed: The job's seed.
+        shards: The value of ORCH_SHARDS, or None to leave it unset.
+        env: Additional environment variables.
+
+    Returns:
+        The run's result. Leftover processes are not checked.
+
+    Raises:
+        subprocess.TimeoutExpired: If the script does not end within HANG_S.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     summary = folder / "plain.json"
     full = {**os.environ, **(env or {}), "ORCH_SEED": str(seed), "ORCH_SUMMARY": str(summary), "OMP_NUM_THREADS": "1"}
@@ -316,7 +437,18 @@ def run_plain(
 
 @functools.cache
 def plain_weights(script: Path, *, shards: int | str = DEFAULT_SHARDS, **env: str) -> str:
-    """The hash that every job of this script must end with: plain Python's. Computed once, for all tests that ask."""
+    """Return the reference `weights_sha256` of a script: that of a run under plain Python with seed 7.
+
+    The result is cached for the rest of the process.
+
+    Args:
+        script: The training script.
+        shards: The shard count.
+        **env: Additional environment variables.
+
+    Raises:
+        AssertionError: If the script fails or writes no summary.
+    """
     with tempfile.TemporaryDirectory() as folder:
         ended = run_plain(Path(folder), script, shards=shards, env=env)
     assert ended.code == 0, ended.output

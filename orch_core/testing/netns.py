@@ -1,19 +1,21 @@
-"""Hosts on one machine: a network namespace each, joined by a bridge, and links that can be cut. Linux, root, iproute2.
+"""Simulated hosts on one machine: network namespaces on a bridge, with links that can be cut.
+
+This needs Linux, root and iproute2.
 
 ::
 
     with Hosts(("a", "b", "c")) as hosts:
         server = hosts["a"].popen(["orch", "coordinator", ...], cwd=folder)
-        hosts.isolate({"a"})               # from now on nothing reaches it, and nothing of it arrives
+        hosts.isolate({"a"})               # all packets to and from "a" are now dropped
         hosts.heal()
 
-A cut is silent, as of a cable: nobody gets a reset, what is sent vanishes. No packet filter is needed for that. Every
-host knows the others' MAC addresses from permanent neighbour entries, so neither ARP nor neighbour discovery matters,
-and a cut puts an address in that nobody has. It holds for new and old connections, IPv4 and IPv6, in one direction if
-wanted, and takes 5 ms for two hosts and some 20 ms for seven.
+A cut is silent, like a pulled cable: packets vanish and no connection is reset. No packet filter is needed. Every host
+has permanent neighbour entries with the others' MAC addresses, so neither ARP nor neighbour discovery matters, and a
+cut replaces an entry with an unused address. A cut affects new and existing connections, IPv4 and IPv6, and optionally
+only one direction. It takes 5 ms for two hosts and about 20 ms for seven.
 
-The namespaces have no names. They live as long as a descriptor or a process of theirs does, and what was started in
-them ends with who started it: so any number of tests can run at once, and a test that is killed leaves none behind.
+The namespaces are anonymous. Each exists as long as a descriptor or a process refers to it, and processes started in it
+die with their parent. Any number of tests can therefore run at once, and a killed test leaves nothing behind.
 """
 
 import ctypes
@@ -53,7 +55,7 @@ Link = tuple[str, str]  # from, to
 
 @functools.cache
 def why_not() -> str | None:
-    """What is missing here for hosts, or None: a reason to skip a test."""
+    """Return why simulated hosts cannot be created on this machine, as a reason to skip a test, or None if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     missing = [program for program in ("ip", "nsenter") if shutil.which(program) is None]
@@ -67,7 +69,7 @@ def why_not() -> str | None:
 
 
 def enter(path: str) -> None:
-    """Move this thread into the network namespace whose file this is. Raises OSError."""
+    """Move the calling thread into the network namespace at `path`. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         _check(_libc.setns(descriptor, _CLONE_NEWNET))
@@ -76,7 +78,7 @@ def enter(path: str) -> None:
 
 
 class Host:
-    """One namespace: `eth0` with an IPv4 and an IPv6 address, and its own loopback."""
+    """A simulated host: a network namespace with its own loopback and an `eth0` with an IPv4 and an IPv6 address."""
 
     def __init__(self, name: str, number: int) -> None:
         self.name = name
@@ -88,21 +90,24 @@ class Host:
 
     @property
     def path(self) -> str:
-        """Of its namespace, for `nsenter --net=PATH` and `ip link ... netns PATH`."""
+        """The path of the host's namespace, for `nsenter --net=PATH` and `ip link ... netns PATH`."""
         return self._namespace.path
 
     def popen(self, argv: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
-        """`subprocess.Popen` on this host. The process id is the program's own; it is killed when this thread ends."""
+        """Start a program on this host, like `subprocess.Popen`.
+
+        The returned pid is the program's own. The process is killed when the calling thread ends.
+        """
         command = ["nsenter", f"--net={self.path}", "--", *argv]
         self._started.append(subprocess.Popen(command, preexec_fn=end_with_parent, **options))
         return self._started[-1]
 
     def call(self, function: Callable[[], T]) -> T:
-        """In a thread on this host. A socket that is made there stays there, wherever it is used."""
+        """Call `function` in a thread on this host and return its result. Sockets that it creates stay on this host."""
         return self._namespace.call(function)
 
     def pids(self) -> list[int]:
-        """Of all that runs on it, started by whomever."""
+        """Return the pids of all processes on this host, however they were started."""
         return self._namespace.pids()
 
     def close(self) -> None:
@@ -113,7 +118,7 @@ class Host:
 
 
 class Hosts:
-    """As many hosts as names, the first one with the addresses 10.77.0.1 and fd77::1, and so on."""
+    """A context manager that creates one simulated host per name, numbered from 10.77.0.1 and fd77::1."""
 
     def __init__(self, names: Sequence[str]) -> None:
         if len(set(names)) != len(names) or not 0 < len(names) <= _MANY:
@@ -130,7 +135,7 @@ class Hosts:
         return iter(self._hosts.values())
 
     def __enter__(self) -> Self:
-        """Raises OSError where namespaces or their devices cannot be made."""
+        """Create the hosts. Raises OSError if the namespaces or their devices cannot be created."""
         try:
             self._build()
         except BaseException:
@@ -144,23 +149,23 @@ class Hosts:
         self.close()
 
     def cut(self, one: str, other: str) -> None:
-        """Nothing passes between them any more."""
+        """Drop all packets between two hosts, in both directions."""
         self._set(self._cut | {(one, other), (other, one)})
 
     def cut_one_way(self, sender: str, receiver: str) -> None:
-        """What `sender` sends to `receiver` vanishes; the other way is as it was."""
+        """Drop all packets from `sender` to `receiver`, leaving the other direction unchanged."""
         self._set(self._cut | {(sender, receiver)})
 
     def isolate(self, names: Collection[str]) -> None:
-        """A partition: these on one side, all others on the other."""
+        """Partition the network, with the hosts in `names` on one side and all others on the other."""
         self._set(self._cut | {(a, b) for a, b in permutations(self._names, 2) if (a in names) != (b in names)})
 
     def heal(self) -> None:
-        """All links are whole again."""
+        """Restore all links."""
         self._set(frozenset())
 
     def close(self) -> None:
-        """Kills what runs on the hosts and drops them. May be called again."""
+        """Kill all processes on the hosts and remove the hosts. May be called more than once."""
         for host in self:
             host.close()
         if self._bridge is not None:
@@ -190,7 +195,7 @@ class Hosts:
 
 
 class _Namespace:
-    """A network namespace without a name, held by a descriptor. Raises OSError if it cannot be made."""
+    """An anonymous network namespace, kept alive by a descriptor. The constructor raises OSError on failure."""
 
     def __init__(self) -> None:
         self._descriptor = _in_thread(lambda: _check(_libc.unshare(_CLONE_NEWNET)), _this)
@@ -208,7 +213,7 @@ class _Namespace:
         return [int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit() and _inode(path) == own]
 
     def close(self) -> None:
-        """Kills all that runs in it, also what starts meanwhile, and waits for its end."""
+        """Kill all processes in the namespace, including any that start meanwhile, wait for them, and release it."""
         if self._closed:
             return
         self._closed = True
@@ -219,7 +224,9 @@ class _Namespace:
 
 
 def _await_carriers(devices: Iterable[tuple[_Namespace, str]]) -> None:
-    """The kernel may take a second to notice that a device has a carrier, and drops what is sent until then."""
+    """Wait until all `devices` have a carrier. The kernel may take a second to notice one, and drops packets until
+    then.
+    """
     patience = time.monotonic() + CARRIER_S
     for namespace, name in devices:
         with namespace.call(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as sock:
@@ -246,7 +253,7 @@ def _bridge(hosts: Iterable[Host]) -> list[str]:
 def _interfaces(host: Host) -> list[str]:
     return [
         "link set dev lo up",
-        "link set dev eth0 addrgenmode none",  # no address but those that can be cut
+        "link set dev eth0 addrgenmode none",  # no link-local address, which a cut would miss
         "link set dev eth0 up",
         f"address add {host.address}/24 dev eth0",
         f"address add {host.address6}/64 dev eth0 nodad",
@@ -260,7 +267,7 @@ def _neighbour(host: Host, mac: str) -> list[str]:
 
 
 def _configure(batches: Sequence[tuple[_Namespace, list[str]]]) -> None:
-    """All at once: a partition of many hosts should be one event. Raises OSError."""
+    """Run batches of `ip` commands in parallel, so that a partition hits all hosts at once. Raises OSError."""
     running = [_start_ip(namespace, lines) for namespace, lines in batches]
     said = [ip.communicate()[1] for ip in running]
     failed = [words for ip, words in zip(running, said, strict=True) if ip.returncode != 0]
@@ -272,14 +279,17 @@ def _start_ip(namespace: _Namespace, lines: list[str]) -> subprocess.Popen[str]:
     command = ["nsenter", f"--net={namespace.path}", "--", "ip", "-batch", "-"]
     ip = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert ip.stdin is not None
-    with suppress(BrokenPipeError):  # it ended early, and communicate() tells what it said
+    with suppress(BrokenPipeError):  # ip exited early; communicate() returns its error
         ip.stdin.write("\n".join(lines) + "\n")
         ip.stdin.flush()
     return ip
 
 
 def _in_thread(enter: Callable[[], None], function: Callable[[], T]) -> T:
-    """A namespace belongs to a thread, so a thread of its own goes there and ends, and nobody has to come back."""
+    """Call `enter` and then `function` in a temporary thread, and return the result of `function`.
+
+    A namespace is a property of a thread, so the caller never has to switch back.
+    """
 
     def run() -> T:
         enter()
@@ -307,7 +317,7 @@ def _inode(process: Path) -> int | None:
 
 
 def _kill(pid: int) -> None:
-    """And wait until it is dead."""
+    """Kill a process and wait until it is dead. Raises TimeoutError if it survives."""
     try:
         descriptor = syscalls.pidfd_open(pid)
     except ProcessLookupError:

@@ -1,8 +1,8 @@
-"""Watches a strategy's `reduce` while it runs: which rule it breaks, and in which line of its author's code.
+"""A tracer for a sync strategy's `reduce` that finds which rule it breaks, and in which line of the author's code.
 
-Comparing bits finds that something is wrong, but not what. So each line of the author's code is followed by a look at
-everything that `reduce` must leave alone: the strategy's attributes, its inputs, and the global generators. What has
-changed was changed by the line before. Calls of functions that answer differently on each worker are seen, too.
+Comparing results shows that something is wrong, but not what. So after each line of the author's code, the tracer
+checks everything that `reduce` must not change: the strategy's attributes, its inputs and the global random generators.
+Any change is blamed on that line. The tracer also detects calls of functions whose result differs between workers.
 """
 
 import linecache
@@ -31,7 +31,7 @@ from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.strategy.comm import Request
 from orch_core.dataplane.tensors.layout import Layout
 
-COMPARED_UP_TO = 1 << 12  # elements: of a larger tensor only the version is compared
+COMPARED_UP_TO = 1 << 12  # elements; for a larger tensor, only the version counter is compared
 DEEPEST = 4  # levels of objects and collections in an attribute
 FLAGS = ("lossy", "deterministic", "reads_grad_later")  # not `is_mean`, with which reduce() would not be called
 OF_A_WORKER: Mapping[object, str] = {
@@ -59,7 +59,7 @@ INPUT_RULE = "copy it first, because it is needed again if a worker dies"
 RANDOM_RULE = "draw with generator=comm.rng(...), so that a shard gets the same numbers on any worker"
 WORKER_RULE = "address shards, never workers"
 
-#: How the engine's sentences about one shard begin: see `orch_core.dataplane.strategy.comm.Run.where`.
+#: The prefix of the reducer's errors about one shard: see `orch_core.dataplane.strategy.comm.Run.where`.
 OF_A_SHARD = re.compile(r"strategy .*?, bucket (?P<bucket>\d+), shard (?P<shard>\d+), step \d+: (?P<it>it )?")
 
 Gradients = Callable[[int, int], Sequence[Tensor | None]]  # (step, shard) -> one per parameter
@@ -82,7 +82,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Broken:
-    """One rule that a strategy breaks: a sentence, and the line that does it or is an example of it."""
+    """A rule violation by a strategy: a message, and the source line that causes or exemplifies it."""
 
     sentence: str
     line: Line | None = None
@@ -92,7 +92,7 @@ class Broken:
 
 
 class RuleBroken(AssertionError):
-    """What the conformance suite raises."""
+    """The error that the sync conformance suite raises, with the rule violations in `broken`."""
 
     def __init__(self, *broken: Broken) -> None:
         super().__init__("\n".join(map(str, broken)))
@@ -101,21 +101,23 @@ class RuleBroken(AssertionError):
 
 @dataclass(slots=True)
 class Observation:
-    """What there was to see in some steps."""
+    """The findings from tracing a strategy for a few steps."""
 
     broken: list[Broken] = field(default_factory=list)
     gradients: list[list[Tensor]] = field(default_factory=list)  # by step and bucket
-    clocks: dict[str, Line] = field(default_factory=dict)  # that were read, and where
-    staged: Line | None = None  # where a shard's state was
-    ended: dict[tuple[int, int], Line] = field(default_factory=dict)  # (bucket, shard) -> where its coroutine is
+    clocks: dict[str, Line] = field(default_factory=dict)  # clock function -> the first line that called it
+    staged: Line | None = None  # the first line that staged per-shard state
+    ended: dict[tuple[int, int], Line] = field(default_factory=dict)  # (bucket, shard) -> the last line that it ran
 
     @property
     def suspect(self) -> Line | None:
-        """Where to begin if bits differ and nothing else is known."""
+        """The line to blame if results differ for no known reason: one that read a clock, or else a `reduce`'s last
+        line.
+        """
         return next(iter([*self.clocks.values(), *self.ended.values()]), None)
 
     def note(self, sentence: str, line: Line | None) -> None:
-        if all(line != known.line for known in self.broken):  # one line, one sentence
+        if all(line != known.line for known in self.broken):  # report each line only once
             self.broken.append(Broken(sentence, line))
 
 
@@ -129,7 +131,10 @@ def observe(
     bucket_bytes: int = 1 << 20,
     **flags: bool,
 ) -> Observation:
-    """Run some steps on one worker. `flags` replace what the strategy's class says about itself."""
+    """Trace a strategy for `steps` steps on one worker and return the findings.
+
+    `flags` override the strategy's class attributes, such as `reads_grad_later`.
+    """
     seen = Observation()
     strategy = _Observed(make(), seen, flags)
     engine = GradientReducer(strategy, "tested", Layout.of(parameters, bucket_bytes), seed=7, shards=shards)
@@ -143,18 +148,18 @@ def observe(
             seen.gradients.append([gradient.clone() for gradient in results.gradients])
             engine.apply(results)
     except StrategyError as error:
-        if not seen.broken:  # otherwise it is what came of that
+        if not seen.broken:  # otherwise the error is a consequence of a known violation
             seen.broken.append(_explained(error, seen))
     return seen
 
 
 def author_of(strategy: GradientSync[Tensor]) -> str:
-    """The package that a strategy's lines are looked for in."""
+    """Return the top-level package of a strategy's class, whose code counts as the author's."""
     return type(strategy).__module__.partition(".")[0]
 
 
 def line_of(frame: FrameType | None, author: str) -> Line | None:
-    """Where the author's code is that has called `frame`, if it has."""
+    """Return the innermost line of the package `author` in the stack of `frame`, or None if there is none."""
     while frame is not None:
         if _is_of(frame, author):
             return _line(frame)
@@ -163,7 +168,7 @@ def line_of(frame: FrameType | None, author: str) -> Line | None:
 
 
 def _explained(error: StrategyError, seen: Observation) -> Broken:
-    """The engine says which bucket and shard it was; the line is where that one's coroutine is."""
+    """Convert a StrategyError into a violation, at the last line that ran for the bucket and shard that it names."""
     found = OF_A_SHARD.match(str(error))
     if found is None:
         return Broken(str(error), seen.suspect)
@@ -172,7 +177,7 @@ def _explained(error: StrategyError, seen: Observation) -> Broken:
 
 
 class _Observed(GradientSync[Tensor]):
-    """Stands for a strategy, and says of itself what that one says."""
+    """A proxy for a strategy that has the same flags and traces every call of `reduce`."""
 
     def __init__(self, strategy: GradientSync[Tensor], seen: Observation, flags: Mapping[str, bool]) -> None:
         self._strategy = strategy
@@ -185,7 +190,7 @@ class _Observed(GradientSync[Tensor]):
 
 
 class _Comm:
-    """The real one, with an eye on state."""
+    """A proxy for a `Comm` that reports when state is read, and when per-shard state is staged."""
 
     def __init__(self, comm: Comm[Tensor], got: Callable[[str, Tensor], None], staged: Callable[[], None]) -> None:
         self._comm = comm
@@ -207,7 +212,9 @@ class _Comm:
 
 
 class _Coroutine:
-    """One call of `reduce`: watched while it runs, and not while it waits."""
+    """An awaitable wrapper around one call of `reduce`, which traces the call while it runs but not while it is
+    suspended.
+    """
 
     def __init__(
         self, strategy: GradientSync[Tensor], seen: Observation, bucket: Bucket[Tensor], comm: Comm[Tensor]
@@ -217,7 +224,7 @@ class _Coroutine:
         self._seen = seen
         self._where = (bucket.index, int(comm.shard))
         self._inputs = [("bucket.grad", bucket.grad)]
-        self._line: Line | None = None  # the author's line that runs
+        self._line: Line | None = None  # the author's line that is running
         self._before: dict[object, object] = {}
         self._running = strategy.reduce(bucket, cast("Comm[Tensor]", _Comm(comm, self._take, self._stage)))
 
@@ -263,11 +270,13 @@ class _Coroutine:
                 self._seen.ended[self._where] = self._line
 
     def _enter(self, frame: FrameType, event: str, _: object) -> Any:
-        """A function is called, or a coroutine goes on."""
+        """Start line tracing when one of the author's functions is called or resumed (the `sys.settrace` hook)."""
         return self._step(frame, event, None) if _is_of(frame, self._author) else None
 
     def _step(self, frame: FrameType, event: str, _: object) -> Any:
-        """A line of the author's begins, or a function has come to its end."""
+        """Check for changes and update the current line, whenever one of the author's lines begins or a function
+        returns.
+        """
         self._compare()
         if event != "return":
             self._line = _line(frame)
@@ -276,7 +285,9 @@ class _Coroutine:
         return self._step
 
     def _call(self, frame: FrameType, event: str, called: object) -> None:
-        """A function that is written in C is called."""
+        """Record the author's calls of C functions that read a clock or identify the worker (the `sys.setprofile`
+        hook).
+        """
         if event != "c_call" or not _is_of(frame, self._author):
             return
         if (name := OF_A_WORKER.get(called)) is not None:
@@ -290,7 +301,7 @@ class _Coroutine:
         for what in [what for what in {**before, **now} if before.get(what) != now.get(what)]:
             match what:
                 case int():
-                    if what in before:  # otherwise it has just got it
+                    if what in before:  # otherwise the input is new
                         self._seen.note(f"reduce changes {self._inputs[what][0]} in place: {INPUT_RULE}", self._line)
                 case _ if what in GENERATORS:
                     self._seen.note(f"reduce draws from {what}: {RANDOM_RULE}", self._line)
@@ -298,7 +309,8 @@ class _Coroutine:
                     self._seen.note(f"reduce changes {what}: {STATE_RULE}", self._line)
 
     def _look(self) -> dict[object, object]:
-        """What must not change: inputs by number, attributes and generators by name."""
+        """Return fingerprints of everything that must not change: inputs by index, attributes and generators by name.
+        """
         found: dict[object, object] = {number: _imprint(value) for number, (_, value) in enumerate(self._inputs)}
         found.update((f"self.{name}", _imprint(value)) for name, value in _attributes(self._strategy, self._author))
         found.update((name, state()) for name, state in GENERATORS.items())
@@ -306,7 +318,8 @@ class _Coroutine:
 
 
 def _attributes(strategy: GradientSync[Tensor], author: str) -> Iterator[tuple[str, object]]:
-    """The strategy's own, and the values that its classes hold for all instances."""
+    """Yield the strategy's instance attributes, and the non-callable class attributes that the author's classes define.
+    """
     for kind in type(strategy).__mro__:
         if kind.__module__.partition(".")[0] == author:
             yield from ((k, v) for k, v in vars(kind).items() if not k.startswith("__") and not callable(v))
@@ -314,7 +327,7 @@ def _attributes(strategy: GradientSync[Tensor], author: str) -> Iterator[tuple[s
 
 
 def _imprint(value: object, level: int = 0) -> object:
-    """Something that is equal as long as `value` has not changed."""
+    """Return a fingerprint of `value` that compares equal as long as `value` is unchanged."""
     match value:
         case None | bool() | int() | float() | complex() | str() | bytes():
             return repr(value)  # NaN equals itself
@@ -347,7 +360,7 @@ def _is_of(frame: FrameType, author: str) -> bool:
 
 
 def raised_in(trace: TracebackType | None, author: str) -> Line | None:
-    """The author's line that an exception came through last."""
+    """Return the innermost line of the package `author` in a traceback, or None if there is none."""
     found = None
     while trace is not None:
         if _is_of(trace.tb_frame, author):

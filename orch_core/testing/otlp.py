@@ -1,4 +1,4 @@
-"""An OTLP receiver for tests and benchmarks: gRPC and HTTP on free ports of loopback, and what came in as values.
+"""An OTLP receiver for tests and benchmarks, which serves gRPC and HTTP on loopback and records what it receives.
 
 ::
 
@@ -28,7 +28,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
 )
 
 LOOPBACK = "127.0.0.1"
-LOOK_S = 0.05  # how often the HTTP server looks whether it is to end
+LOOK_S = 0.05  # how often the HTTP server checks for shutdown
 
 Facts = Mapping[str, Any]
 
@@ -37,9 +37,9 @@ Facts = Mapping[str, Any]
 class Span:
     resource: Facts
     name: str
-    trace: str  # hexadecimal, as all ids here
+    trace: str  # hexadecimal, like all ids here
     id: str
-    parent: str  # "": a root
+    parent: str  # "" for a root span
     start_ns: int
     end_ns: int
     attributes: Facts
@@ -47,13 +47,13 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """The newest of a series."""
+    """One received data point of a metric."""
 
     resource: Facts
     name: str
     unit: str
     kind: str  # "gauge" | "sum" | "histogram" | "exponential_histogram"
-    value: float  # of a histogram its count
+    value: float  # for a histogram, its count
     attributes: Facts
 
 
@@ -67,13 +67,17 @@ class Event:
 
 
 class Receiver:
-    """A context manager. Its lists may be read at any time."""
+    """A context manager that runs OTLP servers and collects `spans`, `points` and `events`, which may be read at any
+    time.
+    """
 
     def __init__(
         self, *, answers: bool = True, grpc_port: int = 0, takes: Sequence[str] = ("trace", "metrics", "logs")
     ) -> None:
-        """`answers=False`: it takes what comes, and never says a word until it is closed. What it does not take it
-        refuses as a server that has never heard of it.
+        """Bind the servers' ports.
+
+        With `answers=False`, requests are recorded but not answered until the receiver is closed. Signals that are not
+        in `takes` are rejected as by a server that does not implement them.
         """
         self.spans: list[Span] = []
         self.points: list[Point] = []
@@ -108,7 +112,7 @@ class Receiver:
         self._pool.shutdown()
 
     def environment(self, protocol: str) -> dict[str, str]:
-        """What makes an exporter send here. `protocol`: "grpc" or "http/protobuf"."""
+        """Return the variables that point an exporter at this receiver. `protocol` is "grpc" or "http/protobuf"."""
         port = self.grpc_port if protocol == "grpc" else self.http_port
         return {
             "OTEL_EXPORTER_OTLP_PROTOCOL": protocol,
@@ -116,7 +120,7 @@ class Receiver:
         }
 
     def take(self, service: str, body: bytes) -> bytes:
-        """One request in any protocol; the answer."""
+        """Record one export request, from either protocol, and return the encoded response."""
         read, answer = _SERVICES[service]
         read(self, body)
         self.requests += 1
@@ -194,7 +198,7 @@ def _handlers(name: str, receiver: Receiver) -> "grpc.GenericRpcHandler[bytes, b
 def _http_handler(receiver: Receiver) -> type[BaseHTTPRequestHandler]:
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
-        timeout = 5.0  # of a kept connection on which nothing comes
+        timeout = 5.0  # for idle keep-alive connections
 
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))

@@ -1,4 +1,7 @@
-"""What a test starts ends with the test, even if that is killed: a job that nobody looks at trains for hours."""
+"""A way to make a test's subprocesses die with the test, even if it is killed.
+
+An orphaned job could train for hours.
+"""
 
 import ctypes
 import signal
@@ -8,8 +11,9 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def end_with_parent() -> None:
-    """As a ``preexec_fn``: it survives the exec, and only a call into the C library is made between fork and exec.
+    """Make the calling process receive SIGKILL when its parent thread ends. Use this as a ``preexec_fn``.
 
-    The process is killed when the thread that has started it ends, so that should be the one that waits for it.
+    The setting survives exec, and needs only one libc call between fork and exec. It follows the *thread* that started
+    the process, so that thread should be the one that waits for it.
     """
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)

@@ -1,7 +1,7 @@
-"""Every process of a job is killed at a random instant, and the same command starts it again, again and again: it goes
-on from its newest checkpoint.
+"""A chaos test for checkpoint stores that simulates repeated power cuts.
 
-For tests of whatever keeps checkpoints::
+Every process of a job is killed at a random instant, and the job is started again and must resume from its newest
+checkpoint::
 
     def test_power_cuts(tmp_path):
         survive_power_cuts(tmp_path, SCRIPT, place="s3://bucket/folder", rounds=20)
@@ -20,7 +20,7 @@ from orch_core.worker.checkpoint.storage_format import load
 
 FULL = os.environ.get("ORCH_CHAOS") == "full"
 SHARDS, EPOCHS, PAUSE_S = 2, 20, 0.01  # of `tests/scripts/small.py`; an epoch has five steps
-NEAR_THE_END = 80  # a job that has come so far is left, and another one begins
+NEAR_THE_END = 80  # a job that reaches this step is abandoned, and a new one begins
 EVERY = 5  # steps
 KEPT = 3
 EARLY = 0.2  # the share of rounds that may end before the first step
@@ -28,8 +28,11 @@ RUNS_S = 0.8  # at most, after the first step
 
 
 def survive_power_cuts(folder: Path, script: Path, *, rounds: int, place: str = "", seed: int = 15) -> Path:
-    """`place`: a URL for the checkpoints of all jobs; "": each has them in its own folder. The last job is disturbed by
-    nobody; its folder."""
+    """Kill and resume jobs `rounds` times, and assert that no checkpoint is lost and the final weights are right.
+
+    `place` is a URL under which all jobs store their checkpoints; with "", each job uses its own folder. A final run is
+    left to finish, and its job folder is returned.
+    """
     rng = random.Random(seed)
     env = {"EPOCHS": str(EPOCHS), "PAUSE": str(PAUSE_S)}
     options = ["--auto-resume", "--coordinators", "1", "--checkpoint-every", str(EVERY), "--keep-last", str(KEPT)]
@@ -62,7 +65,7 @@ def survive_power_cuts(folder: Path, script: Path, *, rounds: int, place: str = 
 
 
 def cut_off(job: LiveJob, rng: random.Random) -> None:
-    """Kill all processes, in any order."""
+    """Kill all of a job's processes in random order, and assert that none is left."""
     pids = job.processes()
     rng.shuffle(pids)
     for pid in pids:
@@ -77,6 +80,7 @@ def store_of(job: LiveJob, place: str) -> CheckpointStore:
 
 
 def newest(store: CheckpointStore) -> int:
-    """The step of the newest checkpoint, after reading all of them: each that looks whole is whole."""
+    """Return the step of the newest checkpoint, or 0. Every listed checkpoint is loaded, to verify that it is intact.
+    """
     snapshots = [load(store, name).snapshot for name in manifests.found(store)]
     return max((snapshot.made for snapshot in snapshots), default=0)

@@ -1,6 +1,6 @@
-"""For authors of gradient sync strategies: several workers in one process, and a suite that a strategy must pass.
+"""Test support for gradient sync strategies: a conformance suite, and a cluster of workers in one process.
 
-::
+Example::
 
     from orch_core.testing.sync import SyncSuite
 
@@ -8,11 +8,12 @@
         def make(self):
             return TopK(k=0.1)
 
-A broken rule is a :class:`~orch_core.testing.observed.RuleBroken` with the line of code that breaks it. `orch plugins
-check` runs the same tests without pytest.
+A broken rule raises :class:`~orch_core.testing.observed.RuleBroken`, with the line of code that breaks it. `orch
+plugins check` runs the same tests without pytest.
 
-A :class:`Cluster` is a job without scripts, processes and coordinators: real engines, one thread each, over real
-sockets. It deals shards as it is told, kills members in the middle of a step, moves state, lets members join.
+A :class:`Cluster` is a job without scripts, processes or coordinators: real gradient reducers, one thread each,
+connected by real sockets. It uses the shard assignment that the test gives, moves state, kills members in the middle of
+a step, and adds members.
 """
 
 import socket
@@ -39,15 +40,22 @@ from orch_core.testing.observed import Broken, Gradients, Observation, RuleBroke
 T = TypeVar("T")
 
 JOIN_S = 60.0  # a bound on hangs, not on speed
-BUCKET_BYTES = 80_000  # so that the suite's model has several
+BUCKET_BYTES = 80_000  # small enough that the suite's model has several buckets
 
 
 def connect(
     members: int, make_pair: Callable[[], tuple[socket.socket, socket.socket]] = socket.socketpair
 ) -> list[Group]:
-    """A view of `members` in this process, which read large values from each other's memory, as on one host.
+    """Connect the members of a view within this process.
 
-    `make_pair`: of connected sockets.
+    As on a single host, the members read large values directly from each other's memory.
+
+    Args:
+        members: The number of members.
+        make_pair: A function that returns two connected sockets.
+
+    Returns:
+        One group per member, which the caller must close.
     """
     links: list[dict[int, Link]] = [{} for _ in range(members)]
     here = Window.open()
@@ -60,7 +68,14 @@ def connect(
 
 
 def side_by_side(acts: Sequence[Callable[[], T]]) -> list[T | Exception]:
-    """Do all at once, a thread each: what they return or raise."""
+    """Call functions concurrently, each in its own thread.
+
+    Args:
+        acts: The functions to call.
+
+    Returns:
+        Each function's result or exception, in order. A function that hangs gets a TimeoutError after at least JOIN_S.
+    """
     outcomes: list[T | Exception] = [TimeoutError("it hangs") for _ in acts]
 
     def do(index: int) -> None:
@@ -78,13 +93,39 @@ def side_by_side(acts: Sequence[Callable[[], T]]) -> list[T | Exception]:
 
 
 def even(members: int, shards: int) -> list[range]:
-    """A contiguous deal."""
+    """Return an assignment of `shards` shards to `members` members, as contiguous ranges of nearly equal size.
+
+    For example, ``even(2, 5)`` is ``[range(0, 2), range(2, 5)]``.
+    """
     cuts = [shards * member // members for member in range(members + 1)]
     return [range(lo, hi) for lo, hi in pairwise(cuts)]
 
 
 class Cluster:
-    """Workers of one job, in one process."""
+    """The workers of one job, simulated in one process, for running a sync strategy step by step.
+
+    Args:
+        make: A function that returns a new strategy. It is called once per member.
+        members: The initial number of members.
+        shards: The shard count.
+        parameters: The model's parameters, as (name, tensor) pairs.
+        gradients: A function of (step, shard) that returns a gradient, or None, for each parameter.
+        seed: The job's seed.
+        bucket_bytes: The bucket size.
+
+    Attributes:
+        step: The number of the next step.
+        reset: The shards that have lost their state in any step so far.
+        sent: The bytes sent over all links by the completed steps.
+        engines: Each member's gradient reducer.
+
+    Example::
+
+        shapes = {"weight": (4, 3)}
+        parameters = [("weight", torch.zeros(4, 3))]
+        cluster = Cluster(AllReduce, 2, shards=4, parameters=parameters, gradients=random_gradients(shapes))
+        gradients = cluster.train(even(2, 4))
+    """
 
     def __init__(
         self,
@@ -99,8 +140,8 @@ class Cluster:
     ) -> None:
         self.shards = shards
         self.step = Step(0)
-        self.reset: tuple[Shard, ...] = ()  # shards that have lost their state, over all steps
-        self.sent = 0  # bytes on all links, over all steps
+        self.reset: tuple[Shard, ...] = ()
+        self.sent = 0
         self._make = make
         self._layout = Layout.of(parameters, bucket_bytes)
         self._gradients = gradients
@@ -108,7 +149,17 @@ class Cluster:
         self.engines = [self._engine() for _ in range(members)]
 
     def train(self, deal: Sequence[Collection[int]]) -> list[Tensor]:
-        """One undisturbed step: the gradients to apply, one per bucket, which all members agree on."""
+        """Run one step without failures.
+
+        Args:
+            deal: The shard assignment: the shards of each member.
+
+        Returns:
+            The reduced gradients, one per bucket.
+
+        Raises:
+            AssertionError: If the members' results differ.
+        """
         self._begin(deal)
         self._compute(deal)
         return self._apply(self._finish(deal))
@@ -116,9 +167,19 @@ class Cluster:
     def train_through_death(
         self, deal: Sequence[Collection[int]], victim: int, later: Callable[[int], Sequence[Collection[int]]]
     ) -> list[Tensor]:
-        """One step in which a member dies before its rounds are through; `later` deals anew among the survivors.
+        """Run one step in which a member dies before the gradient exchange, and the survivors finish the step.
 
-        `later(survivors)` must leave every survivor the shards that it had.
+        Args:
+            deal: The shard assignment at the start of the step: the shards of each member.
+            victim: The index of the member that dies.
+            later: A function that takes the number of survivors and returns their new shard assignment. Every survivor
+                must keep the shards that it had.
+
+        Returns:
+            The reduced gradients, one per bucket.
+
+        Raises:
+            AssertionError: If a survivor does not notice the death, or the survivors' results differ.
         """
         self._begin(deal)
         self._compute(deal)
@@ -143,11 +204,11 @@ class Cluster:
         return self._apply(self._finish(deal))
 
     def kill(self, member: int) -> None:
-        """Between two steps, or inside of one."""
+        """Remove the member at index `member`, with all its state, between two steps or during one."""
         del self.engines[member]
 
     def join(self) -> None:
-        """A new member, at the end of the list, with a copy of the state that all shards share."""
+        """Append a new member, with a copy of the strategy state that all shards share."""
         donor, joiner = self.engines[0], self._engine()
         groups = connect(2)
         sends = {1: donor.export_state()}
@@ -175,7 +236,7 @@ class Cluster:
             engine.open(self.step)
 
     def _move_state(self, deal: Sequence[Collection[int]]) -> list[Shard]:
-        """Carry out a plan's moves. Returns the shards whose state is lost, because no member holds it."""
+        """Copy each shard's state to its member in `deal`, and return the shards whose state no member holds."""
         lost = []
         for engine, carried in zip(self.engines, deal, strict=True):
             for shard in map(Shard, carried):
@@ -229,11 +290,16 @@ class Cluster:
 
 
 def same_bits(left: Tensor, right: Tensor) -> bool:
+    """Return whether two CPU tensors have the same dtype, shape and bytes."""
     return left.dtype == right.dtype and left.shape == right.shape and bytes(left.numpy()) == bytes(right.numpy())
 
 
 def random_gradients(shapes: Mapping[str, tuple[int, ...]]) -> Gradients:
-    """Normal, by (step, shard)."""
+    """Return a function of (step, shard) that draws reproducible, normally distributed gradients.
+
+    Args:
+        shapes: The shape of each parameter, by name.
+    """
 
     def draw(step: int, shard: int) -> list[Tensor | None]:
         source = torch.Generator().manual_seed(1_000_003 * step + shard)
@@ -243,6 +309,7 @@ def random_gradients(shapes: Mapping[str, tuple[int, ...]]) -> Gradients:
 
 
 def _good(outcomes: Sequence[T | Exception]) -> list[T]:
+    """Return the results from :func:`side_by_side`, or raise one of its errors, preferring any other to ViewBroken."""
     errors = [outcome for outcome in outcomes if isinstance(outcome, Exception)]
     for error in sorted(errors, key=lambda error: isinstance(error, ViewBroken)):  # the cause before its consequences
         raise error
@@ -250,20 +317,29 @@ def _good(outcomes: Sequence[T | Exception]) -> list[T]:
 
 
 class AllReduce(GradientSync[Tensor]):
-    """What others are measured by."""
+    """The plain averaging strategy, which is the reference for other strategies' results and traffic."""
 
     async def reduce(self, bucket: Bucket[Tensor], comm: Comm[Tensor]) -> Tensor:
         return await comm.mean(bucket.grad)
 
 
 def traffic(make: Callable[[], GradientSync[Tensor]], *, size: int = 1_000_000, steps: int = 3) -> float:
-    """What a strategy sends between two workers with a shard each, as a share of what all-reduce sends."""
+    """Measure a strategy's traffic between two workers with one shard each, relative to all-reduce.
+
+    Args:
+        make: A function that returns a new strategy.
+        size: The number of elements of the test parameter, rounded down to a multiple of 1000.
+        steps: The number of steps to measure, after one warm-up step.
+
+    Returns:
+        The bytes that the strategy sends, divided by the bytes that all-reduce sends.
+    """
 
     def sent(make: Callable[[], GradientSync[Tensor]]) -> int:
         parameters = [("weight", torch.zeros(size // 1000, 1000))]
         gradients = random_gradients({"weight": (size // 1000, 1000)})
         cluster = Cluster(make, 2, shards=2, parameters=parameters, gradients=gradients)
-        cluster.train(even(2, 2))  # the first step may have more to say
+        cluster.train(even(2, 2))  # the first step may send more
         before = cluster.sent
         for _ in range(steps):
             cluster.train(even(2, 2))
@@ -273,9 +349,15 @@ def traffic(make: Callable[[], GradientSync[Tensor]], *, size: int = 1_000_000, 
 
 
 class SyncSuite:
-    """Subclass it, name the class Test..., and define `make`. Every promise of the contract is a test.
+    """The pytest conformance suite for gradient sync strategies, with a test for each guarantee of the contract.
 
-    `most_sent`: if the strategy is there to send less than all-reduce, the share that it may send at most.
+    Subclass it under a name that begins with ``Test``, and define :meth:`make`.
+
+    Attributes:
+        most_sent: The most that the strategy may send, as a fraction of all-reduce's traffic, or None for no limit.
+        shards: The shard count of the tests.
+        steps: The number of steps per test.
+        shapes: The shapes of the test model's parameters, by name.
     """
 
     most_sent: float | None = None
@@ -284,10 +366,13 @@ class SyncSuite:
     shapes: Mapping[str, tuple[int, ...]] = {"bias": (3,), "embedding": (40, 7), "scale": (), "weight": (150, 200)}
 
     def make(self) -> GradientSync[Tensor]:
-        """A new instance, as each worker process makes one."""
+        """Return a new instance of the strategy under test, as each worker process would create one."""
         raise NotImplementedError
 
     def cluster(self, members: int, gradients: Gradients | None = None) -> Cluster:
+        """Return a cluster of `members` workers with the suite's model, and random gradients unless `gradients` is
+        given.
+        """
         return Cluster(
             self.make,
             members,
@@ -298,12 +383,25 @@ class SyncSuite:
         )
 
     def alone(self, gradients: Gradients | None = None) -> list[list[Tensor]]:
-        """What one worker computes."""
+        """Return the reference gradients that a single worker computes, by step and bucket.
+
+        `gradients` supplies the shards' gradients, which are random by default.
+        """
         cluster = self.cluster(1, gradients)
         return [cluster.train(even(1, self.shards)) for _ in range(self.steps)]
 
     def observe(self, make: Callable[[], GradientSync[Tensor]] | None = None, **flags: bool) -> Observation:
-        """Some steps on one worker, watched line by line. In each of them another shard has no gradients."""
+        """Trace the strategy line by line for a few steps on one worker.
+
+        In each step, a different shard has no gradients.
+
+        Args:
+            make: A function that returns the strategy to trace. By default, :meth:`make`.
+            **flags: Overrides for the strategy's class attributes, such as `reads_grad_later`.
+
+        Returns:
+            The rule violations and the reduced gradients.
+        """
         draw = random_gradients(self.shapes)
 
         def some(step: int, shard: int) -> Sequence[Tensor | None]:
@@ -410,7 +508,10 @@ class SyncSuite:
     def _compare(
         self, got: Sequence[Sequence[Tensor]], expected: Sequence[Sequence[Tensor]], sentence: str | None = None
     ) -> None:
-        """`sentence`: what it means if they differ; None: something depends on who computes what."""
+        """Raise RuleBroken if `got` and `expected` differ in any bit.
+
+        `sentence` is the error message. The default blames a dependence on which worker computes which shard.
+        """
         for step, (mine, reference) in enumerate(zip(got, expected, strict=True)):
             for bucket, (left, right) in enumerate(zip(mine, reference, strict=True)):
                 if not same_bits(left, right):

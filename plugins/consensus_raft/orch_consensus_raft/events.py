@@ -1,4 +1,4 @@
-"""What happens to a replica's machine, and what it wants done: the two closed sets between `node` and its shell."""
+"""The inputs (events) and outputs (effects) of the Raft state machine in `node`, which `replica` drives."""
 
 from dataclasses import dataclass
 
@@ -11,7 +11,7 @@ from orch_core.contracts.ids import CoordinatorId, Term
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """A message came; `sender` and its `disk` are whom the connection belongs to."""
+    """An event: a message has arrived from `sender`, whose connection was opened with the disk id `disk`."""
 
     sender: CoordinatorId
     message: Message
@@ -20,7 +20,7 @@ class Received:
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """The leader of `term` wants `document` to be the next one. Answered by Accept or Refuse at once."""
+    """An event: the leader of `term` proposes a new document. The node answers at once with Accept or Refuse."""
 
     term: Term
     document: bytes
@@ -28,36 +28,38 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True)
 class Persisted:
-    """Every Persist up to `sequence` is durable, and what hung on it is sent."""
+    """An event: every Persist up to `sequence` is durable, and the messages that waited for them have been sent."""
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class PeerReset:
-    """An established connection with `peer`, in either direction, broke."""
+    """An event: an established connection to or from `peer` has broken."""
 
     peer: CoordinatorId
 
 
 @dataclass(frozen=True, slots=True)
 class PeerConnected:
-    """Both directions to `peer` are up."""
+    """An event: the connections to and from `peer` are both up."""
 
     peer: CoordinatorId
 
 
 @dataclass(frozen=True, slots=True)
 class Resign:
-    """The leader of `term` had better be another replica."""
+    """An event: this replica is asked to give up its leadership of `term`, so that another replica is elected."""
 
     term: Term
 
 
 @dataclass(frozen=True, slots=True)
 class Replace:
-    """The leader of `term` hears from an operator that the disk of `replica` is gone for ever. Answered by Accept or
-    Refuse at once."""
+    """An event: an operator declares to the leader of `term` that the disk of `replica` is permanently lost.
+
+    The node answers at once with Accept or Refuse.
+    """
 
     term: Term
     replica: CoordinatorId
@@ -65,7 +67,7 @@ class Replace:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """The deadline may have come."""
+    """An event that only lets the node check its timers."""
 
 
 Event = Received | Proposal | Persisted | PeerReset | PeerConnected | Resign | Replace | Tick
@@ -76,7 +78,7 @@ Event = Received | Proposal | Persisted | PeerReset | PeerConnected | Resign | R
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """May get lost."""
+    """An effect: send `message` to `peer`. Delivery is not guaranteed."""
 
     peer: CoordinatorId
     message: Message
@@ -84,9 +86,10 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Write down `state`; then, with a snapshot, forget the log before; then put `entries` at `first`; then do `then`.
+    """An effect: make state durable, and afterwards send the messages in `then`.
 
-    Without `writes` there is nothing to write, and `then` waits for its turn.
+    The steps are: write `state`; if there is a `snapshot`, replace the log with it; write `entries` from index `first`
+    on. If `writes` is false there is nothing to write, and `then` only waits for the earlier Persists.
     """
 
     sequence: int
@@ -100,14 +103,14 @@ class Persist:
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Everything up to this is committed."""
+    """An effect: everything up to and including `snapshot` is committed."""
 
     snapshot: Snapshot
 
 
 @dataclass(frozen=True, slots=True)
 class Lead:
-    """This replica leads `term` and has applied the first entry of its own."""
+    """An effect: this replica leads `term` and has committed its first entry of that term."""
 
     term: Term
     document: Committed | None
@@ -115,7 +118,7 @@ class Lead:
 
 @dataclass(frozen=True, slots=True)
 class StepDown:
-    """This replica was the leader of `term` and is no longer."""
+    """An effect: this replica is no longer the leader of `term`."""
 
     term: Term
     reason: str
@@ -123,14 +126,16 @@ class StepDown:
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """What was asked for stands at `index`. If that is applied before a StepDown, it is committed."""
+    """An effect: the request was appended at `index`. It is committed if that index is applied before a StepDown."""
 
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """What was asked for will not be done. `leads`: this replica leads, so another one would say the same."""
+    """An effect: the request was rejected. If `leads` is true, this replica is the leader, so asking another is
+    pointless.
+    """
 
     reason: str
     leads: bool = False
@@ -138,7 +143,7 @@ class Refuse:
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """A message that cannot be; nothing was done with it."""
+    """An effect: an impossible message from `sender` was ignored, and should be logged."""
 
     sender: CoordinatorId
     reason: str

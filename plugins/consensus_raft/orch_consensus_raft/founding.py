@@ -1,19 +1,20 @@
-"""A job's first start: how replicas agree on who they are, before one of them may lead.
+"""Cluster bootstrap: how the replicas agree on the first configuration before any of them may lead.
 
-Raft takes the first configuration for granted (section 6 of the paper). Here it names disks, which are drawn when a
-replica first starts, so the replicas have to tell each other. An empty disk does not say whether it is new or has lost
-its memory. So the rule is strict: **a replica may campaign without a log only if all others, not just a majority, have
-written down its disk**. As long as one of them keeps that, another disk under the same id is refused.
+Raft assumes that the first configuration is given (section 6 of the paper). Here a configuration contains disk ids,
+which are drawn at random when a replica first starts, so the replicas have to exchange them. A replica with an empty
+disk cannot tell whether it is new or has lost its data. The rule is therefore strict: **a replica without a log may
+campaign only if all others, not just a majority, have persisted its disk id**. As long as one of them keeps that
+record, another disk under the same replica id is refused.
 
-1. A new replica introduces itself to all others. Once it has heard all of them, it writes down their disks, once and
-   for good: a configuration that lacks only itself.
-2. It introduces itself again, with what it has written down. Once it has heard the same from all others, it adds itself
-   and may campaign.
+1. A new replica introduces itself to all others. Once it has introductions from all of them, it persists their disk
+   ids, permanently: a configuration that lacks only itself.
+2. It introduces itself again, with the configuration that it has persisted. Once all others have sent a matching
+   configuration, it adds itself and may campaign.
 
-A replica that misses the end of this learns the configuration from the first leader, whose first entry holds it.
+A replica that misses the end of this exchange learns the configuration from the first leader's first entry.
 
-Why not a majority? Let c0 and c1 start a job without c2, and let c1 lose its disk. If c0 is then out of reach, c1 and
-c2 see what c0 and c1 saw before: two replicas that know nothing. They would start the job anew.
+A majority would not be enough. Suppose c0 and c1 start a job without c2, and c1 loses its disk. If c0 is then
+unreachable, c1 and c2 see what c0 and c1 saw before: two replicas without data. They would start the job from scratch.
 """
 
 from collections.abc import Sequence
@@ -23,7 +24,7 @@ from orch_core.contracts.ids import CoordinatorId
 
 
 class Founding:
-    """What a replica without a place in the configuration has heard from the others."""
+    """The bootstrap state of a replica that is not in the configuration yet: the introductions it has received."""
 
     def __init__(self, me: CoordinatorId, disk: DiskId, others: Sequence[CoordinatorId]) -> None:
         self._me, self._disk, self._others = me, disk, others
@@ -31,25 +32,26 @@ class Founding:
 
     @property
     def missing(self) -> tuple[CoordinatorId, ...]:
-        """Who has to be there for a first start, and is not."""
+        """The peers that have not introduced themselves yet. The bootstrap needs all peers."""
         return tuple(peer for peer in self._others if peer not in self._heard)
 
     @property
     def is_refused(self) -> bool:
-        """Whether somebody knows this replica with another disk."""
+        """Whether some peer's configuration lists this replica with a different disk."""
         known = [configuration.get(self._me, NO_DISK) for _, configuration in self._heard.values()]
         return any(disk not in (NO_DISK, self._disk) for disk in known)
 
     def hear(self, peer: CoordinatorId, disk: DiskId, configuration: Configuration) -> None:
-        """`peer` has introduced itself."""
+        """Record the disk id and the persisted configuration that `peer` has sent in an introduction."""
         self._heard[peer] = disk, configuration
 
     def lose(self, peer: CoordinatorId) -> None:
-        """It may come back with another disk."""
+        """Forget the introduction of a disconnected `peer`, because it may return with another disk."""
         self._heard.pop(peer, None)
 
     def next(self, written: Configuration) -> Configuration | None:
-        """What to write down after `written`; None while there is nothing to add."""
+        """Return the next configuration to persist after `written`, or None if the bootstrap cannot advance or is done.
+        """
         if self.missing or self._me in written:
             return None
         others = {peer: disk for peer, (disk, _) in self._heard.items()}
@@ -59,9 +61,10 @@ class Founding:
         return whole if all(self._has_written(peer, {**written, self._me: self._disk}) for peer in others) else None
 
     def _agrees(self, peer: CoordinatorId, whole: Configuration) -> bool:
-        """Whether `peer` has written down nothing else, so far."""
+        """Return whether everything that `peer` has persisted so far is consistent with the configuration `whole`."""
         return self._heard[peer][1].items() <= whole.items()
 
     def _has_written(self, peer: CoordinatorId, whole: Configuration) -> bool:
+        """Return whether `peer` has persisted the configuration `whole`, apart from its own entry."""
         disk, written = self._heard[peer]
         return {**written, peer: disk} == whole

@@ -1,8 +1,8 @@
-"""A replica's log: what is committed, as one snapshot, and the few entries that are not.
+"""A replica's in-memory Raft log: a snapshot of everything committed, and a short tail of uncommitted entries.
 
-A committed entry carries the whole document, so the last one says all that the earlier ones said. The log therefore
-folds every entry into the snapshot in the moment it is committed, and its snapshot's index *is* the commit index.
-What is left in memory is the tail of uncommitted entries, seldom more than one.
+An entry carries the whole document, so it supersedes all earlier documents. The log therefore compacts each entry into
+the snapshot as soon as it is committed, and the snapshot's index *is* the commit index. The tail seldom has more than
+one entry.
 """
 
 from collections.abc import Sequence
@@ -14,9 +14,10 @@ from orch_core.contracts.ids import Term
 
 
 class Log:
-    """Indices grow from 1. Nothing at or below `base.index` can change.
+    """A Raft log, made of the committed snapshot `base` and the uncommitted entries after it.
 
-    `configuration` is the newest in the log, committed or not: it is in force as soon as it is written (thesis 4.1).
+    Indices start at 1, and nothing at or below `base.index` can change. `configuration` is the newest configuration in
+    the log, committed or not, because a configuration takes effect as soon as it is appended (thesis 4.1).
     """
 
     def __init__(self, saved: Saved) -> None:
@@ -35,7 +36,7 @@ class Log:
 
     @property
     def has_open_change(self) -> bool:
-        """Whether a configuration is not known to be committed."""
+        """Whether the log has a configuration entry that is not known to be committed."""
         return any(entry.configuration is not None for entry in self._tail)
 
     @property
@@ -44,32 +45,32 @@ class Log:
 
     @property
     def tail_bytes(self) -> int:
-        """Documents in the tail, in bytes."""
+        """The total size in bytes of the uncommitted documents."""
         return sum(len(entry.document or b"") for entry in self._tail)
 
     def term_at(self, index: int) -> Term | None:
-        """The term of the entry at `index`; None where it is folded away or not there yet."""
+        """Return the term of the entry at `index`, or None if the entry is compacted or does not exist yet."""
         if index == self.base.index:
             return self.base.term
         at = index - self.base.index - 1
         return self._tail[at].term if 0 <= at < len(self._tail) else None
 
     def behind(self, index: int) -> tuple[Entry, ...]:
-        """Entries after `index`, which is not below the snapshot's."""
+        """Return the entries after `index`, which must not be below the snapshot's index."""
         return tuple(self._tail[index - self.base.index :])
 
     def append(self, entry: Entry) -> int:
-        """Add one entry and return its index."""
+        """Append one entry and return its index."""
         self._tail.append(entry)
         if entry.configuration is not None:
             self.configuration = entry.configuration
         return self.last_index
 
     def merge(self, prev_index: int, entries: Sequence[Entry]) -> int | None:
-        """Make the log hold `entries` behind `prev_index`; return the first index that changed, None if none did.
+        """Store `entries` after `prev_index`, and return the first index that changed, or None if none did.
 
-        A conflicting entry goes with all that follow it; an equal one keeps them (5.3: a late message must not
-        shorten the log). What is folded already is equal by the Leader Completeness Property.
+        A conflicting entry is removed with all that follow it. A matching entry keeps its successors, because a delayed
+        message must not shorten the log (5.3). Compacted entries match by the Leader Completeness Property.
         """
         for index, entry in enumerate(entries, prev_index + 1):
             if index <= self.base.index or self.term_at(index) == entry.term:
@@ -85,12 +86,13 @@ class Log:
         self.configuration = self._newest_configuration()
 
     def found(self, configuration: Configuration) -> None:
-        """Write down who the replicas are, where no entry says it."""
+        """Set the bootstrap configuration, which is stored in the snapshot because no entry carries it."""
         self.base = replace(self.base, configuration=configuration)
         self.configuration = configuration
 
     def install(self, snapshot: Snapshot) -> None:
-        """Take a newer snapshot. The entries after it are kept if they continue it (section 7)."""
+        """Install a newer snapshot, keeping the later entries if the log matches the snapshot's last entry (section 7).
+        """
         if self.term_at(snapshot.index) == snapshot.term:
             del self._tail[: snapshot.index - self.base.index]
         else:
@@ -99,7 +101,7 @@ class Log:
         self.configuration = self._newest_configuration()
 
     def commit(self, index: int) -> None:
-        """Fold all entries up to `index` into the snapshot."""
+        """Commit all entries up to `index` by compacting them into the snapshot."""
         document, configuration = self.base.document, self.base.configuration
         for at in range(self.base.index + 1, index + 1):
             entry = self._tail.pop(0)

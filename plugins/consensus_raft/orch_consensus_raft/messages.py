@@ -1,11 +1,11 @@
-"""What replicas tell each other and write down, and its bytes.
+"""Raft's messages and persistent records, and their binary encoding.
 
-Four messages are the paper's two RPCs and their replies (Ongaro and Ousterhout, figure 2). InstallSnapshot is no
-message of its own: an entry is a whole document, so the snapshot is as large as an entry and rides in `Append`. The
-fifth, `Introduction`, is for replicas that are not in the configuration yet: see `founding`.
+Four messages are the paper's two RPCs and their replies (Ongaro and Ousterhout, figure 2). InstallSnapshot is not a
+separate message: an entry holds a whole document, so a snapshot is no larger than an entry and travels in `Append`. The
+fifth message, `Introduction`, is for replicas that are not in the configuration yet; see `founding`.
 
-The bytes are big-endian and carry a version. Decoding checks all that can be checked without a log, so that the
-machine meets only messages which are consistent in themselves: whatever is not is MalformedMessage.
+The encoding is big-endian and versioned. Decoding checks everything that can be checked without a log and raises
+MalformedMessage, so the state machine only sees self-consistent messages.
 """
 
 import itertools
@@ -22,19 +22,21 @@ from orch_core.contracts.ids import CoordinatorId, Term
 VERSION = 2
 
 DiskId = NewType("DiskId", str)
-"""Names one life of a replica's memory: drawn when its log is created, and lost with it."""
+"""The random id of a replica's persistent state, which is drawn when its log is created and lost with the log."""
 
-UNNAMED = DiskId("unnamed")  # what every disk is called whose log an earlier release has written
-NO_DISK = DiskId("")  # of a replica that was removed, until another disk takes its place
+UNNAMED = DiskId("unnamed")  # the id of every disk whose log was written by a release without disk ids
+NO_DISK = DiskId("")  # marks a removed replica until a new disk replaces the old one
 
 Configuration = Mapping[CoordinatorId, DiskId]
-"""Who the replicas are (section 6 of the paper; thesis 4.1): only votes and acknowledgements of these disks count."""
+"""Each replica's disk id (section 6 of the paper; thesis 4.1). Only these disks' votes and acknowledgements count."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One place of the log: a document, or a configuration, which leaves the document as it is. Logs of earlier
-    releases have entries with neither."""
+    """A Raft log entry, which holds either a document or a configuration.
+
+    A configuration entry leaves the document unchanged. Logs of earlier releases have entries with neither.
+    """
 
     term: Term
     document: bytes | None
@@ -43,7 +45,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """All that is committed up to `index`: the document, and which entry it came with."""
+    """The committed state up to `index`: the newest document, with its own index and term, and the configuration."""
 
     index: int
     term: Term  # of the entry at `index`
@@ -56,7 +58,7 @@ NOTHING = Snapshot(0, Term(0), None)
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What a replica must remember besides its log. `commit` is a hint: it may lag behind, it is never ahead."""
+    """The state that a replica persists besides its log. `commit` is a hint that may lag but is never ahead."""
 
     term: Term = Term(0)
     vote: CoordinatorId | None = None
@@ -65,7 +67,7 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """A replica's memory, as read from the disk."""
+    """A replica's complete persistent state: hard state, snapshot, later entries and disk id."""
 
     state: HardState = HardState()
     snapshot: Snapshot = NOTHING
@@ -75,7 +77,8 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class VoteRequest:
-    """RequestVote (5.2), or its rehearsal PreVote (thesis 9.6), which asks about `term` without entering it."""
+    """A RequestVote message (5.2) or, with `pre`, a PreVote (thesis 9.6), which asks about `term` without entering it.
+    """
 
     term: Term
     last_index: int
@@ -85,7 +88,10 @@ class VoteRequest:
 
 @dataclass(frozen=True, slots=True)
 class VoteReply:
-    """`term` is the asked one if granted, else the voter's own."""
+    """The reply to a VoteRequest.
+
+    `term` is the requested term if the vote is granted, and otherwise the voter's own.
+    """
 
     term: Term
     granted: bool
@@ -94,9 +100,10 @@ class VoteReply:
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """AppendEntries (5.3) and, with a snapshot, InstallSnapshot (7). Without either, a heartbeat.
+    """An AppendEntries message (5.3) that may also carry a snapshot, as InstallSnapshot does (7).
 
-    With a snapshot, `prev_index` and `prev_term` are the snapshot's. `quorum`: the leader was in touch with a majority.
+    Without entries or a snapshot it is a heartbeat. With a snapshot, `prev_index` and `prev_term` are the snapshot's.
+    `quorum` is whether the leader was in contact with a majority.
     """
 
     term: Term
@@ -110,7 +117,11 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class AppendReply:
-    """Accepted: durable and equal to the leader's log up to `index`. Rejected: go on behind `index`."""
+    """A follower's reply to an Append.
+
+    If `accepted`, the follower's log is durable and matches the leader's up to `index`. Otherwise the leader should
+    resend the entries after `index`.
+    """
 
     term: Term
     accepted: bool
@@ -119,8 +130,11 @@ class AppendReply:
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """Sent by a replica that is not in the configuration, and answered by those that are: the configuration that the
-    sender has written down. `founding` says what one means that lacks the sender itself."""
+    """A bootstrap message with the configuration that the sender has persisted.
+
+    Replicas outside the configuration send it, and members answer with their own. `founding` explains the meaning of a
+    configuration that lacks the sender.
+    """
 
     configuration: Configuration
 
@@ -142,7 +156,7 @@ _SIZE = struct.Struct("!I")
 
 
 def encode(message: Message) -> bytes:
-    """A message's bytes, without the frame."""
+    """Encode a message, without the transport's length prefix."""
     match message:
         case VoteRequest():
             body = _VOTE_REQUEST.pack(message.term, message.last_index, message.last_term, message.pre)
@@ -158,7 +172,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes) -> Message:
-    """The inverse of :func:`encode`. Raises MalformedMessage."""
+    """Decode a message that :func:`encode` produced. Raises MalformedMessage."""
     reader = Reader(data)
     version, kind = reader.unpack(_KIND)
     if version != VERSION:
@@ -185,7 +199,7 @@ def decode(data: bytes) -> Message:
 
 
 def encode_saved(saved: Saved, first: int, *, whole: bool) -> bytes:
-    """One record of the write-ahead log: hard state, the snapshot if `whole`, and entries from `first` on."""
+    """Encode one write-ahead log update: the hard state, the snapshot if `whole`, and entries that begin at `first`."""
     state, vote = saved.state, (saved.state.vote or "").encode()
     parts = [_STATE.pack(state.term, state.commit, len(vote)), vote, b"\1" if whole else b"\0"]
     if whole:
@@ -195,7 +209,9 @@ def encode_saved(saved: Saved, first: int, *, whole: bool) -> bytes:
 
 
 def decode_saved(reader: "Reader") -> tuple[Saved, int, bool]:
-    """The inverse of :func:`encode_saved`. Raises MalformedMessage."""
+    """Decode one update from :func:`encode_saved`, and return its `saved`, `first` and `whole`. Raises
+    MalformedMessage.
+    """
     term, commit, vote_size = reader.unpack(_STATE)
     vote = reader.take(vote_size).decode()
     whole = reader.take(1) == b"\1"
@@ -207,7 +223,7 @@ def decode_saved(reader: "Reader") -> tuple[Saved, int, bool]:
 
 
 class Reader:
-    """Takes values from bytes, in order. Every shortage is MalformedMessage."""
+    """A cursor that reads values from bytes in order, and raises MalformedMessage if too few bytes are left."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -227,6 +243,7 @@ class Reader:
         return layout.unpack(self.take(layout.size))
 
     def finish(self) -> None:
+        """Raise MalformedMessage if any bytes are unread."""
         if not self.empty:
             raise MalformedMessage(f"{len(self._data) - self._at} bytes too many")
 

@@ -1,60 +1,68 @@
-"""The Raft machine: values in, values out. No clock, disk, network or random of its own.
+"""The Raft state machine, which turns events into effects and has no clock, disk, network or randomness of its own.
 
-**Theory** (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", extended version; figures and
-sections below are its own; "thesis" is Ongaro's dissertation).
+**Theory.** Section and figure numbers refer to Ongaro and Ousterhout, "In Search of an Understandable Consensus
+Algorithm" (extended version); "thesis" is Ongaro's dissertation.
 
-Time is cut into *terms*. In each, at most one replica leads: it asked all others for their vote, and a majority gave
-it; a replica gives one vote per term (5.2) and only to who has a log at least as new as its own (5.4.1). The leader
-alone appends to the log and sends its entries to the others, each time with the index and term of the entry before
-them; who does not have that entry refuses, so equal (index, term) means equal logs up to there (5.3). An entry is
-committed when a majority holds it *and* it is of the leader's own term; older ones are committed with it, never by
-counting (5.4.2, figure 8). So a leader starts its term with an entry of its own, which says nothing, and may lead only
-when that one is committed. Any two majorities share a replica: the next leader needs the vote of one that holds the
-entry, and gets it only if it holds the entry, too.
+Time is divided into *terms*. Each term has at most one leader, elected by a majority. A replica gives one vote per term
+(5.2), and only to a candidate whose log is at least as up to date as its own (5.4.1). Only the leader appends to the
+log. It sends its entries together with the index and term of the preceding entry, and a follower that lacks that entry
+rejects them, so equal (index, term) implies equal logs up to there (5.3). An entry is committed when a majority holds
+it *and* it is from the leader's current term; older entries are committed along with it, never by counting (5.4.2,
+figure 8). A leader therefore starts its term with an entry that only repeats the configuration, and accepts proposals
+once that entry is committed. Any two majorities share a replica, so the next leader needs the vote of a replica that
+holds a committed entry, and gets that vote only if it holds the entry, too.
 
-All of it rests on memory: term, vote and entries must be durable before anybody is told of them. Here that order is
-data. ``Persist(..., then=...)`` means: make this durable, then send those; later Persists come after earlier ones. An
-empty Persist is a place in that queue: what hangs on it relies on an earlier one that is still under way. A ``Send``
-outside of a Persist relies on nothing that is not durable. Entries of the leader's own are sent while its disk still
-works (thesis 10.2.1): it counts itself only when it hears ``Persisted``, like anybody else's reply.
+Term, vote and entries must be durable before any peer learns of them. The effects express this order as data.
+``Persist(..., then=...)`` means: make this durable, then send these messages. Persists complete in order. A Persist
+that writes nothing only holds a position in that queue, for messages that depend on an earlier, unfinished Persist. A
+``Send`` outside a Persist depends on nothing that is not durable. The leader sends its own entries while it is still
+writing them (thesis 10.2.1), and counts itself towards the majority only on ``Persisted``.
 
-**What is added, and why it is safe.**
+**Extensions, and why they are safe.**
 
-* *PreVote* (thesis 9.6): before it enters a new term a replica asks whether it would win. So whoever comes back from a
-  partition does not depose a leader that works. It changes nobody's state, so it cannot harm.
-* *Lease*: who has heard from a leader within the shortest election timeout refuses votes (thesis 4.2.3). It only
-  withholds votes, so it cannot harm.
-* *CheckQuorum* (thesis 6.2): a leader that does not hear from a majority for that long steps down, so that who is cut
-  off says so. Leading less is always safe.
-* *A slow disk is not silence*: a follower whose disk still works answers a heartbeat at once with what is durable
-  already, and once more when the rest is. Else a disk that takes longer than an election timeout would depose a leader.
-* *A reset connection* of the leader is better evidence of its death than silence: forget it, and with it the lease, and
-  pre-vote at once; the second in rank 15 ms later, because replicas that campaign at one time split the vote (for the
-  same reason a replica that grants a pre-vote delays its own, and of two equal ones the first in rank goes on). A
-  leader that lives after all is protected by the others' leases. The first in rank often asks before the other has seen
-  the connection break, and is refused for the lease; who has refused answers again when it sees it.
-* *A stalled judge accuses nobody*: the machine's own clock advances at most 100 ms per event, however late it is woken.
-  Only :meth:`Node.in_touch` looks at the true time: whoever was stopped must not claim a quorum from memory.
-* *Folding*: see `log`. A follower that lacks entries of the snapshot gets the snapshot, at the cost of one entry.
+* *PreVote* (thesis 9.6): before it enters a new term, a replica asks whether it would win. A replica that returns from
+  a partition therefore does not depose a working leader. PreVote changes no persistent state.
+* *Lease*: a replica that has had a message from a leader within the minimum election timeout refuses votes (thesis
+  4.2.3). Withholding votes is always safe.
+* *CheckQuorum* (thesis 6.2): a leader without replies from a majority for that long steps down, so that an isolated
+  leader reports that it has no quorum. Stepping down is always safe.
+* *Slow disks*: a follower with a write in progress answers a heartbeat at once with what is already durable, and again
+  when the write is done. Otherwise a write that takes longer than an election timeout would depose the leader.
+* *Connection resets*: a reset of the leader's connection is better evidence of its death than silence. A follower then
+  forgets the leader and its lease. The replica with the lowest id starts a pre-vote at once and the next one 15 ms
+  later, because simultaneous campaigns split the vote. For the same reason, a replica that grants a pre-vote delays its
+  own, and of two precandidates with equal logs the lower id proceeds. A leader that is in fact alive is protected by
+  the other replicas' leases. The first pre-vote often reaches a replica that has not seen the reset yet and refuses
+  because of its lease; that replica answers again when it sees the reset.
+* *Stall protection*: the node's logical clock advances by at most 100 ms per event, however late the event is, so a
+  replica that was stalled does not blame its peers. :meth:`Node.in_touch` uses real time instead, because a replica
+  that was stopped must not claim a quorum from old messages.
+* *Compaction*: see `log`. A follower that lacks compacted entries gets the snapshot, which is as large as one entry.
 
-**Lost disks.** A replica that starts with an emptied folder has forgotten its vote and its log, and does not know it.
-So each disk has a name, drawn when its log is created, and the *configuration* (6; thesis 4.1) maps replicas to disks.
-A vote or an acknowledgement counts only if it comes from the disk that the configuration of the counting replica names,
-and a replica that is not in its own configuration does not campaign. `founding` says where the first configuration
-comes from.
+**Lost disks.** A replica that starts with an emptied folder has lost its vote and its log without knowing it. Each disk
+therefore has a random id, drawn when its log is created, and the *configuration* (6; thesis 4.1) maps replicas to disk
+ids. A vote or acknowledgement counts only if it comes from the disk in the counting replica's configuration, and a
+replica that is not in its own configuration does not campaign. `founding` explains where the first configuration comes
+from.
 
-A replica is replaced by two changes: one takes its old disk out of the configuration, the other puts the new disk in.
-Quorums stay as large as before, so quorums of two successive configurations share a replica, with the same disk. A
-configuration is in force as soon as it is in the log, and a change begins only when the one before is committed (thesis
-4.1). A leader sends its log to whoever answers, named or not (thesis 4.2.1), and puts a new disk in once that holds all
-that is committed, the removal of the old disk included: so a late message of the old one cannot put that back in. Votes
-are given, and entries taken, without a look at the configuration: the sender's may be newer.
+Replacing a replica takes two configuration changes: one removes the old disk, and the other adds the new disk. The
+quorum size stays the same, so the quorums of two successive configurations share a replica with the same disk. A
+configuration takes effect as soon as it is in the log, and a change begins only when the previous one is committed
+(thesis 4.1). A leader sends its log to every disk that answers, in the configuration or not (thesis 4.2.1). It adds a
+new disk once that disk holds everything committed, including the removal of the old disk, so a delayed message from the
+old disk cannot add the old disk again. Replicas grant votes and accept entries without checking the configuration,
+because the sender's may be newer.
 
-**Invariants**, each with a test and a mutant in the simulation: one leader per term (Election Safety) · equal (index,
-term), equal log (Log Matching) · every committed entry is in all later leaders' logs (Leader Completeness) · no two
-replicas apply different entries at one index (State Machine Safety) · what is committed is durable on a majority.
+**Invariants**, each with a test and a mutant in the simulation:
 
-What comes from a peer never raises here: `messages.decode` has checked its shape, and what cannot be is a ``Drop``.
+* There is at most one leader per term (Election Safety).
+* Equal (index, term) implies equal logs up to there (Log Matching).
+* Every committed entry is in the logs of all later leaders (Leader Completeness).
+* No two replicas apply different entries at the same index (State Machine Safety).
+* Everything committed is durable on a majority.
+
+A peer's message never raises an exception here: `messages.decode` has checked its structure, and an impossible message
+becomes a ``Drop``.
 """
 
 from collections import deque
@@ -102,10 +110,10 @@ from orch_consensus_raft.messages import (
 )
 from orch_core.contracts.ids import CoordinatorId, Term
 
-ADVANCE_LIMIT_S = 0.1  # how far one event can move the machine's clock
-RESIGNED_TIMEOUTS = 4  # election timeouts for which who has resigned does not campaign
-SILENT_S = 1.0  # whoever has answered within this time is not replaced
-RESOLUTION_S = 1e-6  # a timer that is due sooner than this is due: sums of floats do not meet exactly
+ADVANCE_LIMIT_S = 0.1  # how far one event can advance the logical clock
+RESIGNED_TIMEOUTS = 4  # election timeouts for which a resigned leader does not campaign
+SILENT_S = 1.0  # a replica that has answered within this time is not replaced
+RESOLUTION_S = 1e-6  # a timer this close to its deadline is due, to allow for float rounding
 TAIL_ENTRIES_LIMIT = 64  # uncommitted entries, after which a leader refuses proposals ...
 TAIL_BYTES_LIMIT = 32 * 1024 * 1024  # ... and their documents' bytes
 
@@ -119,29 +127,33 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Seconds. Election timeouts are drawn from [election_s, 2 * election_s)."""
+    """Raft's timing parameters, in seconds. Election timeouts are drawn from [election_s, 2 * election_s)."""
 
     heartbeat_s: float = 0.1
     election_s: float = 0.3
     stagger_s: float = 0.015
-    answer_s: float = 0.05  # a peer answers by then, if it is there and awake
+    answer_s: float = 0.05  # a healthy peer answers within this time
 
 
 @dataclass(slots=True)
 class _Progress:
-    """What a leader knows of one other replica (figure 2: nextIndex, matchIndex)."""
+    """A replica's view of one peer: replication progress (figure 2: nextIndex, matchIndex), last contact and disk id.
+    """
 
     next: int = 1
     match: int = 0
-    heard: float = 0.0  # by the machine's clock
-    touched: float = float("-inf")  # by the true one
-    corrected: int = 0  # what `next` was set to after a refusal, and until when another of the same is no news
+    heard: float = 0.0  # last contact, by the logical clock
+    touched: float = float("-inf")  # last contact, in real time
+    corrected: int = 0  # `next` after the last rejection; equal rejections are ignored until `corrected_until`
     corrected_until: float = 0.0
-    disk: DiskId | None = None  # that the other replica spoke from last
+    disk: DiskId | None = None  # the disk from which the peer last sent a message
 
 
 class Node:
-    """One replica's machine. Call :meth:`handle` for whatever happens, and at `deadline`; carry out what it returns."""
+    """The Raft state machine of one replica.
+
+    Call :meth:`handle` for every event and at `deadline`, and carry out the effects that it returns.
+    """
 
     def __init__(
         self,
@@ -167,14 +179,14 @@ class Node:
         self._progress = {peer: _Progress() for peer in self.others}
         self._leader_heard = self._leader_touched = float("-inf")
         self._leader_in_touch = False
-        self._early: tuple[CoordinatorId, VoteRequest] | None = None  # a rehearsal that was refused for the lease
-        self._leads = False  # the own first entry is committed
+        self._early: tuple[CoordinatorId, VoteRequest] | None = None  # a pre-vote that was refused because of the lease
+        self._leads = False  # this leader's first entry is committed
         self._own_first = 0
         self._heartbeat_at = self._contest_until = now
         self._durable: tuple[int, Term] = (self.log.last_index, self.log.last_term)
         self._durable_term = self.term
         self._written = self._sequence = self._ballot = 0
-        self._marks: deque[tuple[int, int, Term, Term]] = deque()  # what each Persist under way makes durable
+        self._marks: deque[tuple[int, int, Term, Term]] = deque()  # what each unfinished Persist makes durable
         self._state_changed = False
         self._changed_from: int | None = None
         self._sends: list[Send] = []
@@ -192,12 +204,12 @@ class Node:
 
     @property
     def deadline(self) -> float:
-        """When :meth:`handle` wants to be called again at the latest, whatever happens."""
+        """The monotonic time by which :meth:`handle` must be called again, with a Tick if there is no other event."""
         due = self._heartbeat_at if self.role is Role.LEADER else self._election_at
         return self._now + min(max(0.0, due - self._clock), ADVANCE_LIMIT_S)
 
     def handle(self, event: Event, now: float) -> tuple[Effect, ...]:
-        """Take one event at the time `now` (seconds, monotonic); return what must be done, in that order."""
+        """Process one event at monotonic time `now`, in seconds, and return the effects to carry out, in order."""
         self._clock += min(max(0.0, now - self._now), ADVANCE_LIMIT_S)
         self._now = max(self._now, now)
         match event:
@@ -223,7 +235,10 @@ class Node:
         return self._collect()
 
     def in_touch(self, now: float) -> bool:
-        """Whether a majority, this replica included, was within reach during the last election timeout, truly."""
+        """Return whether a majority was reachable within the last election timeout, in real time.
+
+        A leader counts its peers and itself. A follower relies on its leader's latest report.
+        """
         if self.role is Role.LEADER:
             touched = sum(now - progress.touched <= self._timing.election_s for progress in self._counted())
             return 1 + touched >= self._majority()
@@ -232,24 +247,30 @@ class Node:
         return not self.others
 
     def unheard(self, patience_s: float) -> tuple[CoordinatorId, ...]:
-        """Of a leader: who has not answered for so long. By the machine's clock: a stalled judge accuses nobody."""
+        """Return the peers that have not answered this leader for `patience_s`, or nothing if this replica is not the
+        leader.
+
+        The logical clock is used, so a stall of this replica does not count against its peers.
+        """
         if self.role is not Role.LEADER:
             return ()
         return tuple(peer for peer in self.others if self._clock - self._progress[peer].heard > patience_s)
 
     @property
     def is_member(self) -> bool:
-        """Whether this replica is in its own configuration, and so may campaign."""
+        """Whether this replica's disk is in its own configuration, so that it may campaign."""
         return self.log.configuration.get(self.id) == self.disk
 
     @property
     def is_joining(self) -> bool:
-        """Whether this replica waits for its place: in a first start for the others, later for a leader."""
+        """Whether this replica is waiting to enter the configuration: for its peers at bootstrap, and later for a
+        leader.
+        """
         return not self.is_member and bool(self.log.last_index or self._founding.missing or self._founding.is_refused)
 
     @property
     def refused(self) -> tuple[CoordinatorId, ...]:
-        """Replicas, perhaps this one, that have come with another disk than the one in the configuration."""
+        """The replicas, possibly including this one, that run with a different disk than the configuration lists."""
         named = self.log.configuration
         if not self.is_member:
             known = named.get(self.id) != NO_DISK if self.log.last_index else self._founding.is_refused
@@ -259,46 +280,54 @@ class Node:
 
     @property
     def missing(self) -> tuple[CoordinatorId, ...]:
-        """Whom this replica has not met yet, although a first start needs all."""
+        """The peers that this replica still needs an introduction from to complete the bootstrap."""
         return () if self.is_member or self.log.last_index or self.refused else self._founding.missing
 
     def memory(self) -> Saved:
-        """All that a new write-ahead log would have to hold."""
+        """Return the complete persistent state, from which the write-ahead log can be rewritten."""
         return Saved(self._hard_state(), self.log.base, self.log.tail, self.disk)
 
     # ---- the rules that safety rests on: each has a mutant -----------------------------------------------------------
 
     def _is_named(self, peer: CoordinatorId) -> bool:
-        """Whether the disk from which `peer` spoke last counts."""
+        """Return whether `peer` last sent from the disk that the configuration lists, so that its replies count."""
         return self._progress[peer].disk == self.log.configuration.get(peer, NO_DISK)
 
     def _majority(self) -> int:
-        """As many as ever while a replica's old disk is out and its new one not in yet."""
+        """Return the quorum size, which stays the same between the removal of an old disk and the addition of a new
+        one.
+        """
         return len(self.log.configuration) // 2 + 1
 
     def _is_up_to_date(self, request: VoteRequest) -> bool:
-        """5.4.1: the later last term wins, then the longer log."""
+        """Return whether the candidate's log is at least as up to date as this one: by last term, then by length
+        (5.4.1).
+        """
         return (request.last_term, request.last_index) >= (self.log.last_term, self.log.last_index)
 
     def _may_commit(self, index: int) -> bool:
-        """5.4.2: only entries of the leader's own term are committed by counting."""
+        """Return whether the entry at `index` is from the current term; only those are committed by counting (5.4.2).
+        """
         return self.log.term_at(index) == self.term
 
     def _may_change(self) -> bool:
-        """Thesis 4.1: one change at a time. And, as its author corrected it in 2015, after an entry of the leader's own
-        term: a leader's first entry holds the configuration, so it counts as a change."""
+        """Return whether a configuration change may begin, which requires that no other is uncommitted (thesis 4.1).
+
+        Ongaro's 2015 correction also requires a committed entry from the leader's own term. That holds here because a
+        leader's first entry carries the configuration and so counts as a change.
+        """
         return not self.log.has_open_change
 
     def _has_the_log(self, progress: _Progress) -> bool:
-        """All that is committed, the removal of the replica's old disk included."""
+        """Return whether a peer holds everything committed, including the removal of its old disk."""
         return progress.match >= self.log.base.index
 
     def _has_free_vote(self, candidate: CoordinatorId) -> bool:
-        """5.2: one vote per term."""
+        """Return whether this replica has voted for nobody but `candidate` in this term (5.2)."""
         return self.vote is None or self.vote == candidate
 
     def _enter(self, term: Term, reason: str) -> None:
-        """5.1: whoever sees a higher term enters it as a follower, and has not voted in it."""
+        """Enter a higher term as a follower that has not voted in it (5.1)."""
         self._step_down(reason)
         self.term, self.vote, self.leader = term, None, None
         self._state_changed = True
@@ -330,9 +359,10 @@ class Node:
                 assert_never(message)
 
     def _recognise(self, peer: CoordinatorId, disk: DiskId) -> bool:
-        """Whether to listen to this disk of `peer`: not while the one that counts answers. A replaced one may live on.
+        """Record that `peer` now sends from `disk`, and return whether to process its message.
 
-        What another disk was known to hold says nothing about this one.
+        A replaced replica may still be running, so another disk is ignored while the configured one answers. When the
+        disk changes, the peer's replication progress is reset.
         """
         progress = self._progress[peer]
         if progress.disk not in (None, disk):
@@ -343,7 +373,11 @@ class Node:
         return True
 
     def _reveals_term(self, message: Message) -> bool:
-        """Whether somebody is in the message's term, and says so to whom it matters."""
+        """Return whether a higher term in `message` must be adopted.
+
+        It must not be for a pre-vote request or grant, whose term nobody has entered, or for a vote request during a
+        lease.
+        """
         match message:
             case VoteRequest():
                 return not message.pre and not self._has_lease()
@@ -353,7 +387,7 @@ class Node:
                 return True
 
     def _has_lease(self) -> bool:
-        """Thesis 4.2.3: a leader is at work, so votes are not to be had."""
+        """Return whether a leader is known to be active, so that votes must be refused (thesis 4.2.3)."""
         if self.role is Role.LEADER:
             return True
         return self.leader is not None and self._clock - self._leader_heard < self._timing.election_s
@@ -374,13 +408,17 @@ class Node:
         self._reply(sender, VoteReply(request.term if granted else self.term, granted, request.pre))
 
     def _comes_first(self, other: CoordinatorId, request: VoteRequest) -> bool:
-        """Of two replicas that rehearse at one time with equal logs the first in rank goes on."""
+        """Return whether this replica wins a tie with `other`: both are starting pre-votes with equal logs, and its id
+        is lower.
+        """
         equal = (request.last_term, request.last_index) == (self.log.last_term, self.log.last_index)
         contest = self.role is Role.PRECANDIDATE and self._clock < self._contest_until
         return contest and equal and self.id < other
 
     def _make_way(self) -> None:
-        """Let the other one campaign: two campaigns at one time split the vote."""
+        """Postpone this replica's own campaign after granting a pre-vote, because simultaneous campaigns split the
+        vote.
+        """
         if self.role is Role.PRECANDIDATE:
             self.role = Role.FOLLOWER
         self._election_at = max(self._election_at, self._clock + self._contest_s())
@@ -391,7 +429,7 @@ class Node:
     def _on_vote_reply(self, sender: CoordinatorId, reply: VoteReply) -> None:
         asked = self._asked_term()
         if asked is None or reply.pre != (self.role is Role.PRECANDIDATE) or not reply.granted or reply.term != asked:
-            return  # of an earlier campaign
+            return  # a refusal, or a reply to an earlier campaign
         if not self._is_named(sender):
             return
         self._votes.add(sender)
@@ -426,7 +464,7 @@ class Node:
 
     def _on_append_reply(self, sender: CoordinatorId, reply: AppendReply) -> None:
         if self.role is not Role.LEADER or reply.term < self.term:
-            return  # to an earlier leadership
+            return  # a reply to an earlier term as leader
         progress = self._progress[sender]
         progress.heard, progress.touched = self._clock, self._now
         if reply.accepted:
@@ -434,7 +472,7 @@ class Node:
             progress.next = max(progress.next, progress.match + 1)
             self._advance_commit()
             self._admit(sender)
-        elif reply.index >= progress.match:  # else it was sent before what is known to match
+        elif reply.index >= progress.match:  # otherwise the rejection predates the known match
             self._correct(sender, min(reply.index, self.log.last_index) + 1)
 
     # ---- the configuration -------------------------------------------------------------------------------------------
@@ -443,7 +481,7 @@ class Node:
         if not self.is_member:
             self._founding.hear(sender, disk, introduction.configuration)
             self._found()
-        elif introduction.configuration.get(sender) != disk:  # else it is an answer
+        elif introduction.configuration.get(sender) != disk:  # otherwise it is itself a reply
             self._reply(sender, Introduction(self.log.configuration))
 
     def _introduce(self) -> None:
@@ -451,16 +489,18 @@ class Node:
             self._reply(peer, Introduction(self.log.configuration))
 
     def _found(self) -> None:
-        """Go on with the first start as far as what was heard allows."""
+        """Advance the bootstrap as far as the received introductions allow."""
         while not self.log.last_index and (written := self._founding.next(self.log.configuration)) is not None:
             self.log.found(written)
             self._changed(0)
             self._introduce()
-            if self.is_member:  # and nobody leads yet
+            if self.is_member:  # and there is no leader yet
                 self._election_at = self._clock + self._rank() * self._timing.stagger_s
 
     def _replace(self, asked: Replace) -> None:
-        """Take a replica's disk out of the configuration. It may be a dead one's, not that of one which answers."""
+        """Remove a replica's disk from the configuration. Refuse if that disk has answered recently, among other
+        reasons.
+        """
         peer, named = asked.replica, self.log.configuration
         progress = self._progress.get(peer)
         if self.role is not Role.LEADER or not self._leads or asked.term != self.term:
@@ -478,7 +518,7 @@ class Node:
             self._effects.append(Accept(self._append(None, {**named, peer: NO_DISK})))
 
     def _admit(self, peer: CoordinatorId) -> None:
-        """Put a disk into the configuration that has the whole log, if its replica has none."""
+        """Add the new disk of `peer` to the configuration, if its old disk is removed and the new one has caught up."""
         progress, named = self._progress[peer], self.log.configuration
         if named.get(peer) == NO_DISK and self._may_change() and self._has_the_log(progress):
             assert progress.disk is not None, "it has answered"
@@ -487,7 +527,7 @@ class Node:
     # ---- elections ---------------------------------------------------------------------------------------------------
 
     def _rehearse(self) -> None:
-        """Ask who would vote for this replica (thesis 9.6)."""
+        """Start a pre-vote: ask the peers whether they would vote for this replica (thesis 9.6)."""
         self.role, self.leader, self._votes = Role.PRECANDIDATE, None, {self.id}
         self._contest_until = self._clock + self._contest_s()
         self._wait_for_leader()
@@ -495,7 +535,7 @@ class Node:
         self._count_votes()
 
     def _campaign(self) -> None:
-        """Enter the next term with a vote for itself, which counts when it is durable (5.2)."""
+        """Enter the next term as a candidate. The replica's vote for itself counts once it is durable (5.2)."""
         self.role, self.leader, self._votes = Role.CANDIDATE, None, set()
         self.term, self.vote = Term(self.term + 1), self.id
         self._state_changed = True
@@ -525,7 +565,7 @@ class Node:
             self._take_over()
 
     def _take_over(self) -> None:
-        """Begin to lead, with an entry of the own term (5.4.2; 8)."""
+        """Become the leader and append the first entry of the new term (5.4.2; 8)."""
         self.role, self.leader, self._leads = Role.LEADER, self.id, False
         for progress in self._progress.values():
             progress.next, progress.match, progress.corrected = self.log.last_index + 1, 0, 0
@@ -533,7 +573,7 @@ class Node:
         self._own_first = self._first_entry()
 
     def _first_entry(self) -> int:
-        """The index from which on the log is this leader's own: a leader may write when it has committed that."""
+        """Append the leader's first entry and return its index. The leader accepts proposals once it is committed."""
         return self._append(None, self.log.configuration)
 
     def _step_down(self, reason: str) -> None:
@@ -542,7 +582,9 @@ class Node:
         self.role, self._leads = Role.FOLLOWER, False
 
     def _resign(self, term: Term) -> None:
-        """Lead no more, and leave the others the time to elect one of them. Leading less is always safe."""
+        """Step down from `term` and delay campaigning, so that the peers can elect one of themselves. A sole replica
+        stays.
+        """
         if self.role is Role.LEADER and term == self.term and self.others:
             self._step_down("it was asked to give way")
             self.leader = None
@@ -557,6 +599,7 @@ class Node:
         self._election_at = self._clock + self._timing.election_s * (1 + self._random())
 
     def _lose(self, peer: CoordinatorId) -> None:
+        """Handle a broken connection with `peer`. If it was the leader, schedule an early election."""
         if (progress := self._progress.get(peer)) is None:
             return
         progress.next, progress.touched = progress.match + 1, float("-inf")
@@ -572,6 +615,7 @@ class Node:
         return sorted((self.id, *self.others)).index(self.id)
 
     def _meet(self, peer: CoordinatorId) -> None:
+        """Handle a new connection with `peer`: introduce this replica, send entries, or bring an election forward."""
         if peer not in self._progress:
             return
         if not self.is_member:
@@ -581,7 +625,8 @@ class Node:
             self._progress[peer].next = self._progress[peer].match + 1
             self._send_append(peer)
         elif self.leader is None and self.role in (Role.FOLLOWER, Role.PRECANDIDATE):
-            soon = self._clock + self._timing.answer_s + self._rank() * self._timing.stagger_s  # a leader speaks first
+            # let a leader send first
+            soon = self._clock + self._timing.answer_s + self._rank() * self._timing.stagger_s
             self._election_at = min(self._election_at, soon)
 
     # ---- replication -------------------------------------------------------------------------------------------------
@@ -608,7 +653,8 @@ class Node:
             self._send_append(peer)
 
     def _send_append(self, peer: CoordinatorId) -> None:
-        """Send what `peer` does not have, as far as known, and assume that it arrives; a refusal corrects it."""
+        """Send `peer` the entries that it is believed to lack, and assume that they arrive until it rejects an append.
+        """
         progress, base = self._progress[peer], self.log.base
         snapshot = base if progress.next <= base.index else None
         prev_index = base.index if snapshot is not None else progress.next - 1
@@ -620,7 +666,10 @@ class Node:
         progress.next = self.log.last_index + 1
 
     def _correct(self, peer: CoordinatorId, index: int) -> None:
-        """Go on from `index`; once in a while, for every append under way is refused alike."""
+        """Resend entries to `peer` from `index` after a rejection.
+
+        All appends in flight are rejected alike, so repeats of the same rejection are ignored for a short time.
+        """
         progress = self._progress[peer]
         if index == progress.corrected and self._clock < progress.corrected_until:
             return
@@ -629,7 +678,7 @@ class Node:
         self._send_append(peer)
 
     def _advance_commit(self) -> None:
-        """5.3, 5.4.2: commit what a majority holds, if it is of the own term."""
+        """Commit the highest entry that a majority holds, if it is from the current term (5.3, 5.4.2)."""
         own = self._held()
         matches = sorted([own, *(progress.match for progress in self._counted())], reverse=True)
         held = matches[self._majority() - 1] if len(matches) >= self._majority() else 0
@@ -645,7 +694,7 @@ class Node:
         return (self._progress[peer] for peer in self.others if self._is_named(peer))
 
     def _held(self) -> int:
-        """Up to here this replica's log is durable."""
+        """Return the index up to which this replica's log is known to be durable."""
         index, term = self._durable
         return index if self.log.term_at(index) == term else 0
 
@@ -686,23 +735,25 @@ class Node:
         return self._clock >= timer - RESOLUTION_S
 
     def _hears_majority(self) -> bool:
-        """CheckQuorum, by the clock that a stall cannot push."""
+        """Return whether a majority has answered within an election timeout of the logical clock (CheckQuorum)."""
         heard = sum(self._clock - progress.heard <= self._timing.election_s for progress in self._counted())
         return 1 + heard >= self._majority()
 
     def _changed(self, index: int | None) -> None:
+        """Note that the log has changed from `index` on and must be persisted. None means no change."""
         if index is not None:
             self._changed_from = index if self._changed_from is None else min(index, self._changed_from)
 
     def _reply(self, peer: CoordinatorId, message: Message) -> None:
-        """Send once all that was decided so far is durable."""
+        """Queue a message to be sent once all state changes so far are durable."""
         self._replies.append(Send(peer, message))
 
     def _hard_state(self) -> HardState:
         return HardState(self.term, self.vote, self.log.base.index)
 
     def _collect(self) -> tuple[Effect, ...]:
-        """Sends that wait for nothing, the Persist with those that do, then news for the shell."""
+        """Return and clear the pending effects: immediate sends, then the Persist with dependent sends, then the rest.
+        """
         effects: list[Effect] = list(self._sends)
         writes = self._state_changed or self._changed_from is not None
         if writes or (self._replies and self._sequence > self._written):
@@ -719,7 +770,7 @@ class Node:
         self._marks.append((self._sequence, self.log.last_index, self.log.last_term, self.term))
         base, first = self.log.base, self._changed_from
         snapshot = None
-        if first is not None and first <= base.index:  # changed and folded in one go
+        if first is not None and first <= base.index:  # changed and compacted in the same event
             snapshot, first = base, base.index + 1
         first = self.log.last_index + 1 if first is None else first
         then = tuple(self._replies)

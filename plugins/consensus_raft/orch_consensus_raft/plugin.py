@@ -1,4 +1,4 @@
-"""The entry point ``orch.consensus:raft``. Light on purpose: the replica is imported when one is made."""
+"""The entry point ``orch.consensus:raft``. It imports the implementation lazily, to keep plugin discovery fast."""
 
 from orch_core.contracts.consensus import Consensus, ReplicaSpec
 from orch_core.hookspecs import hookimpl
@@ -6,7 +6,7 @@ from orch_core.hookspecs import hookimpl
 
 @hookimpl
 def orch_make_consensus(spec: ReplicaSpec) -> Consensus:
-    """One Raft replica for `spec`."""
+    """Return a new, unstarted Raft replica for `spec`."""
     from orch_consensus_raft.replica import RaftReplica
 
     return RaftReplica(spec)

@@ -1,12 +1,12 @@
-"""The shell around the machine: one task owns the node, one bounded inbox feeds it, one timer wakes it.
+"""The asyncio driver of the Raft state machine, which connects it to the network, the disk and a timer.
 
-Whatever happens becomes an event in the inbox. The owner takes all that is there, lets the node handle it, and carries
-out the effects; then what has to be durable goes to the disk in one write and one sync, on a thread of its own. That
-thread costs about 70 us per commit (0.30 against 0.22 ms, p50, 30 KB) and keeps heartbeats going through the seconds
-that a sync can take while somebody writes a checkpoint to the same disk. While it is away, the next batch gathers.
+One owner task runs the node, and every input becomes an event in a bounded inbox. The owner takes all queued events,
+passes them to the node and carries out the effects. A separate thread then persists the whole batch with one write and
+one sync, while the next batch accumulates. That thread costs about 70 us per commit (0.30 against 0.22 ms, p50, 30 KB).
+It keeps heartbeats flowing during a sync, which can take seconds while a checkpoint is written to the same disk.
 
-A disk that refuses a write ends the replica: it steps down, says why, and answers nobody any more; what it did not
-make durable it never promised.
+A failed write stops the replica: it steps down, reports the error and answers no more messages. It never acknowledged
+anything that it had not made durable.
 """
 
 import asyncio
@@ -46,10 +46,10 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost, OrchE
 from orch_core.contracts.ids import CoordinatorId, Term
 from orch_core.failpoints import reach
 
-INBOX_SIZE = 256  # events; who has more waits
-UNHEARD_S = 1.0  # after so long a replica that does not answer is worth an event
+INBOX_SIZE = 256  # events; producers wait when the inbox is full
+UNHEARD_S = 1.0  # a peer that has not answered for this long is reported in the status
 DOCUMENT_LIMIT = 16 * 1024 * 1024  # bytes
-LOCK_PATIENCE_S = 5.0  # how long a new life waits for the last one's log to be let go
+LOCK_PATIENCE_S = 5.0  # how long a restarted replica waits for its predecessor to unlock the log
 LOCK_RETRY_S = 0.02
 
 logger = logging.getLogger(__name__)
@@ -57,14 +57,14 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class _Ask:
-    """What a leader is asked for, and who waits for it."""
+    """A request to the leader, with the future that completes when it is committed."""
 
     event: Proposal | Replace
     committed: "asyncio.Future[None]"
 
 
 class _Bell:
-    """Wakes everybody who waits for news, once per ring."""
+    """A reusable notification that wakes all current waiters each time it is rung."""
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
@@ -78,7 +78,7 @@ class _Bell:
 
 
 class RaftLeadership(Leadership):
-    """Handed out by :meth:`RaftReplica.lead`."""
+    """One term of leadership of a Raft replica, as returned by :meth:`RaftReplica.lead`."""
 
     def __init__(self, replica: "RaftReplica", term: Term, document: bytes | None) -> None:
         self.term, self.document = term, document
@@ -114,7 +114,7 @@ class RaftLeadership(Leadership):
 
 
 class RaftReplica(Consensus):
-    """One replica of the document."""
+    """One Raft replica, which implements orch's `Consensus` contract."""
 
     encrypts = True
 
@@ -127,7 +127,7 @@ class RaftReplica(Consensus):
         self._wal = WriteAheadLog(spec.folder, spec.id)
         self._transport = Transport(spec, self._deliver, self._peer_connected, self._peer_reset)
         self._inbox: asyncio.Queue[Event | _Ask] = asyncio.Queue(INBOX_SIZE)
-        self._links: dict[PeerConnected | PeerReset, None] = {}  # news in order, at most two per peer: always room
+        self._links: dict[PeerConnected | PeerReset, None] = {}  # connection events in order; at most two per peer
         self._bell = _Bell()
         self._disk: ThreadPoolExecutor | None = None
         self._node: Node | None = None
@@ -137,7 +137,7 @@ class RaftReplica(Consensus):
         self._writing: asyncio.Future[None] | None = None
         self._saves = self._sends = 0  # for failpoints
         self._written: tuple[Persist, ...] = ()
-        self._waiting: dict[int, tuple[asyncio.Future[None], float]] = {}  # by index: who waits, since when
+        self._waiting: dict[int, tuple[asyncio.Future[None], float]] = {}  # log index -> (future, start time)
         self._newest: Committed | None = None
         self._leadership: RaftLeadership | None = None
         self._last_commit_s: float | None = None
@@ -218,7 +218,11 @@ class RaftReplica(Consensus):
     # ---- for its leadership, and for tests ---------------------------------------------------------------------------
 
     async def ask(self, event: Proposal | Replace) -> None:
-        """Return when it is committed. Raises LeadershipLost when it is not, or when nobody can know."""
+        """Submit a request and wait until it is committed.
+
+        Raises LeadershipLost if it was not committed or the outcome is unknown, and ConfigurationError if the leader
+        rejects a replacement. A replica that has failed raises its failure.
+        """
         self._check_alive()
         ask = _Ask(event, asyncio.get_running_loop().create_future())
         await self._inbox.put(ask)
@@ -230,7 +234,7 @@ class RaftReplica(Consensus):
         await self._inbox.put(Resign(term))
 
     def abort(self) -> None:
-        """End like a killed process: no farewell, all connections reset. Call `close` afterwards."""
+        """Stop like a killed process, by breaking all connections without notice. Call `close` afterwards."""
         self._transport.abort()
         if self._owner is not None:
             self._owner.cancel()
@@ -252,13 +256,14 @@ class RaftReplica(Consensus):
         self._ring()
 
     def _ring(self) -> None:
-        """Wake the owner. If the inbox is full it is awake."""
+        """Wake the owner task with a Tick, unless the inbox is full and will wake it anyway."""
         if not self._inbox.full():
             self._inbox.put_nowait(Tick())
 
     # ---- the owner ---------------------------------------------------------------------------------------------------
 
     async def _own(self, node: Node) -> None:
+        """Run the owner task: process events until the replica fails or is cancelled."""
         try:
             self._turn(node, Tick())
             while self._failure is None:
@@ -270,11 +275,12 @@ class RaftReplica(Consensus):
                     " make room or mend the disk, then start it again"
                 )
             )
-        except Exception as error:  # the root of a task: nobody else would hear of it
+        except Exception as error:  # top of the task: nothing else would report the error
             logger.exception("the replica broke replica=%s", self._spec.id)
             self._fail(OrchError(f"replica {self._spec.id} stopped: {error!r}; see its log"))
 
     def _turn(self, node: Node, event: Event | _Ask) -> None:
+        """Handle `event` and all other pending events, start the next disk write, and reset the timer."""
         self._handle(node, event)
         for _ in range(self._inbox.qsize()):
             self._handle(node, self._inbox.get_nowait())
@@ -372,7 +378,7 @@ class RaftReplica(Consensus):
             await asyncio.sleep(LOCK_RETRY_S)
 
     def _write(self, node: Node) -> None:
-        """Give the disk what has gathered, unless it is at work."""
+        """Start writing the accumulated Persists, unless a write is in progress."""
         while self._unsaved and self._writing is None:
             self._written, self._unsaved = tuple(self._unsaved), []
             writes = [persist for persist in self._written if persist.writes]
@@ -390,7 +396,10 @@ class RaftReplica(Consensus):
         reach("persisted", self._saves)
 
     def _take_written(self, node: Node) -> None:
-        """Do what waited for the disk. Raises the OSError of a disk that refused."""
+        """Send the messages that waited for a finished write, and notify the node.
+
+        Raises OSError if the write failed.
+        """
         if self._writing is not None:
             if not self._writing.done():
                 return
@@ -418,7 +427,7 @@ class RaftReplica(Consensus):
         self._transport.abort()
 
     def _let_go(self, reason: str) -> None:
-        """Tell everybody who waits."""
+        """Fail all pending requests with LeadershipLost, and end the leadership."""
         while not self._inbox.empty():
             if isinstance(ask := self._inbox.get_nowait(), _Ask) and not ask.committed.done():
                 ask.committed.set_exception(LeadershipLost(reason))

@@ -1,14 +1,13 @@
-"""Streams between replicas: raw asyncio, one connection per ordered pair, dialled by who sends on it.
+"""The network transport between Raft replicas: one asyncio TCP connection per direction, dialled by the sender.
 
-Whoever dials and who accepts prove to each other that they know the job's token, without sending it: the acceptor
-begins with a nonce, the dialler answers with its own and an HMAC over both, over who it is, from which disk, and whom
-it means, the acceptor with another. From then on frames flow one way: a length, then a message. Sending never waits and
-may drop: Raft repeats itself. What comes in waits until its receiver has room, which slows the sender's stream and
-nothing else.
+Both ends prove that they know the job's token without sending it. The acceptor sends a nonce. The dialler answers with
+its own nonce and an HMAC over both nonces, its replica id, its disk id and the intended peer. The acceptor replies with
+another HMAC. After that, length-prefixed messages flow in one direction. Sending never blocks and may drop a message,
+because Raft retransmits. An incoming message waits until the receiver has room, which slows only that sender's stream.
 
-A connection that breaks is news (`on_reset`), for it is usually the first sign of a death; so is a pair of connections
-that is complete (`on_connected`). Links notice a silent network by TCP_USER_TIMEOUT and keepalives, and are dialled
-again at short intervals: after a 10 s cut the kernel's own back-off would cost 3 s, this costs 64 ms.
+A broken connection is reported (`on_reset`), because it is usually the first sign of a crash. So is the moment when
+both directions are up (`on_connected`). TCP_USER_TIMEOUT and keepalives detect a silent network, and connections are
+redialled at short intervals: after a 10 s partition, that takes 64 ms, where the kernel's own back-off would take 3 s.
 """
 
 import asyncio
@@ -42,7 +41,10 @@ logger = logging.getLogger(__name__)
 
 
 class Transport:
-    """One replica's connections. `deliver` is awaited per message; the other two are called in the loop."""
+    """One replica's connections to its peers.
+
+    `deliver` is awaited for each incoming message. `on_connected` and `on_reset` are called on the event loop.
+    """
 
     def __init__(
         self,
@@ -63,7 +65,10 @@ class Transport:
         self._dropping: set[CoordinatorId] = set()
 
     async def start(self, disk: DiskId) -> None:
-        """Listen and begin to dial, from this disk. Raises ConfigurationError for an address that cannot be had."""
+        """Start listening and dialling the peers, identifying as `disk`.
+
+        Raises ConfigurationError if listening fails.
+        """
         self._disk = disk
         address = self._peers[self._me]
         if self._listener is None:
@@ -81,7 +86,7 @@ class Transport:
                 task.add_done_callback(self._tasks.discard)
 
     def send(self, peer: CoordinatorId, message: Message) -> None:
-        """Send or drop, at once."""
+        """Send a message without blocking, or drop it if `peer` is not connected or not reading."""
         writer = self._outward.get(peer)
         if writer is None or writer.is_closing():
             return
@@ -94,7 +99,7 @@ class Transport:
         _write_frame(writer, encode(message))
 
     def abort(self) -> None:
-        """Break every connection and stop listening, as a SIGKILL would. For `close`, and for tests."""
+        """Break every connection and stop listening, as a SIGKILL would."""
         if self._server is not None:
             self._server.abort()
         for writer in [*self._outward.values(), *self._inward.values()]:
@@ -103,7 +108,7 @@ class Transport:
             task.cancel()
 
     async def close(self) -> None:
-        """Idempotent."""
+        """Close all connections and the listener, and wait for their tasks. May be called more than once."""
         self.abort()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._server is not None:
@@ -138,6 +143,7 @@ class Transport:
         return reader, writer
 
     async def _greet(self, peer: CoordinatorId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Perform the dialler's side of the authentication handshake."""
         theirs, mine = await _read_frame(reader, GREETING_LIMIT), secrets.token_bytes(NONCE_SIZE)
         proof = self._proof(b"dial", theirs, mine, self._me, peer, self._disk)
         hello = {
@@ -159,7 +165,7 @@ class Transport:
         self._outward[peer] = writer
         self._connected(peer)
         try:
-            await reader.read(1)  # nothing is ever sent this way: what comes is the end
+            await reader.read(1)  # the peer never sends on this connection, so this waits for its end
         except OSError as error:
             logger.debug("link broke replica=%s peer=%s error=%r", self._me, peer, error)
         finally:
@@ -185,6 +191,7 @@ class Transport:
         logger.error("a connection broke replica=%s", self._me, exc_info=error)
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[CoordinatorId, DiskId]:
+        """Perform the acceptor's side of the authentication handshake, and return the peer's replica id and disk id."""
         mine = secrets.token_bytes(NONCE_SIZE)
         _write_frame(writer, mine)
         hello = json.loads(await _read_frame(reader, GREETING_LIMIT))
@@ -206,9 +213,9 @@ class Transport:
     async def _hold_inward(
         self, peer: CoordinatorId, disk: DiskId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        who = peer, disk  # a replica that was replaced may live on, and dial: that is no news of its successor's link
+        who = peer, disk  # a replaced replica may still run and dial; that must not affect its successor's link
         if (old := self._inward.get(who)) is not None:
-            old.transport.abort()  # its dialler has given it up
+            old.transport.abort()  # its dialler has abandoned it
         self._inward[who] = writer
         self._connected(peer)
         try:

@@ -1,19 +1,18 @@
-"""The write-ahead log: what a replica may never forget, in one file.
+"""The write-ahead log: a single file with a replica's persistent Raft state.
 
-The file is a sequence of records. The first names the format, the replica and its disk (see `node`); each other is
-what one turn of the replica had to write, however many Persists that were: one record, one ``write``, one
-``fdatasync``. So at most the last record can be incomplete, namely when the machine went down before the sync, and then
-nobody has been told of it: it is cut off. A damaged record with anything sound after it was synced once and has been
-damaged since. No program can know what it said, and a replica that forgets a vote can elect a second leader: this is
-refused.
+The file is a sequence of records. The first holds the format, the replica id and the disk id (see `node`). Each other
+record holds one batch of Persists, written with one ``write`` and one ``fdatasync``. So only the last record can be
+incomplete, after a crash before the sync. Such a record was never acknowledged and is discarded. A damaged record that
+is followed by an intact one was synced and corrupted later. Its content cannot be recovered, and a replica that forgets
+a vote can elect a second leader, so such a log is refused.
 
-A record is ``magic, size, checksum of both, checksum of the body, body``. The head has a checksum of its own because a
-damaged size must not make the rest of the file look like an incomplete tail.
+A record is ``magic, size, checksum of both, checksum of the body, body``. The header has its own checksum so that a
+damaged size cannot make the rest of the file look like an incomplete tail.
 
-When the file has grown large it is written anew, with the snapshot and the tail only: temporary file, sync, rename,
-sync of the folder. So is a file that somebody has deleted while its replica runs, which still knows what it said. After
-a failed write or sync nothing is tried again (a page that failed to sync may be dropped by the kernel and then look
-clean): the log is unusable until it is opened again.
+A file that has grown large is rewritten with only the snapshot and the tail: temporary file, sync, rename, sync of the
+folder. A file that is deleted while its replica runs is rewritten from memory in the same way. A failed write or sync
+is never retried, because the kernel may drop a page that failed to sync and then treat it as clean. The log is then
+unusable until it is reopened.
 """
 
 import errno
@@ -46,9 +45,9 @@ from orch_core.contracts.ids import CoordinatorId
 from orch_core.filesystem import flush_folder
 
 FORMAT = 2
-UNNAMED_FORMAT = 1  # of earlier releases: it has no names of disks, and no configurations
-REWRITE_BYTES = 4 * 1024 * 1024  # a file that is larger than this ...
-REWRITE_FACTOR = 8  # ... and than so many times what it would be when written anew, is written anew
+UNNAMED_FORMAT = 1  # the format of earlier releases, without disk ids and configurations
+REWRITE_BYTES = 4 * 1024 * 1024  # a file is rewritten when it is larger than this ...
+REWRITE_FACTOR = 8  # ... and larger than this many times its size after the last rewrite
 
 _HEAD = struct.Struct("!8sQII")
 _SIZE = struct.Struct("!Q")
@@ -59,9 +58,10 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Framing:
-    """How records are told apart and checked. The magic says which checksum wrote them.
+    """A record format of the write-ahead log: a magic prefix and the checksum function that it identifies.
 
-    It is no text, and unlikely in a document: sound records behind a damaged one are found by it.
+    The magic is not valid text and is unlikely to occur in a document, so it can locate intact records after a damaged
+    one.
     """
 
     magic: bytes
@@ -73,7 +73,7 @@ class Framing:
         return head + body
 
     def body_at(self, data: bytes, at: int) -> bytes | None:
-        """The body of the sound record that begins at `at`; None if there is none."""
+        """Return the body of the intact record at offset `at`, or None if there is none."""
         head = data[at : at + _HEAD.size]
         if len(head) < _HEAD.size:
             return None
@@ -84,7 +84,7 @@ class Framing:
         return body if len(body) == size and self.checksum(body) == body_sum else None
 
     def split(self, data: bytes) -> tuple[list[bytes], int]:
-        """The sound records' bodies from the start, and where they end."""
+        """Return the bodies of the leading intact records, and the offset at which they end."""
         bodies, at = [], 0
         while (body := self.body_at(data, at)) is not None:
             bodies.append(body)
@@ -92,7 +92,7 @@ class Framing:
         return bodies, at
 
     def has_record_behind(self, data: bytes, damaged: int) -> bool:
-        """Whether there is a sound record anywhere after the damaged one."""
+        """Return whether an intact record begins anywhere after the offset `damaged`."""
         at = data.find(self.magic, damaged + 1)
         while at >= 0:
             if self.body_at(data, at) is not None:
@@ -114,7 +114,7 @@ CRC32C = _find_crc32c()
 
 
 class WriteAheadLog:
-    """One replica's file. Blocking; used by one thread at a time."""
+    """One replica's write-ahead log file. Its methods block, and only one thread at a time may call them."""
 
     def __init__(self, folder: Path, owner: CoordinatorId) -> None:
         self.path = folder / "raft.log"
@@ -125,15 +125,16 @@ class WriteAheadLog:
         self._broken = False
 
     def open(self) -> Saved:
-        """Read what is there, or begin a file.
+        """Lock the log and return its saved state, creating a new log if there is none.
 
-        Raises ConfigurationError: another process has it open, it is not this replica's, or it is damaged or unusable.
+        Raises ConfigurationError if another process has the log open, if it belongs to another replica, or if it is
+        damaged or unusable.
         """
         try:
             self._make_folder()
             saved = self._read() if self.path.exists() else Saved(disk=_new_disk())
             self._disk = saved.disk
-            self._rewrite(saved)  # also proves that the disk takes writes
+            self._rewrite(saved)  # also proves that the disk is writable
         except OSError as error:
             self.close()
             raise ConfigurationError(
@@ -145,7 +146,10 @@ class WriteAheadLog:
         return saved
 
     def write(self, batch: Sequence[Persist], memory: Saved) -> None:
-        """Make `batch` durable; `memory` is the whole state after it. Raises OSError, once and for all."""
+        """Make `batch` durable. `memory` is the complete state after it, in case the file must be rewritten.
+
+        Raises OSError, after which every later write fails, too.
+        """
         if self._broken:
             raise OSError("an earlier write failed")
         try:
@@ -169,7 +173,7 @@ class WriteAheadLog:
         except OSError:
             self._broken = True
             raise
-        except LogInUse as error:  # a second life has begun in a folder that was deleted under this one
+        except LogInUse as error:  # the folder was deleted, and another process has locked the new one
             self._broken = True
             raise OSError(errno.EBUSY, str(error)) from error
 
@@ -180,14 +184,14 @@ class WriteAheadLog:
             return False
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the file and release the lock. May be called more than once."""
         for descriptor in (self._file, self._lock):
             if descriptor >= 0:
                 os.close(descriptor)
         self._file = self._lock = -1
 
     def _make_folder(self) -> None:
-        """And lock it: two lives of one replica at once could give two votes in one term."""
+        """Create the log's folder and lock it, because two processes of one replica could vote twice in one term."""
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         if self._lock >= 0:
             os.close(self._lock)
@@ -220,7 +224,7 @@ class WriteAheadLog:
             raise self._damage(f"a record with the right checksum makes no sense: {error}") from error
         if header["format"] != UNNAMED_FORMAT:
             return replace(saved, disk=DiskId(header["disk"]))
-        return replace(saved, disk=UNNAMED if saved.state.term else _new_disk())  # without a term it has met nobody
+        return replace(saved, disk=UNNAMED if saved.state.term else _new_disk())  # without a term it has never voted
 
     def _framing_of(self, data: bytes) -> Framing:
         if CRC32C is None and data.startswith(_CRC32C_MAGIC):
@@ -274,7 +278,9 @@ def _new_disk() -> DiskId:
 
 
 class LogInUse(ConfigurationError):
-    """The folder is locked. May be worth another try: a dying process holds its lock until it is gone."""
+    """The error for a log that another process has locked. A retry may succeed, as a dying process holds its lock until
+    it exits.
+    """
 
 
 def _write_record(file: int, body: bytes) -> int:

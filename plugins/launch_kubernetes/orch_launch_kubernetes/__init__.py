@@ -1,1 +1,1 @@
-"""Kubernetes as an engine of orch."""
+"""A launcher backend that runs orch's agents on Kubernetes."""

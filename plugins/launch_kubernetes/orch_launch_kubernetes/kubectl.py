@@ -1,4 +1,4 @@
-"""The program kubectl, which knows the user's clusters and how to log in to them."""
+"""A wrapper around the kubectl program, which handles the user's clusters and credentials."""
 
 import re
 import shutil
@@ -8,14 +8,17 @@ from collections.abc import Sequence
 from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachable
 
 ANSWER_S = 30.0
-OF_LIBRARY = re.compile(r"[EIW]\d{4} ")  # lines for its developers
+OF_LIBRARY = re.compile(r"[EIW]\d{4} ")  # debug lines from kubectl's logging library
 OPENING = re.compile(r"^(error|Error from server( \(\w+\))?): ")
 NO_CLUSTER = re.compile(r"[Uu]nable to connect|connection to the server|[Tt]imeout|timed out|deadline exceeded")
 NO_USER = re.compile(r"Unauthorized|must be logged in")
 
 
 class Kubectl:
-    """`options`: for each call, such as --context=NAME. Raises ConfigurationError if there is no kubectl."""
+    """A runner of kubectl commands that adds `options`, such as --context=NAME, to every call.
+
+    The constructor raises ConfigurationError if kubectl is not installed.
+    """
 
     def __init__(self, options: Sequence[str]) -> None:
         if shutil.which("kubectl") is None:
@@ -23,9 +26,10 @@ class Kubectl:
         self._command = ("kubectl", *options)
 
     def run(self, *words: str, text: str = "") -> str:
-        """What it prints. `text`: its standard input, which nobody else sees.
+        """Run kubectl with the arguments `words`, and return its output.
 
-        Raises ConfigurationError if the cluster refuses it, and Unreachable if it does not answer.
+        `text` goes to standard input, which other users cannot see. Raises Unreachable if the cluster does not answer,
+        and ConfigurationError for any other failure.
         """
         try:
             done = subprocess.run(
@@ -45,7 +49,7 @@ class Kubectl:
         return done.stdout
 
     def start(self, *words: str) -> subprocess.Popen[bytes]:
-        """Its output is a pipe."""
+        """Start kubectl in the background, with its standard output connected to a pipe."""
         return subprocess.Popen(
             [*self._command, *words],
             stdin=subprocess.DEVNULL,

@@ -1,5 +1,7 @@
-"""Each agent is a pod, in a Job of its own. The cluster knows all that there is to know: an agent that has ended stays
-there until its output was read. So a command that is started again finds everything.
+"""The Kubernetes launcher, which runs each agent as the pod of a separate Job.
+
+All state lives in the cluster: an agent that has ended stays there until its output has been read. A restarted command
+therefore finds all agents again.
 """
 
 import hashlib
@@ -21,8 +23,8 @@ from orch_launch_kubernetes.pods import Agent
 
 ASK_S, NEVER = 3.0, float("-inf")
 LAST_WORDS_S = 2.0  # for the rest of an ended agent's output
-PREFIX_SIZE = 40  # of an agent's name. Kubernetes allows 63 characters, and appends some for the pod
-HOME = "ORCH_HOME"  # a folder here, not in the image
+PREFIX_SIZE = 40  # maximum for an agent name's prefix; Kubernetes allows 63 characters and adds a suffix for the pod
+HOME = "ORCH_HOME"  # a local folder, which does not exist in the image
 PULLED = "their image is being pulled, which can take minutes"
 GPU = "/gpu"  # nvidia.com/gpu, amd.com/gpu
 NODES = "jsonpath={.items[*].status.addresses[?(@.type=='InternalIP')].address}"
@@ -30,6 +32,7 @@ SERVER = "jsonpath={.clusters[0].cluster.server}"
 
 
 class Kubernetes(Launcher):
+    """A launcher that runs each agent in its own Kubernetes Job."""
     def __init__(self, options: Mapping[str, str], agent: AgentCommand) -> None:
         manifests.check(options)
         self._kubectl = Kubectl([f"--{name}={options[name]}" for name in ("context", "namespace") if name in options])
@@ -42,12 +45,12 @@ class Kubernetes(Launcher):
         self._asked_at = NEVER
 
     def room(self, workers: int) -> int:
-        """One for each GPU of a pod."""
+        """Return the default number of workers per agent: one for each GPU of a pod, and at least one."""
         counts = [int(count) for name, count in self._options.items() if name.endswith(GPU) and count.isdigit()]
         return max([1, *counts])
 
     def neighbour(self) -> str:
-        """Any node's address, or that of the API server for those who may not list nodes."""
+        """Return the address of any node, or that of the API server if the user may not list nodes."""
         for words in (("get", "nodes", f"--output={NODES}"), ("config", "view", "--minify", f"--output={SERVER}")):
             try:
                 found = self._kubectl.run(*words).split()
@@ -55,7 +58,7 @@ class Kubernetes(Launcher):
                 continue
             if found:
                 return urlsplit(found[0]).hostname or found[0]
-        return os.environ.get("KUBERNETES_SERVICE_HOST", "")  # this is a pod itself
+        return os.environ.get("KUBERNETES_SERVICE_HOST", "")  # set if this process runs in a pod
 
     def start(self, count: int, workers: int) -> None:
         self._asked_at = NEVER
@@ -77,16 +80,20 @@ class Kubernetes(Launcher):
         return pods.newest(events, waiting) or (PULLED if any(agent.pod for agent in waiting.values()) else "")
 
     def stop(self, name: str) -> None:
-        """SIGTERM, and SIGKILL after the pod's grace period, which is 30 s by default."""
+        """Delete an agent's Job. Its pod gets SIGTERM, and SIGKILL after the grace period, which is 30 s by default."""
         self._asked_at = NEVER
         self._delete("jobs", name)
 
     def is_dead(self, name: str) -> bool:
-        """Kubernetes forgets a pod when its host says that it has ended, or when the host is gone for good."""
+        """Return whether an agent that is no longer listed is certainly dead, which holds for all names of this
+        launcher.
+
+        Kubernetes drops a pod only when its node reports that it has ended, or when the node is permanently gone.
+        """
         return re.fullmatch(rf"{self._prefix}-[0-9a-f]{{6}}", name) is not None
 
     def preview(self, count: int, workers: int) -> str:
-        """Without what is secret: each value is called after its key."""
+        """Return the manifests that `start` would apply, with each secret value replaced by its key in upper case."""
         hidden = {name: name.upper() for name in (TOKEN, *self._agent.environment)}
         return self._manifests(self._prefix, hidden, count, workers)
 
@@ -99,7 +106,10 @@ class Kubernetes(Launcher):
 
     @property
     def _secret(self) -> str:
-        """Its name, and that by which the cluster knows the job: others there may have given theirs the same name."""
+        """The name of the job's Secret, which also labels all of the job's objects.
+
+        It includes a hash of the token, because other users of the cluster may have a job of the same name.
+        """
         return f"{self._prefix}-{hashlib.sha256(self._token().encode()).hexdigest()[:8]}"
 
     def _token(self) -> str:
@@ -116,6 +126,8 @@ class Kubernetes(Launcher):
     # ---------------------------------------------------------------- what there is
 
     def _look(self) -> None:
+        """Refresh the agents' states, follow the output of running agents, and delete ended ones after reading theirs.
+        """
         selected = manifests.selector(self._secret)
         found = pods.agents(self._kubectl.run("get", "jobs,pods", selected, "--output=json"))
         for name, agent in found.items():

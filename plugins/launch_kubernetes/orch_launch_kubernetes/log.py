@@ -1,7 +1,7 @@
-"""What a pod prints, at the end of a file: each line once, although connections break and this program may end.
+"""Copying of a pod's output to a local file, without duplicate lines across broken connections and restarts.
 
-Kubernetes knows when each line was printed, to the nanosecond. The file was last modified when its last line was
-printed: so says the file system, and reading goes on after that.
+Kubernetes timestamps each line to the nanosecond. The file's modification time is set to the timestamp of its last
+line, and copying resumes after that time.
 """
 
 import os
@@ -17,7 +17,10 @@ SECOND = 1_000_000_000
 
 
 class Log:
-    """Follows the pod until it ends, or :meth:`close`. If it `has_ended` too early, another one goes on."""
+    """A background copy of a pod's output to a file, which runs until the pod ends or :meth:`close` is called.
+
+    If the copy ends too early (`has_ended`), a new Log for the same file resumes it.
+    """
 
     def __init__(self, kubectl: Kubectl, pod: str, path: Path) -> None:
         self._path = path
@@ -34,7 +37,7 @@ class Log:
         return not self._thread.is_alive()
 
     def close(self, patience_s: float = 0.0) -> bool:
-        """Whether all has been read: for that it waits so long."""
+        """Wait up to `patience_s` for the output to end, stop copying, and return whether all output was read."""
         self._thread.join(patience_s)
         if self._thread.is_alive():
             self._kubectl.kill()

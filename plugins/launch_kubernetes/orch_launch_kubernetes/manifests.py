@@ -1,7 +1,7 @@
-"""What the cluster is asked for: a Job with one pod for each agent, and a Secret that these pods mount.
+"""The Kubernetes manifests of a job: a single-pod Job for each agent, and a Secret that the pods mount.
 
-A Job, because administrators, autoscalers and queues know how to treat its pods. It never starts a second one: what
-replaces a lost agent is decided by orch, which need not wait until Kubernetes gives up a host.
+Agents are Jobs because administrators, autoscalers and queues know how to treat a Job's pods. The Job never starts a
+second pod. orch decides how to replace a lost agent, and need not wait until Kubernetes gives up on a node.
 """
 
 import json
@@ -15,11 +15,11 @@ from orch_launch_kubernetes.kubectl import Kubectl
 CONTAINER = "orch"
 PART, OF = "app.kubernetes.io/name", "app.kubernetes.io/instance"  # labels
 TOKEN, FOLDER = "token", "/run/orch"  # a key of the Secret, and where it is mounted
-KEPT_S = 24 * 3600  # an ended Job that nobody has deleted
-GONE_S = 10  # after the cluster has noticed that a host is lost. Its pods are then ended, those that never began, too
+KEPT_S = 24 * 3600  # how long an ended Job is kept if nothing deletes it
+GONE_S = 10  # how long after a node is marked lost its pods are evicted, including those that never started
 LOST = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 
-OPTIONS = {  # all but resources, whose names are those of Kubernetes
+OPTIONS = {  # all options except resources, which use their Kubernetes names
     "image": "NAME",
     "namespace": "NAME",
     "context": "NAME",
@@ -36,7 +36,7 @@ Manifest = dict[str, Any]
 
 
 def check(options: Mapping[str, str]) -> None:
-    """Raises ConfigurationError."""
+    """Raise ConfigurationError if an `--on-opt` option is unknown or empty."""
     for name, value in options.items():
         if name not in OPTIONS and not _is_resource(name):
             known = ", ".join([*OPTIONS, *RESOURCES])
@@ -49,7 +49,11 @@ def check(options: Mapping[str, str]) -> None:
 
 
 def pod(options: Mapping[str, str], kubectl: Kubectl) -> Manifest:
-    """Of any agent, but for its command. What the user's template says goes first. Raises ConfigurationError."""
+    """Return the pod manifest that all agents share, without the command.
+
+    The user's template overrides the other options. Raises ConfigurationError if there is no image, or if an option or
+    the template is invalid.
+    """
     made: Manifest = {"apiVersion": "v1", "kind": "Pod", "spec": _spec(options)}
     if "template" in options:
         template = f"--patch-file={options['template']}"
@@ -62,7 +66,7 @@ def pod(options: Mapping[str, str], kubectl: Kubectl) -> Manifest:
 
 
 def job(name: str, secret: str, pod: Manifest, agent: AgentCommand, workers: int) -> Manifest:
-    """Of the agent `name`."""
+    """Return the Job manifest that runs the agent `name`, based on the shared manifest `pod`."""
     made: Manifest = json.loads(json.dumps(pod))
     container = _container(made)
     container["command"] = ["python3", *agent.argv(name, workers)[1:], "--token-file", f"{FOLDER}/{TOKEN}"]
@@ -84,19 +88,20 @@ def job(name: str, secret: str, pod: Manifest, agent: AgentCommand, workers: int
 
 
 def secret(name: str, values: Mapping[str, str]) -> Manifest:
-    """`values`: the token, and variables, which may be secret, too: headers for a collector, for example."""
+    """Return the Secret manifest for `values`: the token, and environment variables, which may hold credentials, too.
+    """
     return {"apiVersion": "v1", "kind": "Secret", "metadata": _metadata(name, name), "stringData": dict(values)}
 
 
 def together(manifests: Sequence[Manifest], namespace: str | None) -> str:
-    """For `kubectl apply`. None: the one that it uses anyway."""
+    """Return `manifests` as one JSON list for `kubectl apply`, in `namespace` or, for None, in kubectl's default."""
     for manifest in manifests:
         manifest["metadata"] |= {"namespace": namespace} if namespace else {}
     return json.dumps({"apiVersion": "v1", "kind": "List", "items": manifests}, indent=2)
 
 
 def selector(secret: str) -> str:
-    """All that belongs to a job."""
+    """Return the kubectl option that selects all objects of the job whose Secret is named `secret`."""
     return "--selector=" + ",".join(f"{label}={value}" for label, value in _labels(secret).items())
 
 
@@ -109,7 +114,8 @@ def _spec(options: Mapping[str, str]) -> Manifest:
         "workingDir": options.get("workdir"),
         "resources": {
             "requests": {name: value for name, value in resources.items() if name == "cpu"},
-            "limits": {name: value for name, value in resources.items() if name != "cpu"},  # and so much is requested
+            # requests default to the limits
+            "limits": {name: value for name, value in resources.items() if name != "cpu"},
         },
         "volumeMounts": [{"name": claim, "mountPath": path} for claim, path in claims],
     }
@@ -129,7 +135,7 @@ def _spec(options: Mapping[str, str]) -> Manifest:
 
 
 def _apart(secret: str) -> Manifest:
-    """Where there is room, on hosts without an agent of this job: on a lost host there is still one."""
+    """Return an anti-affinity rule that prefers nodes without an agent of this job. A lost node still has one."""
     term = {"labelSelector": {"matchLabels": _labels(secret)}, "topologyKey": "kubernetes.io/hostname"}
     return {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": term}]}
 

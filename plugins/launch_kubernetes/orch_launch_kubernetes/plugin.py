@@ -10,7 +10,7 @@ from orch_launch_kubernetes.launcher import Kubernetes
 
 @hookimpl
 def orch_make_launcher(target: str, options: Mapping[str, str], agent: AgentCommand) -> Kubernetes:
-    """`options`: see :mod:`orch_launch_kubernetes.manifests`."""
+    """Return a Kubernetes launcher. :mod:`orch_launch_kubernetes.manifests` lists the `options`."""
     if target:
         raise ConfigurationError(
             f"--on kubernetes:{target} is not known: choose a cluster with --on-opt context={target}, or a namespace "

@@ -1,4 +1,4 @@
-"""What the cluster says of a job's agents: `kubectl get jobs,pods --output=json`, read as states and reasons."""
+"""Parsing of kubectl's JSON output into the states of a job's agents and the reasons for them."""
 
 import json
 from collections.abc import Mapping
@@ -10,22 +10,25 @@ from orch_core.contracts.launch import AgentState
 JOB_NAME = "job-name"  # the label of a Job's pods, since the first version of Jobs
 NO_IMAGE = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName")
 HOPELESS = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
-SAYS_NOTHING = ("Completed", "Error")  # the agent itself has said more
+SAYS_NOTHING = ("Completed", "Error")  # the agent's own output is more informative
 
 Object = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Agent:
-    """`why`: it waits or has ended, "" if the cluster does not know that."""
+    """An agent's state as Kubernetes reports it. `why` explains why it is pending or has ended, or is "" if unknown."""
 
-    state: AgentState | None  # None: it has ended, or will never begin
-    pod: str = ""  # "": there is none, or it will never begin
+    state: AgentState | None  # None if the agent has ended or will never start
+    pod: str = ""  # "" if there is no pod, or it will never start
     why: str = ""
 
 
 def agents(text: str) -> Mapping[str, Agent]:
-    """By name, which is that of the Job. One whose Job was deleted has a pod until it has left."""
+    """Parse `kubectl get jobs,pods --output=json` into agents, keyed by Job name.
+
+    An agent whose Job was deleted is listed for as long as its pod exists.
+    """
     items = json.loads(text)["items"]
     jobs = {item["metadata"]["name"]: _without_pod(item) for item in items if item["kind"] == "Job"}
     pods = [item for item in items if item["kind"] == "Pod"]
@@ -33,7 +36,7 @@ def agents(text: str) -> Mapping[str, Agent]:
 
 
 def newest(text: str, about: Mapping[str, Agent]) -> str:
-    """What the newest event about these agents says: `kubectl get events --output=json`."""
+    """Return the message of the newest event about the given agents in `kubectl get events --output=json`, or ""."""
     names = {*about, *(agent.pod for agent in about.values())}
     events = [item for item in json.loads(text)["items"] if item["involvedObject"].get("name") in names]
     events.sort(key=lambda event: str(event["metadata"]["creationTimestamp"]))
@@ -74,7 +77,7 @@ def _pending(pod: Object, name: str) -> Agent:
 
 
 def _end(status: Object) -> str:
-    """Evicted, out of memory, or a program that is not there."""
+    """Return why a pod has ended, such as eviction, lack of memory or a missing program, or "" for an ordinary exit."""
     if status.get("reason"):
         return _sentence(f"{status['reason']}: {status.get('message', '')}")
     for container in _containers(status):

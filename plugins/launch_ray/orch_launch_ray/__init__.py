@@ -1,1 +1,1 @@
-"""Ray as an engine of orch."""
+"""A launcher backend that runs orch's agents on a Ray cluster."""

@@ -1,8 +1,8 @@
-"""``python -m orch_launch_ray.cluster``: a process that is connected to a Ray cluster, and does there what it reads.
+"""A helper process, ``python -m orch_launch_ray.cluster``, that connects to Ray and executes commands from its input.
 
-Each line of its input calls a method of :class:`Cluster`: `["stop", {"name": "ray-1"}]`. Each line of its output is an
-answer: `["done", RESULT]`, or `["refused", SENTENCE]`. It is a process of its own because Ray's library ends the one in
-which it is if the cluster does not answer for a minute, takes over its signals, and prints what it likes.
+Each input line calls a method of :class:`Cluster`, as in `["stop", {"name": "ray-1"}]`. Each output line is an answer:
+`["done", RESULT]` or `["refused", MESSAGE]`. This is a separate process because the Ray library exits its process if
+the cluster does not answer for a minute, takes over signal handling, and prints to the terminal.
 """
 
 import json
@@ -19,27 +19,31 @@ from ray.exceptions import ActorUnavailableError, AuthenticationError, RayError
 
 from orch_launch_ray import host
 
-PENDING, RUNNING = "pending", "running"  # as AgentState has it
-ENDED = "ended"  # for certain. Of others it is only known that Ray has lost them
+PENDING, RUNNING = "pending", "running"  # the values of AgentState
+ENDED = "ended"  # certainly ended; agents that Ray has merely lost are not listed
 OWN_WORDS = {"CPU": "num_cpus", "GPU": "num_gpus"}
 ANSWER_S = 5.0
-REASONS = ("The actor is dead because ", "The actor died because ")  # begin the line that matters
-CRASHED = "its worker process has died"  # on a node that is there, and its agent with it
+REASONS = ("The actor is dead because ", "The actor died because ")  # prefixes of the informative line of an error
+CRASHED = "its worker process has died"  # the node is still up, and the agent died with the actor
 
 
 class Refused(Exception):
-    """One sentence that says what to do."""
+    """An error whose message tells the user what to do."""
 
 
 @dataclass(slots=True)
 class Agent:
+    """The Ray actor that hosts an agent, with its pending call and its state."""
     actor: Any
-    answer: Any = None  # to the call that is under way
+    answer: Any = None  # object reference for the pending call
     state: str = PENDING
 
 
 class Cluster:
-    """Agents of one job, each an actor. :meth:`connect` comes first, then :meth:`take_up` for what concerns agents."""
+    """The manager of one job's agents, each in a Ray actor.
+
+    Call :meth:`connect` first, and :meth:`take_up` before any method that concerns agents.
+    """
 
     def __init__(self) -> None:
         self._job, self._outputs = "", Path()
@@ -56,26 +60,29 @@ class Cluster:
             raise Refused(
                 "this host is in no Ray cluster: type the command on one that is, or let this one join with `ray start`"
             ) from error
-        ray.cloudpickle.register_pickle_by_value(host)  # nodes need not have it
+        ray.cloudpickle.register_pickle_by_value(host)  # nodes need not have this plugin installed
 
     def neighbour(self) -> str:
-        """A node's address, and not this one's if there are others."""
+        """Return the address of a live node other than this one, or this node's address if there is no other."""
         own = ray.util.get_node_ip_address()
         addresses = [node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]]
         return str(next((address for address in addresses if address != own), own))
 
     def take_up(self, job: str, outputs: str, environment: Mapping[str, str]) -> None:
-        """Find what an earlier process has started. `job`: by which Ray knows it. `outputs`: a folder for what agents
-        print."""
+        """Select a job and adopt the actors that an earlier process started for it.
+
+        `job` is the job's Ray namespace, `outputs` is the folder for the agents' output, and `environment` holds
+        additional variables for the agents.
+        """
         self._job, self._outputs, self._environment = job, Path(outputs), environment
         self._agents.clear()
         for found in ray.util.list_named_actors(all_namespaces=True):
             if found["namespace"] == job:
                 self._add(found["name"], ray.get_actor(found["name"], namespace=job))
-        self._wait(ANSWER_S)  # those that run answer at once
+        self._wait(ANSWER_S)  # running actors answer at once
 
     def has_room(self, reserved: Mapping[str, float]) -> bool:
-        """Whether some node could ever have it, if nothing else ran there."""
+        """Return whether some live node would have the `reserved` resources if nothing else ran on it."""
         return any(
             all(node["Resources"].get(name, 0) >= number for name, number in reserved.items())
             for node in ray.nodes()
@@ -83,7 +90,7 @@ class Cluster:
         )
 
     def start(self, name: str, argv: Sequence[str], directory: str, reserved: Mapping[str, float]) -> None:
-        """If the agent is lost, it is orch that starts another one, so Ray must not."""
+        """Create a detached actor for an agent. Ray must not restart it, because orch replaces lost agents itself."""
         options = {word: reserved[resource] for resource, word in OWN_WORDS.items()}
         others = {resource: number for resource, number in reserved.items() if resource not in OWN_WORDS}
         actor = ray.remote(host.Host).options(
@@ -98,7 +105,9 @@ class Cluster:
         self._add(name, actor.remote(argv, directory))
 
     def look(self) -> Mapping[str, str]:
-        """The state of each, also of those that have ended. What they have printed is in their files then."""
+        """Copy the agents' new output to their files, and return each agent's state, including agents known to have
+        ended.
+        """
         ready = self._wait(0)
         for name, agent in [*self._agents.items()]:
             if agent.answer in ready:
@@ -113,7 +122,7 @@ class Cluster:
                 agent.actor.stop.remote()
 
     def close(self) -> None:
-        """Those that still run end by themselves."""
+        """Stop all agents, and let the actors of those that still run exit by themselves afterwards."""
         for name in [*self._agents]:
             self.stop(name)
         for agent in self._agents.values():
@@ -121,7 +130,8 @@ class Cluster:
         self._wait(ANSWER_S)
 
     def _wait(self, timeout_s: float) -> Sequence[Any]:
-        """The answers that are there."""
+        """Wait up to `timeout_s` for the actors' pending calls, and return the references of those that have completed.
+        """
         answers = [agent.answer for agent in self._agents.values()]
         return ray.wait(answers, num_returns=len(answers), timeout=timeout_s)[0] if answers else []
 
@@ -169,7 +179,7 @@ class Cluster:
 
 
 def _reason(text: str) -> str:
-    """The line that says why, or else the last one, as of a traceback."""
+    """Return the line of a Ray error that gives the cause, or else the last line, as in a traceback."""
     lines = text.strip().splitlines()
     return next((line for line in lines if line.startswith(REASONS)), lines[-1])
 

@@ -1,5 +1,7 @@
-"""The process :mod:`orch_launch_ray.cluster`, from outside. One serves all launchers of this process: to connect takes
-seconds."""
+"""The client of the helper process :mod:`orch_launch_ray.cluster`.
+
+All launchers of a process share one helper per cluster address, because connecting takes seconds.
+"""
 
 import functools
 import importlib.util
@@ -19,14 +21,14 @@ VARIABLE = "RAY_ADDRESS"
 AUTO = "auto"  # Ray finds the cluster of this host
 KNOCK_S = 5.0
 ANSWER_S = 60.0
-PATIENCE = {"RAY_gcs_server_request_timeout_seconds": "20"}  # of Ray's own, so that its answer comes within ANSWER_S
+PATIENCE = {"RAY_gcs_server_request_timeout_seconds": "20"}  # Ray's own timeout, shorter than ANSWER_S
 END_S = 5.0
 
 Call = tuple[str, Mapping[str, Any]]
 
 
 class Driver:
-    """Raises Unreachable if Ray does not answer."""
+    """A client that calls methods in the Ray helper process, and starts or restarts the process as needed."""
 
     def __init__(self, address: str) -> None:
         self._address = address
@@ -34,24 +36,27 @@ class Driver:
         self._process: subprocess.Popen[str] | None = None
 
     def ask(self, method: str, **arguments: Any) -> Any:
-        """Raises ConfigurationError with what the cluster refuses."""
+        """Call a method of `Cluster` in the helper process and return its result.
+
+        Raises ConfigurationError if the cluster refuses the call, and Unreachable if it does not answer.
+        """
         if self._process is None or self._process.poll() is not None:
             self._start()
         return self._call(method, arguments)
 
     def begin_with(self, method: str, **arguments: Any) -> None:
-        """Ask this now, and again whenever the process has to be started anew."""
+        """Call a method now, and again whenever the helper process is restarted."""
         self.ask(method, **arguments)
         self._first.append((method, arguments))
 
     def close(self) -> None:
-        """It ends with its input."""
+        """Stop the helper process by closing its input, and kill it if it does not exit in time."""
         process, self._process = self._process, None
         if process is None:
             return
         try:
             process.communicate(timeout=END_S)
-        except subprocess.TimeoutExpired:  # Ray says farewell to a cluster that does not answer
+        except subprocess.TimeoutExpired:  # Ray is trying to disconnect from an unresponsive cluster
             process.kill()
             process.communicate()
 
@@ -98,7 +103,9 @@ class Driver:
 
 @functools.cache
 def connected(address: str) -> Driver:
-    """Raises ConfigurationError if there is no such cluster."""
+    """Return the shared driver for the Ray cluster at `address`. Raises ConfigurationError if Ray or the cluster is
+    missing.
+    """
     if importlib.util.find_spec("ray") is None:
         raise ConfigurationError("--on ray needs Ray here, in the cluster's version: pip install ray==VERSION")
     driver = Driver(os.environ.get(VARIABLE) or AUTO if address == AUTO else address)
@@ -110,7 +117,7 @@ def connected(address: str) -> Driver:
 
 
 def _knock(address: str) -> None:
-    """Ray itself tries for minutes."""
+    """Raise ConfigurationError if nothing listens at `address`. Ray itself would retry for minutes."""
     if address == AUTO:
         return
     try:

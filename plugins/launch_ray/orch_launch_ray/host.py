@@ -1,7 +1,7 @@
-"""What runs on a node of the cluster: an actor that starts one agent, and has what that prints.
+"""The Ray actor that runs on a cluster node, starts one agent and collects its output.
 
-Ray carries this class there, so it needs nothing of orch, which the cluster's own Python may not have. The actor ends
-soon after its agent: by itself, if the command that has started it is gone and nobody asks for it any more.
+Ray ships this module to the node by value, so it must not import orch, which the cluster's Python may lack. The actor
+ends soon after its agent. If the command that started it is gone and nothing polls it any more, it exits by itself.
 """
 
 import os
@@ -16,12 +16,13 @@ from typing import IO
 
 import ray
 
-ABSENT_S = 60.0  # the actor waits so long for somebody who asks
+ABSENT_S = 60.0  # without a running agent, the actor exits after this long without a poll
 END_S = 40.0  # from SIGTERM to SIGKILL. Until then the agent's workers may save what only they have
 LOOK_S = 0.5
 READ_SIZE = 4 * 1024 * 1024
 
-# The agent ends with the actor. Not between fork and exec, because the actor's process has threads.
+# Makes the agent die with the actor. It is a separate program and not a preexec_fn, because the actor's process has
+# threads.
 TIED = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, signal.SIGKILL, 0, 0, 0)
@@ -31,7 +32,7 @@ if os.getppid() == int(sys.argv[1]):
 
 
 class Host:
-    """Its methods are called one after the other, in the main thread."""
+    """A Ray actor that runs one agent as a subprocess. Ray calls its methods one at a time, in the main thread."""
 
     def __init__(self, argv: Sequence[str], directory: str) -> None:
         self._argv, self._directory = argv, directory
@@ -41,14 +42,18 @@ class Host:
         threading.Thread(target=self._watch, name="watch", daemon=True).start()
 
     def run(self, environment: Mapping[str, str], start: int) -> tuple[bytes, bool]:
-        """Start the agent, unless it runs already, and :meth:`read`. `environment`: more variables. The token is among
-        them, because Ray's head stores what an actor is made with, but not what its methods get."""
+        """Start the agent unless it was already started, and return its output like :meth:`read`.
+
+        `environment` holds additional variables. The token is passed here because Ray's head stores an actor's
+        constructor arguments, but not the arguments of its methods.
+        """
         if self._output is None:
             self._start(environment)
         return self.read(start)
 
     def read(self, start: int) -> tuple[bytes, bool]:
-        """What the agent has printed from that byte on, and whether there will be no more."""
+        """Return up to READ_SIZE bytes of the agent's output from offset `start`, and whether the output is complete.
+        """
         assert self._output is not None
         self._asked_at = time.monotonic()
         has_ended = not self._is_running()
@@ -56,13 +61,13 @@ class Host:
         return data, has_ended and len(data) < READ_SIZE
 
     def stop(self) -> None:
-        """As if the node were wanted back."""
+        """Send the agent SIGTERM, as on preemption. It is killed if it still runs after END_S."""
         if self._agent is not None and self._kill_at == float("inf"):
             self._agent.terminate()
             self._kill_at = time.monotonic() + END_S
 
     def leave(self) -> None:
-        """Nobody will ask any more."""
+        """Let the actor exit as soon as its agent has ended, because nothing will poll it again."""
         self._patience_s = 0.0
 
     def _start(self, environment: Mapping[str, str]) -> None:
@@ -88,13 +93,16 @@ class Host:
             if time.monotonic() >= self._kill_at and self._agent is not None:
                 self._agent.kill()
             time.sleep(LOOK_S)
-        ray.get_runtime_context().current_actor.__ray_terminate__.remote()  # which Ray's lists show as intended
+        ray.get_runtime_context().current_actor.__ray_terminate__.remote()  # Ray lists this as an intended exit
 
     def _is_running(self) -> bool:
         return self._agent is not None and self._agent.poll() is None
 
 
 def _own_environment() -> Mapping[str, str]:
-    """Ray lets an actor without GPUs see all of them, and sets the threads of libraries, which is up to orch."""
+    """Return the actor's environment, adjusted for the agent.
+
+    Ray sets OMP_NUM_THREADS, which orch must choose itself, and lets an actor without GPUs see all GPUs.
+    """
     found = {name: value for name, value in os.environ.items() if name != "OMP_NUM_THREADS"}
     return found if ray.get_runtime_context().get_accelerator_ids()["GPU"] else {**found, "CUDA_VISIBLE_DEVICES": ""}

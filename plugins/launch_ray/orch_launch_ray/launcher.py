@@ -1,5 +1,6 @@
-"""Each agent is an actor of Ray's, with a name by which a later command finds it again. Being detached, it outlives the
-one that has started it.
+"""The Ray launcher, which runs each agent in a named, detached actor.
+
+The actor outlives the command that started it, and a later command finds it again by name.
 """
 
 import hashlib
@@ -14,13 +15,14 @@ from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
 from orch_launch_ray.driver import Driver
 from orch_launch_ray.request import Request
 
-PREFIX = "ray-"  # of an agent's name. What follows is new each time: one of an earlier run may live on a lost node
+PREFIX = "ray-"  # of an agent's name; the suffix is random, because an earlier run's agent may survive on a lost node
 ENDED = "ended"
-SILENT_S = 60.0  # a cluster that does not answer for so long is gone
-LOST_S = 180.0  # Ray ends what runs on a node that it has lost; two minutes after the network had failed it was over
+SILENT_S = 60.0  # a cluster that has not answered for this long counts as gone
+LOST_S = 180.0  # Ray kills what runs on a lost node, as observed within two minutes of a network failure
 
 
 class Ray(Launcher):
+    """A launcher that runs each agent in its own Ray actor."""
     def __init__(self, driver: Driver, request: Request, agent: AgentCommand) -> None:
         self._driver, self._request, self._agent = driver, request, agent
         self._is_taken_up = False
@@ -52,7 +54,7 @@ class Ray(Launcher):
         except OrchError:
             if time.monotonic() - self._answered_at < SILENT_S:
                 raise
-            return {}  # orch asks for new ones then, and people hear why there are none
+            return {}  # orch then asks for new agents, and the user sees why that fails
         self._answered_at = time.monotonic()
         self._ended = {name for name, state in states.items() if state == ENDED}
         return {name: AgentState(state) for name, state in states.items() if state != ENDED}
@@ -75,8 +77,11 @@ class Ray(Launcher):
         self._driver.close()
 
     def _ask(self, method: str, **arguments: object) -> Any:
-        """The token is there when the first agent is wanted. Digits of its hash are in the job's name for Ray, because
-        others may have a job of the same name."""
+        """Call a method of `Cluster`, first selecting this job if that has not happened yet.
+
+        The selection is lazy because the token file is only certain to exist when the first agent is needed. The job's
+        Ray namespace includes a hash of the token, because other users may have a job of the same name.
+        """
         if not self._is_taken_up:
             token = self._agent.token_file.read_text().strip()
             job = f"orch-{self._agent.job}-{hashlib.sha256(token.encode()).hexdigest()[:8]}"

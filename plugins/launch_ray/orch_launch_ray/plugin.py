@@ -12,7 +12,7 @@ from orch_launch_ray.request import read
 
 @hookimpl
 def orch_make_launcher(target: str, options: Mapping[str, str], agent: AgentCommand) -> Ray:
-    """`options`: the cluster's address, and what Ray should reserve for each agent."""
+    """Return a Ray launcher. `options` give the cluster's address and the resources to reserve for each agent."""
     if target:
         raise ConfigurationError(f"--on ray:{target} is not known: choose a cluster with --on-opt address={target}")
     wanted = read(options)

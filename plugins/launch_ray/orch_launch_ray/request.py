@@ -1,4 +1,4 @@
-"""What `--on-opt` says: which cluster, and what Ray should reserve for each agent on one of its nodes."""
+"""The `--on-opt` options of the Ray launcher: which cluster to use, and what to reserve for each agent."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -19,6 +19,7 @@ OPTIONS: Sequence[Option] = (
 
 @dataclass(frozen=True, slots=True)
 class Request:
+    """The parsed `--on-opt` options of the Ray launcher."""
     address: str
     num_cpus: float  # 0: one for each worker
     num_gpus: float
@@ -26,16 +27,16 @@ class Request:
     waits: bool
 
     def room(self) -> int:
-        """How many workers an agent runs, unless the user says it."""
+        """Return the default number of workers per agent: one for each GPU, and at least one."""
         return max(1, int(self.num_gpus))
 
     def reserved(self, workers: int) -> Mapping[str, float]:
-        """As Ray calls it."""
+        """Return the resources to reserve for an agent with `workers` workers, under Ray's resource names."""
         return {"CPU": self.num_cpus or workers, "GPU": self.num_gpus, **self.resources}
 
 
 def read(given: Mapping[str, str]) -> Request:
-    """Raises ConfigurationError."""
+    """Parse and validate the `--on-opt` options. Raises ConfigurationError."""
     values = convert("engine ray", OPTIONS, given)
     numbers = {name: cast("float", values[name]) for name in ("num_cpus", "num_gpus")}
     for name, number in numbers.items():

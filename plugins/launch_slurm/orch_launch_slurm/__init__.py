@@ -1,1 +1,1 @@
-"""Slurm as an engine of orch."""
+"""A launcher backend that runs orch's agents as Slurm jobs."""

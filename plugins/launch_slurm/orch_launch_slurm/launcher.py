@@ -1,5 +1,6 @@
-"""Each agent is a job of its own, on one node. So a lost node, a preemption or a time limit concerns one agent, and
-what replaces it waits for nobody else.
+"""The Slurm launcher, which runs each agent as a separate single-node Slurm job.
+
+A lost node, a preemption or a time limit therefore affects one agent, and its replacement is scheduled independently.
 """
 
 import hashlib
@@ -15,26 +16,27 @@ from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
 
 PREFIX = "slurm-"  # of an agent's name; the job's number follows
-WARNING_S = 60  # before the time limit, to leave without a loss
-STATES = {  # others have ended, or end
+WARNING_S = 60  # SIGTERM comes this long before the time limit, so the agent can leave without losing work
+STATES = {  # jobs in other states have ended or are ending
     "PD": AgentState.PENDING,
     "CF": AgentState.PENDING,
     "R": AgentState.RUNNING,
-    "S": AgentState.RUNNING,  # suspended: the leader does not hear it, but it may go on
+    "S": AgentState.RUNNING,  # suspended: it sends no statuses, but may resume
     "ST": AgentState.RUNNING,
 }
-GPUS = ("gres", "gpus-per-node", "gpus")  # options that may say how many a node has
-OURS = {  # options that orch sets, and why nobody else may
+GPUS = ("gres", "gpus-per-node", "gpus")  # options that may give the number of GPUs per node
+OURS = {  # options that orch sets itself, and why the user may not
     **dict.fromkeys(("nodes", "array"), "each agent is a job with one node, and --workers says how many there are"),
     "job-name": "orch finds its jobs by their name, which has that of --job in it",
     "output": "orch reads what its jobs print, and `orch logs` shows it",
     "wrap": "its jobs run orch's agent",
 }
 ANSWER_S = 30.0
-ASK_S, NEVER = 3.0, float("-inf")  # clusters suffer from those who ask more often
+ASK_S, NEVER = 3.0, float("-inf")  # polling more often would burden the Slurm controller
 
 
 class Slurm(Launcher):
+    """A launcher that submits each agent as its own Slurm job."""
     def __init__(self, options: Mapping[str, str], agent: AgentCommand) -> None:
         if shutil.which("sbatch") is None:
             raise ConfigurationError("--on slurm needs the program sbatch, which is not here: use a login node")
@@ -48,13 +50,13 @@ class Slurm(Launcher):
         self._asked_at = NEVER
 
     def room(self, workers: int) -> int:
-        """One for each GPU of a node."""
+        """Return the default number of workers per agent: one for each GPU requested per node, or 1 without GPUs."""
         given = next((self._options[name] for name in GPUS if name in self._options), "")
         found = re.search(r"(?:^|:)(\d+)(?![^,(])", given)  # 4, gpu:4 or gpu:a100:4(S:0-1)
         return int(found[1]) if found else 1
 
     def neighbour(self) -> str:
-        """Any node's address."""
+        """Return the address of any node of the cluster."""
         return next(iter(_run(["sinfo", "--noheader", "--Node", "--format=%o"]).split()), "")
 
     def start(self, count: int, workers: int) -> None:
@@ -76,7 +78,8 @@ class Slurm(Launcher):
         return reasons and f"its reason is {reasons}, which `man squeue` explains"
 
     def stop(self, name: str) -> None:
-        """SIGTERM, and SIGKILL after the cluster's KillWait, which is 30 s by default."""
+        """Cancel an agent's Slurm job, which gets SIGTERM, and SIGKILL after the cluster's KillWait (30 s by default).
+        """
         self._asked_at = NEVER
         _run(["scancel", name.removeprefix(PREFIX)])
 
@@ -91,7 +94,7 @@ class Slurm(Launcher):
             self.stop(name)
 
     def _sbatch(self, workers: int) -> Sequence[str]:
-        """The script is a line, and `exec` lets the agent itself have the signals."""
+        """Return the sbatch command for one agent. Its one-line script uses `exec`, so that signals reach the agent."""
         options = {
             "job-name": self._name,
             "nodes": "1",
@@ -109,9 +112,9 @@ class Slurm(Launcher):
 
 
 def _run(command: Sequence[str], environment: Mapping[str, str] | None = None) -> str:
-    """What it prints. `environment`: more variables, which sbatch passes on.
+    """Run a Slurm command and return its output. `environment` holds additional variables, which sbatch passes on.
 
-    Raises ConfigurationError if Slurm refuses it, and Unreachable if it does not answer.
+    Raises ConfigurationError if the command fails, and Unreachable if it times out.
     """
     try:
         done = subprocess.run(

@@ -10,7 +10,7 @@ from orch_launch_slurm.launcher import Slurm
 
 @hookimpl
 def orch_make_launcher(target: str, options: Mapping[str, str], agent: AgentCommand) -> Slurm:
-    """`options`: long ones of sbatch(1)."""
+    """Return a Slurm launcher. `options` are long options of sbatch(1)."""
     if target:
         raise ConfigurationError(
             f"--on slurm:{target} is not known: choose a partition with --on-opt partition={target}"

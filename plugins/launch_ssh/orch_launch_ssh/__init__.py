@@ -1,1 +1,1 @@
-"""ssh as an engine of orch."""
+"""A launcher backend that starts orch's agents over ssh."""

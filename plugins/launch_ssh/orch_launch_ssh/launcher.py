@@ -1,4 +1,7 @@
-"""One agent on each of some hosts. An agent is called after its host, and is there as long as the connection to it."""
+"""The ssh launcher, which runs one agent on each host of a list.
+
+An agent is named after its host, and counts as running for as long as the ssh connection to it is open.
+"""
 
 import shlex
 import shutil
@@ -11,11 +14,12 @@ from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
 from orch_launch_ssh import remote
 
 OPTIONS = {"BatchMode": "yes", "ConnectTimeout": "5", "ServerAliveInterval": "3", "ServerAliveCountMax": "3"}
-AGAIN_S = 5.0  # between two tries to follow an agent
+AGAIN_S = 5.0  # between attempts to reconnect to an agent
 END_S = 2.0
 
 
 class Ssh(Launcher):
+    """A launcher that starts at most one agent on each of the given hosts over ssh."""
     def __init__(self, hosts: Sequence[str], options: Mapping[str, str], agent: AgentCommand) -> None:
         if not hosts or len({*hosts}) < len(hosts):
             raise ConfigurationError("--on ssh needs hosts, each of them once: --on ssh:h1,h2,h3")
@@ -30,7 +34,7 @@ class Ssh(Launcher):
         return -(-workers // len(self._hosts))
 
     def attempts(self) -> int:
-        """Each host is tried."""
+        """Return how many agent starts to attempt before giving up: one for each host."""
         return len(self._hosts)
 
     def neighbour(self) -> str:
@@ -66,17 +70,21 @@ class Ssh(Launcher):
             self._hang_up(host)
 
     def _free(self) -> Sequence[str]:
-        """The hosts without a connection, first those that were not tried for the longest time."""
+        """Return the hosts without a connection, least recently tried first."""
         return sorted(
             {*self._hosts} - {*self.agents()}, key=lambda host: (self._tried_at[host], self._hosts.index(host))
         )
 
     def _seen(self, host: str) -> int:
+        """Return how many bytes the local copy of an agent's output has."""
         output = self._agent.outputs / f"{host}.out"
         return output.stat().st_size if output.exists() else 0
 
     def _connect(self, host: str, script: str) -> None:
-        """The connection ends with this process, because its standard input does."""
+        """Run `script` on `host` over a new ssh connection, and append its output to the host's output file.
+
+        The connection ends with this process, because its standard input is then closed.
+        """
         self._hang_up(host)
         self._tried_at[host] = time.monotonic()
         with (self._agent.outputs / f"{host}.out").open("ab") as output:
@@ -93,7 +101,7 @@ class Ssh(Launcher):
         try:
             ssh.stdin.write(script.encode())
         except BrokenPipeError:
-            pass  # it has ended, and its output says why
+            pass  # ssh has exited, and its output explains why
 
     def _hang_up(self, host: str) -> None:
         ssh = self._connections.pop(host, None)

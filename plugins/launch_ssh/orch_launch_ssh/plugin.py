@@ -9,12 +9,15 @@ from orch_core.hookspecs import hookimpl
 from orch_launch_ssh import variables
 from orch_launch_ssh.launcher import Ssh
 
-ENV = "env"  # the only option that is not one of ssh
+ENV = "env"  # the only option that is not passed to ssh
 
 
 @hookimpl
 def orch_make_launcher(target: str, options: Mapping[str, str], agent: AgentCommand) -> Ssh:
-    """`target`: hosts, as ssh knows them. `options`: of ssh, as in ssh_config(5), and ENV: see `variables`."""
+    """Return an ssh launcher for `target`, a comma-separated list of ssh destinations.
+
+    `options` are those of ssh_config(5), plus `env`, which names more variables to forward; see `variables`.
+    """
     environment = {**variables.chosen(options.get(ENV, ""), os.environ), **agent.environment}
     own = {name: value for name, value in options.items() if name != ENV}
     hosts = [host.strip() for host in target.split(",") if host.strip()]

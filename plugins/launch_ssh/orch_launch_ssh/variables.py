@@ -1,7 +1,7 @@
-"""Which variables of the environment go to the hosts: sshd passes none on by itself.
+"""Selection of the environment variables to forward to remote hosts, since ssh does not forward them by itself.
 
-Libraries should behave there as they do here. What names a device, a path of the system or this host stays here. The
-values travel as the token does, so they are in no argument.
+Libraries should behave remotely as they do locally. Variables that name a device, a system path or this host are not
+forwarded. Like the token, the values travel on standard input and never appear in a command line.
 """
 
 import re
@@ -18,7 +18,11 @@ ALWAYS = (
 
 
 def chosen(named: str, environment: Mapping[str, str]) -> Mapping[str, str]:
-    """`named`: more of them, with commas; `AWS_*` means all that begin like that. Raises ConfigurationError."""
+    """Return the variables of `environment` to forward: those in ALWAYS and those in `named`.
+
+    `named` is a comma-separated list of names or patterns such as `AWS_*`. Raises ConfigurationError if a name without
+    a wildcard is not set.
+    """
     more = [name.strip() for name in named.split(",") if name.strip()]
     missing = [name for name in more if "*" not in name and name not in environment]
     if missing:
@@ -26,6 +30,6 @@ def chosen(named: str, environment: Mapping[str, str]) -> Mapping[str, str]:
     return {
         name: value
         for name, value in environment.items()
-        if re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII)  # a shell knows no others
+        if re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII)  # a shell cannot export other names
         and any(fnmatchcase(name, pattern) for pattern in (*ALWAYS, *more))
     }
