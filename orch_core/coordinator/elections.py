@@ -35,7 +35,7 @@ class Elections:
             telemetry.RAFT_COMMIT_INDEX.set(status.commit_index)
             if self._obstacles is not None:
                 self._obstacles.look(status, time.monotonic())
-            self._tell(self._absence.look(status.quorum, time.monotonic()))
+            self._log_outage(self._absence.look(status.quorum, time.monotonic()))
             present = (status.leader, status.term, status.quorum)
             if present != last:
                 telemetry.hurry()
@@ -49,7 +49,7 @@ class Elections:
             last = present
             await asyncio.sleep(LOOK_S)
 
-    def _tell(self, news: Missed | Back | None) -> None:
+    def _log_outage(self, news: Missed | Back | None) -> None:
         match news:
             case Missed():
                 logger.warning("event=partition text='in touch with no majority, so this replica can commit nothing'")

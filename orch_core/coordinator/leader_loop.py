@@ -33,11 +33,11 @@ from orch_core.protocol.leader import decision
 from orch_core.protocol.leader.leader_state import HEARD_LIMIT, Clock, Decide, Judge
 
 PROGRESS_S = 0.1  # progress is published at most this often
-SIGN_OF_LIFE_S = 0.5  # ... and this often even if nothing has changed
+HEARTBEAT_INTERVAL_S = 0.5  # ... and this often even if nothing has changed
 MEASURED_S = 1.0  # metrics are exported this often, so that a missing leader shows up quickly
 COMMANDS_LIMIT = 16
-FORSAKEN_S = 3.0  # the leader resigns after this long without a status; doubles each time in a row
-FORSAKEN_LIMIT_S = 60.0
+RESIGN_AFTER_S = 3.0  # the leader resigns after this long without a status; doubles each time in a row
+RESIGN_AFTER_LIMIT_S = 60.0
 
 logger = logging.getLogger(__name__)
 
@@ -91,7 +91,7 @@ class Leader:
             judge = Judge(self._clock, self._decide, alone=self._alone)
             leader_term = _LeaderTerm(leadership, self._consensus, self._board, judge, self._clock, self._wall)
             leader_term.replaces_lost_replicas = self._replaces
-            leader_term.patience_s = min(FORSAKEN_S * 2.0**self._resigned, FORSAKEN_LIMIT_S)
+            leader_term.patience_s = min(RESIGN_AFTER_S * 2.0**self._resigned, RESIGN_AFTER_LIMIT_S)
             try:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(_until_lost(leadership), name="until-lost")
@@ -101,7 +101,7 @@ class Leader:
                     )
                     self._leader_term = leader_term
                     self._board.open(leadership.term, cluster_state)
-                    await leader_term.go_on()
+                    await leader_term.run_loop()
             except* LeadershipLost as lost:
                 logger.warning("event=leadership-lost term=%d why=%r", leadership.term, str(lost.exceptions[0]))
             finally:
@@ -150,7 +150,7 @@ class _LeaderTerm:
         self._judge = judge
         self._clock = clock
         self._wall = wall
-        self.patience_s = FORSAKEN_S
+        self.patience_s = RESIGN_AFTER_S
         self.resigned = False
         self.replaces_lost_replicas = False
         self._commands: deque[_Command] = deque()
@@ -198,31 +198,30 @@ class _LeaderTerm:
         name = secrets.token_hex(4) if self._judge.alone else ""
         return await self._commit(decision.took_over(cluster_state, term, self._wall(), name))
 
-    async def go_on(self) -> None:
+    async def run_loop(self) -> None:
         """Collect statuses, execute commands, commit decisions and publish progress until the term ends."""
         judge = self._judge
         while True:
             await self._wait()
             self._woke_at = self._clock()
             self._wake.clear()
-            self._hear()
+            self._collect_statuses()
             if (recalled := judge.recall(self._wall(), secrets.token_hex(4))) is not None:
                 await self._publish(recalled)
             if not judge.listens():
-                await self._obey()
+                await self._execute_commands()
                 await self._replace_lost_replicas()
                 while (cluster_state := judge.decide(self._wall())) is not None:
                     await self._publish(cluster_state)
-                    self._hear()
-            self._show()
-            if self._is_forsaken():
+                    self._collect_statuses()
+            self._publish_progress()
+            if self._should_resign():
                 self.resigned = True
                 logger.warning("event=resigned why='no worker or agent reports: they may reach another coordinator'")
                 await self._leadership.resign()
 
-    def _is_forsaken(self) -> bool:
-        """Return whether the job is training but no status has arrived for `patience_s`, so the leader should resign.
-        """
+    def _should_resign(self) -> bool:
+        """Return whether the job is training but no status has arrived for `patience_s`, so the leader should resign."""
         assert self._judge.cluster_state is not None
         trains = self._judge.cluster_state.view is not None and self._judge.cluster_state.finished is None
         return trains and not self.resigned and self._judge.now - self._judge.heard_at > self.patience_s
@@ -234,7 +233,7 @@ class _LeaderTerm:
         except TimeoutError:
             pass
 
-    def _hear(self) -> None:
+    def _collect_statuses(self) -> None:
         consensus, known = self._consensus.status(), {*self._judge.workers}
         refused = () if self.replaces_lost_replicas else consensus.refused
         self._news |= self._judge.hear(consensus.unheard, refused)
@@ -242,13 +241,13 @@ class _LeaderTerm:
             status = self._judge.workers[worker].status
             logger.info("event=worker-heard worker=%s pid=%d phase=%s", worker, status.pid, status.phase)
 
-    async def _obey(self) -> None:
+    async def _execute_commands(self) -> None:
         """Execute the queued commands in order, with at most one new cluster state each."""
         assert self._judge.cluster_state is not None
         while self._commands:
             command = self._commands[0]
             try:
-                revision = await self._carry_out(command.name, command.args)
+                revision = await self._execute(command.name, command.args)
             except ConfigurationError as error:
                 if not command.revision.done():
                     command.revision.set_exception(error)
@@ -257,7 +256,7 @@ class _LeaderTerm:
                     command.revision.set_result(revision)
             self._commands.popleft()
 
-    async def _carry_out(self, name: str, args: Mapping[str, str]) -> int:
+    async def _execute(self, name: str, args: Mapping[str, str]) -> int:
         """Execute one command and return the revision that includes it. Raises ConfigurationError if it is invalid."""
         assert self._judge.cluster_state is not None
         cluster_state = decision.command(self._judge.cluster_state, name, args, self._wall())
@@ -276,7 +275,7 @@ class _LeaderTerm:
         """
         for replica in self._consensus.status().refused if self.replaces_lost_replicas else ():
             try:
-                await self._carry_out("evict", {"coordinator": replica})
+                await self._execute("evict", {"coordinator": replica})
             except ConfigurationError as error:
                 logger.debug("event=not-replaced coordinator=%s why=%r", replica, str(error))
 
@@ -298,18 +297,18 @@ class _LeaderTerm:
             failpoints.reach("after-end-commit")
         self._judge.committed(cluster_state)
         telemetry.RAFT_COMMIT_DURATION.record(took)
-        _tell(before, cluster_state, self._clock() - self._woke_at)
+        _log_changes(before, cluster_state, self._clock() - self._woke_at)
         return cluster_state
 
-    def _show(self) -> None:
+    def _publish_progress(self) -> None:
         """Publish the job's progress and update the metrics, if enough time has passed since the last time."""
         now = self._clock()
         since = now - self._showed_at
-        if since < (PROGRESS_S if self._news else SIGN_OF_LIFE_S):
+        if since < (PROGRESS_S if self._news else HEARTBEAT_INTERVAL_S):
             return
         assert self._judge.cluster_state is not None
         self._showed_at, self._news = now, False
-        to_workers = now - self._showed_workers_at >= SIGN_OF_LIFE_S
+        to_workers = now - self._showed_workers_at >= HEARTBEAT_INTERVAL_S
         if to_workers:
             self._showed_workers_at = now
         progress = decision.progress(self._judge.cluster_state, self._judge.observed, self._judge.now)
@@ -325,7 +324,7 @@ class _LeaderTerm:
             telemetry.VIEW.number.set(view.number)
             telemetry.VIEW.members.set(len(view.members))
             telemetry.VIEW.wanted.set(len(cluster_state.seats))
-        gone = {place.worker for place in cluster_state.places if place.state is IncarnationState.GONE}
+        gone = {slot.worker for slot in cluster_state.places if slot.state is IncarnationState.GONE}
         for worker in self._judge.workers.keys() - gone:  # departed workers have no heartbeat age
             telemetry.HEARTBEAT_AGE.set(self._judge.now - self._judge.workers[worker].at, {"orch.worker": worker})
         if cluster_state.job.checkpoint and cluster_state.first_step_at is not None and cluster_state.finished is None:
@@ -345,7 +344,7 @@ async def _until_lost(leadership: Leadership) -> None:
     raise LeadershipLost("another replica leads, or a majority cannot be reached")
 
 
-def _tell(before: ClusterState | None, cluster_state: ClusterState, took_s: float) -> None:
+def _log_changes(before: ClusterState | None, cluster_state: ClusterState, took_s: float) -> None:
     """Log each new event in `cluster_state`, and record a telemetry span if the view has changed."""
     new = cluster_state.events_total - (before.events_total if before else cluster_state.events_total)
     for event in cluster_state.events[-new:] if new > 0 else ():

@@ -36,7 +36,7 @@ from orch_core.rpc.misfits import check_fit
 from orch_core.rpc.v1 import control_pb2_grpc
 
 PARENT_CHECK_S = 0.25
-FAREWELL_S = 5.0
+LINGER_S = 5.0
 GRACE_S = 0.2  # time that open calls get to finish at shutdown
 FAILED, WRONG_USE = 1, 2
 
@@ -57,9 +57,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         logger.info("event=starting pid=%d priority=%s", os.getpid(), raise_priority(inherit=True))
         asyncio.run(serve(job, CoordinatorId(options.id), folder))
     except BaseExceptionGroup as group:
-        return _complain(_first(group))
+        return _report_error(_first(group))
     except (OrchError, OSError) as error:
-        return _complain(error)
+        return _report_error(error)
     logger.info("event=ended")
     return 0
 
@@ -166,7 +166,7 @@ async def _watch_end(agent_pid: int, service: Service, stop: asyncio.Event) -> N
     while not agent_pid:
         cluster_state = service.cluster_state
         if cluster_state is not None and cluster_state.status.final:
-            await asyncio.sleep(FAREWELL_S)
+            await asyncio.sleep(LINGER_S)
             stop.set()
             return
         await asyncio.sleep(PARENT_CHECK_S)
@@ -208,7 +208,7 @@ def _first(group: BaseExceptionGroup[BaseException]) -> BaseException:
     return _first(inner) if isinstance(inner, BaseExceptionGroup) else inner
 
 
-def _complain(error: BaseException) -> int:
+def _report_error(error: BaseException) -> int:
     """Print a one-line error message and return the exit code. Unexpected errors are logged with a traceback."""
     if isinstance(error, OSError):
         where = f": {error.filename}" if error.filename else ""

@@ -40,7 +40,7 @@ def status_json(
         **_cluster_state(cluster_state),
         "checkpoint": _checkpoint(cluster_state, wall),
         **_progress(
-            progress if progress is not None and _is_heard(progress) else unheard(cluster_state, progress),
+            progress if progress is not None and _has_position(progress) else unheard(cluster_state, progress),
             cluster_state,
         ),
         "remaining_s": None if progress is None else remaining_s(cluster_state, progress, wall),
@@ -115,7 +115,7 @@ def _latest(events: Sequence[Event]) -> Sequence[Event]:
     return [event for event in events if event.kind != "checkpoint" or event is newest][-EVENTS_SHOWN:]
 
 
-def _is_heard(progress: Progress) -> bool:
+def _has_position(progress: Progress) -> bool:
     """Return whether a live worker has reported how far training has come."""
     return bool(progress.step) or progress.cursor is not None
 
@@ -128,7 +128,7 @@ def unheard(cluster_state: ClusterState, progress: Progress | None = None) -> Pr
     view, checkpoints = cluster_state.view, cluster_state.named_checkpoints
     saved = manifests.step_of(checkpoints[-1]) if checkpoints else None
     step = cluster_state.finished.steps if cluster_state.finished else max(view.at_step if view else 0, saved or 0)
-    known = progress or Progress(workers=tuple(_worker(place) for place in cluster_state.filled))
+    known = progress or Progress(workers=tuple(_worker(slot) for slot in cluster_state.filled))
     return Progress(
         GlobalStep(step),
         first_step_at=cluster_state.first_step_at,
@@ -155,6 +155,6 @@ def _progress(progress: Progress, cluster_state: ClusterState) -> dict[str, Any]
     return {**live, "workers": workers, "hosts": hosts, "unhosted": progress.unhosted}
 
 
-def _worker(place: Slot) -> WorkerProgress:
-    pid = None if place.state is IncarnationState.GONE else place.pid
-    return WorkerProgress(place.worker, pid, place.host, place.state.value, shards=(), step=None)
+def _worker(slot: Slot) -> WorkerProgress:
+    pid = None if slot.state is IncarnationState.GONE else slot.pid
+    return WorkerProgress(slot.worker, pid, slot.host, slot.state.value, shards=(), step=None)

@@ -172,7 +172,7 @@ def _checked(status: Status) -> Status:
             workers = [status.worker]
         case AgentStatus():
             workers = [report.worker for report in status.processes]
-            workers += [worker_id(place, 1) for place in (status.offer.places if status.offer is not None else ())]
+            workers += [worker_id(slot, 1) for slot in (status.offer.places if status.offer is not None else ())]
     for worker in workers:
         if not _is_worker(worker):
             raise MalformedMessage(f"{worker!r} is not a worker id")

@@ -39,7 +39,7 @@ class NoteWriter:
     def write(self, note: Note | None) -> None:
         """Record the pass that is being computed, or None if no pass is running."""
         self._count += 1
-        text = b"null" if note is None else encode(_cut(note))
+        text = b"null" if note is None else encode(_truncated(note))
         body = b"%010d %s" % (self._count, text)
         record = b"%08x %05d %s" % (zlib.crc32(body), len(body), body)
         at = self._count % 2 * SLOT_BYTES
@@ -93,7 +93,7 @@ def _record(slot: bytes) -> tuple[int, bytes] | None:
         return None
 
 
-def _cut(note: Note) -> Note:
+def _truncated(note: Note) -> Note:
     if len(note.samples) <= SAMPLES_KEPT:
         return note
     return Note(note.step, note.shard, note.samples[:SAMPLES_KEPT])

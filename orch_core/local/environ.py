@@ -22,7 +22,7 @@ _LIST = ctypes.POINTER(ctypes.c_void_p).in_dll(_libc, "environ")  # the same, as
 
 def make_safe() -> None:
     """Patch `os.putenv`, and thus `os.environ`, so that adding a variable cannot crash a thread in getenv()."""
-    plain, room = os.putenv, _Room()
+    plain, room = os.putenv, _EnvironArray()
     os.register_at_fork(after_in_child=room.renew_lock)
 
     @functools.wraps(plain)
@@ -36,7 +36,7 @@ def make_safe() -> None:
     os.putenv = putenv  # type: ignore[assignment]
 
 
-class _Room:
+class _EnvironArray:
     """The newest `environ` array that this module has allocated.
 
     The memory comes from the C allocator, because exit handlers read it after Python has freed its own memory.

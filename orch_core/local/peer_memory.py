@@ -105,11 +105,11 @@ class Neighbour:
         done = 0
         while size - done > MOST_BYTES:
             end = done + MOST_BYTES
-            if self._read(_cut(to, done, end), _cut(source, done, end)) != MOST_BYTES:
+            if self._read(_slice(to, done, end), _slice(source, done, end)) != MOST_BYTES:
                 raise OSError(errno.EFAULT, "what it had offered is not there any more")
             done = end
         if done:
-            to, source = _cut(to, done, size), _cut(source, done, size)
+            to, source = _slice(to, done, size), _slice(source, done, size)
         rest = self._read(to + self._own, source + _PIECE.pack(address, _WORD))
         if self._word.value != word or done + rest != size + _WORD:
             raise OSError(errno.ESTALE, "what it had offered has changed meanwhile")
@@ -138,8 +138,7 @@ class Neighbour:
 
 
 def is_forbidden() -> bool:
-    """Return whether process_vm_readv is unavailable even for a process's own memory, as under some container filters.
-    """
+    """Return whether process_vm_readv is unavailable even for a process's own memory, as under some container filters."""
     seal = Seal()
     return reach(Window(os.getpid(), seal.address, seal.word)) is None
 
@@ -161,7 +160,7 @@ def _pieces(buffers: Sequence[memoryview]) -> bytes:
     )
 
 
-def _cut(pieces: bytes, begin: int, end: int) -> bytes:
+def _slice(pieces: bytes, begin: int, end: int) -> bytes:
     """Return the packed iovecs that cover bytes `begin` to `end` of the data that `pieces` describes."""
     found, at = [], 0
     for address, length in _PIECE.iter_unpack(pieces):

@@ -48,15 +48,17 @@ def channel(address: str, token: str = "") -> grpc.Channel:
     ConfigurationError if a token is given and either the address is malformed or the token can be guessed.
     """
     if token and leaves_host(address):
-        return grpc.secure_channel(address, _credentials(token), options=[*_CLIENT, *_way(), _ANY_OF_THE_JOB])
-    return grpc.insecure_channel(address, options=[*_CLIENT, *_way()])
+        return grpc.secure_channel(address, _credentials(token), options=[*_CLIENT, *_proxy_options(), _ANY_OF_THE_JOB])
+    return grpc.insecure_channel(address, options=[*_CLIENT, *_proxy_options()])
 
 
 def aio_channel(address: str, token: str = "") -> grpc.aio.Channel:
     """Return an asyncio gRPC channel to ``host:port``. The arguments and errors are those of :func:`channel`."""
     if token and leaves_host(address):
-        return grpc.aio.secure_channel(address, _credentials(token), options=[*_CLIENT, *_way(), _ANY_OF_THE_JOB])
-    return grpc.aio.insecure_channel(address, options=[*_CLIENT, *_way()])
+        return grpc.aio.secure_channel(
+            address, _credentials(token), options=[*_CLIENT, *_proxy_options(), _ANY_OF_THE_JOB]
+        )
+    return grpc.aio.insecure_channel(address, options=[*_CLIENT, *_proxy_options()])
 
 
 def _credentials(token: str) -> grpc.ChannelCredentials:
@@ -79,7 +81,7 @@ async def is_encrypted(address: str) -> bool | None:
         return None
 
 
-def _way() -> _Options:
+def _proxy_options() -> _Options:
     """Return channel options that select orch's proxy or none.
 
     By default gRPC sends even loopback through $http_proxy.

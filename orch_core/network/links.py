@@ -79,7 +79,7 @@ async def dial(address: str, timeout_s: float, token: str = "", *, spares_host: 
     sock = await (_dial_through(via, address, timeout_s) if via else dial_directly(address, timeout_s))
     if not token or not leaves_host(address) or (spares_host and not via and stays_here(sock)):
         return sock
-    return _noted(await tls.seal(sock, token, accepted=False))  # a proxy forwards TLS unchanged
+    return _tracked(await tls.seal(sock, token, accepted=False))  # a proxy forwards TLS unchanged
 
 
 async def dial_directly(address: str, timeout_s: float) -> socket.socket:
@@ -101,7 +101,7 @@ def dial_and_wait(address: str, timeout_s: float, token: str = "", *, spares_hos
 
 
 async def _connect(endpoint: Endpoint, timeout_s: float) -> socket.socket:
-    sock = _noted(socket.socket(endpoint.family, socket.SOCK_STREAM))
+    sock = _tracked(socket.socket(endpoint.family, socket.SOCK_STREAM))
     try:
         configure(sock)
         async with asyncio.timeout(timeout_s):
@@ -190,7 +190,7 @@ def listen(host: str, port: int = 0) -> socket.socket:
 
 def _bind(host: str, port: int, option: int) -> socket.socket:
     endpoint = endpoints(host, port)[0]
-    listener = _noted(socket.socket(endpoint.family, socket.SOCK_STREAM))
+    listener = _tracked(socket.socket(endpoint.family, socket.SOCK_STREAM))
     try:
         listener.setsockopt(socket.SOL_SOCKET, option, 1)
         listener.bind(endpoint.address)
@@ -243,7 +243,7 @@ class Server:
         """
         self._listener.setblocking(False)
         self._listener.listen(BACKLOG)
-        self._go_on()
+        self._resume_accepting()
 
     def abort(self) -> None:
         """Stop listening and cancel all connection tasks, without waiting for them. May be called more than once."""
@@ -259,7 +259,7 @@ class Server:
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _go_on(self) -> None:
+    def _resume_accepting(self) -> None:
         if self._listener.fileno() >= 0:
             asyncio.get_running_loop().add_reader(self._listener, self._accept)
 
@@ -270,26 +270,26 @@ class Server:
         """
         loop = asyncio.get_running_loop()
         try:
-            sock = _noted(self._listener.accept()[0])
+            sock = _tracked(self._listener.accept()[0])
         except BlockingIOError:
             return  # the client has disconnected
         except OSError as error:  # for example, out of file descriptors
             logger.warning("event=accept-failed cause=%r", str(error))
             loop.remove_reader(self._listener)
-            loop.call_later(ACCEPT_AGAIN_S, self._go_on)
+            loop.call_later(ACCEPT_AGAIN_S, self._resume_accepting)
             return
-        task = loop.create_task(self._welcome(sock), name="receive-connection")
+        task = loop.create_task(self._serve_connection(sock), name="receive-connection")
         self._tasks.add(task)
         task.add_done_callback(partial(self._received, sock))
 
-    async def _welcome(self, sock: socket.socket) -> None:
+    async def _serve_connection(self, sock: socket.socket) -> None:
         """Configure an accepted connection, perform the TLS handshake if required, and pass it to `receive`."""
         caller: object = None
         try:
             caller = sock.getpeername()
             configure(sock)
             if self._token and not (self._spares_host and await tls.is_plain_from_here(sock)):
-                sock = _noted(await tls.seal(sock, self._token, accepted=True))
+                sock = _tracked(await tls.seal(sock, self._token, accepted=True))
         except OSError as error:  # the client has disconnected, or does not belong to the job
             logger.info("event=connection-lost caller=%s cause=%r", caller, str(error) or type(error).__name__)
             sock.close()
@@ -333,7 +333,7 @@ async def streams(sock: socket.socket, *, unanswered_ms: int) -> tuple[asyncio.S
         raise
 
 
-def _noted(sock: socket.socket) -> socket.socket:
+def _tracked(sock: socket.socket) -> socket.socket:
     """Register `sock` for :func:`opened` and return it."""
     _opened.add(sock)
     return sock

@@ -46,7 +46,7 @@ class Absence:
 
     def __init__(self) -> None:
         self._seen_at: float | None = None
-        self._said = False
+        self._reported = False
 
     def look(self, leads: bool, now: float) -> Missed | Back | None:
         """Record whether a leader is reachable (`leads`), and return a notification if an outage has begun or ended.
@@ -54,10 +54,10 @@ class Absence:
         `now` is monotonic time in seconds.
         """
         if not leads:
-            if self._said or self._seen_at is None or now - self._seen_at < PATIENCE_S:
+            if self._reported or self._seen_at is None or now - self._seen_at < PATIENCE_S:
                 return None
-            self._said = True
+            self._reported = True
             return Missed()
-        since, said = self._seen_at, self._said
-        self._seen_at, self._said = now, False
+        since, said = self._seen_at, self._reported
+        self._seen_at, self._reported = now, False
         return Back(round(now - since, 3)) if said and since is not None else None

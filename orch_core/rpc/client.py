@@ -78,7 +78,7 @@ class Inspector:
             except MalformedMessage:
                 continue
         if not answers:
-            raise _nobody(self._addresses, refusals)
+            raise _no_answer_error(self._addresses, refusals)
         return merge(answers)
 
     def _stub(self, address: str) -> Any:
@@ -162,13 +162,13 @@ def command(
     """
     request = pb.CommandRequest(version=wire.VERSION, name=name, args=json.dumps(dict(args)).encode())
     with ThreadPoolExecutor(1, thread_name_prefix="orch-command") as thread:  # see Inspector for the reason
-        for attempt in _again(timeout_s):
+        for attempt in _retry_policy(timeout_s):
             with attempt:
                 return thread.submit(_ask_leader, addresses, token, tls_token, request, timeout_s).result()
     raise AssertionError("unreachable: the last attempt raises")
 
 
-def _again(timeout_s: float) -> Retrying:
+def _retry_policy(timeout_s: float) -> Retrying:
     """Return a policy that retries on Unreachable every 50 to 100 ms, for up to `timeout_s`."""
     return Retrying(
         retry=retry_if_exception_type(Unreachable),
@@ -202,7 +202,7 @@ def _ask_leader(
                 return CommandDone(reply.revision)
             if reply.leader:
                 todo.insert(0, reply.leader)
-    raise _nobody(addresses, refusals, leads=True)
+    raise _no_answer_error(addresses, refusals, leads=True)
 
 
 def _stub(stack: ExitStack, address: str, tls_token: str) -> Any:  # the generated stubs are untyped
@@ -224,7 +224,9 @@ def _code(error: grpc.RpcError) -> grpc.StatusCode | None:
     return code() if callable(code) else None
 
 
-def _nobody(addresses: Sequence[str], refusals: int, *, leads: bool = False) -> ConfigurationError | Unreachable:
+def _no_answer_error(
+    addresses: Sequence[str], refusals: int, *, leads: bool = False
+) -> ConfigurationError | Unreachable:
     """Return the error to raise when no coordinator answered or, with `leads`, when no leader was found."""
     if refusals:
         return ConfigurationError("the coordinators refuse the token: use the job.json of the job that runs there")

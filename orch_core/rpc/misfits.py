@@ -18,7 +18,7 @@ from orch_core.rpc import wire
 from orch_core.rpc.v1 import control_pb2 as pb
 from orch_core.rpc.v1 import control_pb2_grpc
 
-TOLD_S = 1.0
+NOTIFY_S = 1.0
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ async def check_fit(addresses: Sequence[str], token: str, tls_token: str, who: s
             continue
         if not leaves_host(address):
             raise ConfigurationError(f"{address} is for other hosts, too: use the address that is in its --replica")
-        await _tell(address, token if encrypted else "", who)
+        await _notify(address, token if encrypted else "", who)
         raise ConfigurationError(f"the coordinator at {address} {difference(insecure=not encrypted)}")
 
 
@@ -45,12 +45,12 @@ def difference(*, insecure: bool) -> str:
     return f"was started {theirs} --insecure, and this one {ours} it: give it on all hosts of a job, or on none"
 
 
-async def _tell(address: str, tls_token: str, who: str) -> None:
+async def _notify(address: str, tls_token: str, who: str) -> None:
     """Notify the coordinator at `address` of the mismatch, without sending the token, which could be overheard."""
     try:
         async with aio_channel(address, tls_token) as channel:
             metadata = (*wire.metadata("", who), (wire.MISFIT_KEY, "yes"))
             stub = control_pb2_grpc.CoordinatorStub(channel)
-            await stub.Inspect(pb.InspectRequest(version=wire.VERSION), metadata=metadata, timeout=TOLD_S)
+            await stub.Inspect(pb.InspectRequest(version=wire.VERSION), metadata=metadata, timeout=NOTIFY_S)
     except (grpc.RpcError, ConfigurationError) as error:  # without a token, the call is always refused
         logger.debug("event=misfit-told address=%s answer=%r", address, str(error))

@@ -56,7 +56,7 @@ def redial() -> AsyncRetrying:
 
 
 @dataclass(frozen=True, slots=True)
-class _Line:
+class _Connection:
     """An open stream to the leader."""
 
     address: str
@@ -92,8 +92,8 @@ class LeaderStream:
         self._who = who
         self._status: Status | None = None
         self._status_changed = asyncio.Event()
-        self._news: Update | None = None
-        self._news_came = asyncio.Event()
+        self._pending_update: Update | None = None
+        self._update_arrived = asyncio.Event()
         self._newest: bytes | None = None  # the newest cluster state received
         self._mark: Mark = (("", -1),)  # the lineage and revision of `_newest`
         self._reminds = False  # `_newest` must be sent back to the leader
@@ -101,7 +101,7 @@ class LeaderStream:
 
     async def __aenter__(self) -> Self:
         self._task = asyncio.create_task(self._run(), name="leader-stream")
-        self._task.add_done_callback(lambda _: self._news_came.set())
+        self._task.add_done_callback(lambda _: self._update_arrived.set())
         return self
 
     async def __aexit__(
@@ -126,10 +126,10 @@ class LeaderStream:
         Only one reader is supported. No cluster state is yielded twice, and a slow reader skips intermediate ones.
         """
         while True:
-            await self._news_came.wait()
-            self._news_came.clear()
-            if (news := self._news) is not None:
-                self._news = None
+            await self._update_arrived.wait()
+            self._update_arrived.clear()
+            if (news := self._pending_update) is not None:
+                self._pending_update = None
                 yield news
             elif self._task is None or self._task.done():
                 return
@@ -150,7 +150,7 @@ class LeaderStream:
                         _move(order, line.address, to_front=False)  # the others first
                     _move(order, successor, to_front=True)
 
-    async def _find(self, order: deque[str]) -> _Line:
+    async def _find(self, order: deque[str]) -> _Connection:
         """Return a stream to the leader. If there is none, reread the address file and raise NoLeader."""
         try:
             return await self._search(order)
@@ -179,10 +179,10 @@ class LeaderStream:
             order.clear()
             order.extend(found)
 
-    async def _search(self, order: Sequence[str]) -> _Line:
+    async def _search(self, order: Sequence[str]) -> _Connection:
         """Ask the coordinators in order, overlapping slow ones, and return a stream to the leader. Raises NoLeader."""
         todo, asked = deque(order), set[str]()
-        tasks = set[asyncio.Task[_Line | Redirect]]()
+        tasks = set[asyncio.Task[_Connection | Redirect]]()
         try:
             while todo or tasks:
                 if todo:
@@ -195,7 +195,7 @@ class LeaderStream:
                     tasks, timeout=STAGGER_S if todo else None, return_when=asyncio.FIRST_COMPLETED
                 )
                 found = [task.result() for task in done]
-                lines = [line for line in found if isinstance(line, _Line)]
+                lines = [line for line in found if isinstance(line, _Connection)]
                 for spare in lines[1:]:
                     await spare.close.aclose()
                 if lines:
@@ -205,7 +205,7 @@ class LeaderStream:
             await _cancel(tasks)
         raise NoLeader("no coordinator leads")
 
-    async def _ask(self, address: str) -> _Line | Redirect:
+    async def _ask(self, address: str) -> _Connection | Redirect:
         async with AsyncExitStack() as stack:
             channel = aio_channel(address, self._tls_token)
             stack.push_async_callback(channel.close, None)
@@ -219,9 +219,9 @@ class LeaderStream:
                 return Redirect("")
             if isinstance(answer, Redirect):
                 return answer
-            return _Line(address, call, answer, stack.pop_all())
+            return _Connection(address, call, answer, stack.pop_all())
 
-    async def _follow(self, line: _Line) -> str:
+    async def _follow(self, line: _Connection) -> str:
         """Exchange messages with the leader until it is lost, and return its successor's address, or "" if unknown.
 
         Raises NoLeader if the stream lasted less than STEADY_S, so that the next attempt backs off.
@@ -277,7 +277,7 @@ class LeaderStream:
                 update = replace(update, cluster_state=None)
             else:
                 self._newest, self._mark = update.cluster_state, new
-        waiting = self._news
+        waiting = self._pending_update
         if waiting is not None:
             update = Update(
                 update.cluster_state or waiting.cluster_state,
@@ -287,8 +287,8 @@ class LeaderStream:
                 update.lineage if update.cluster_state else waiting.lineage,
             )
         if update.cluster_state or update.progress:
-            self._news = update
-            self._news_came.set()
+            self._pending_update = update
+            self._update_arrived.set()
 
 
 async def _read(call: Any) -> Update | Redirect:
@@ -312,7 +312,7 @@ async def _cancel(tasks: set[asyncio.Task[Any]]) -> None:
     if tasks:
         await asyncio.wait(tasks)
     for task in tasks:
-        if not task.cancelled() and task.exception() is None and isinstance(line := task.result(), _Line):
+        if not task.cancelled() and task.exception() is None and isinstance(line := task.result(), _Connection):
             await line.close.aclose()
 
 

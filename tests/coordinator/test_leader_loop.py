@@ -1,4 +1,4 @@
-"""Hear, decide, commit, publish: in that order, whatever happens between."""
+"""Tests that the leader always collects statuses, decides, commits and publishes, in that order."""
 
 import asyncio
 import contextlib
@@ -120,7 +120,7 @@ def test_the_next_leader_goes_on_with_it_and_is_counted() -> None:
 def test_a_leader_that_hears_of_nobody_while_a_job_trains_gives_way_and_waits_longer_the_next_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(leader_loop, "FORSAKEN_S", 0.3)
+    monkeypatch.setattr(leader_loop, "RESIGN_AFTER_S", 0.3)
 
     async def scenario() -> None:
         async with on(Stage()) as stage:
@@ -132,7 +132,7 @@ def test_a_leader_that_hears_of_nobody_while_a_job_trains_gives_way_and_waits_lo
             assert 0.3 < first < 0.6 < await patience(stage)
 
     async def patience(stage: Stage) -> float:
-        """For how long it leads and hears nothing."""
+        """Return how long the leader leads without statuses before it resigns."""
         began = stage.now
         while stage.board.term is not None:
             stage.now += 0.1
@@ -171,7 +171,7 @@ def test_nothing_is_published_before_its_commit() -> None:
             stage.consensus.commits_pass.clear()
             await stage.consensus.elect(C0)
             await until(lambda: stage.consensus.waiting == 1)
-            assert stage.board.term is None  # not even the first document
+            assert stage.board.term is None  # not even the initial cluster state
             stage.consensus.commits_pass.set()
             await until(lambda: stage.board.term is not None)
 
@@ -422,10 +422,10 @@ def test_a_worker_that_has_left_is_not_called_silent(monkeypatch: pytest.MonkeyP
             assert told == []
 
     async def measured(stage: Stage) -> None:
-        """Until the leader has looked at everybody again."""
+        """Wait until the leader has updated its metrics again."""
         await until(lambda: bool(stage.cluster_state.places))
         shown = stage.board.progress
-        stage.now += leader_loop.SIGN_OF_LIFE_S
+        stage.now += leader_loop.HEARTBEAT_INTERVAL_S
         await until(lambda: stage.board.progress is not shown)
 
     asyncio.run(scenario())
@@ -444,7 +444,7 @@ def test_progress_is_shown_now_and_then_and_never_committed() -> None:
                 if not any(stage.board.progress is known for known in shown):
                     shown.append(stage.board.progress)
             assert 2 <= len(shown) <= 5  # in 200 ms
-            assert len(stage.committed()) == 2  # the first document, and the worker's place
+            assert len(stage.committed()) == 2  # the initial cluster state, and the worker's slot
 
     asyncio.run(scenario())
 
@@ -455,7 +455,7 @@ def test_a_leader_of_whom_nobody_wants_anything_still_gives_signs_of_life() -> N
             await elected(stage)
             for _ in range(3):
                 shown = stage.board.progress
-                stage.now += leader_loop.SIGN_OF_LIFE_S
+                stage.now += leader_loop.HEARTBEAT_INTERVAL_S
                 await until(lambda shown=shown: stage.board.progress is not shown)
 
     asyncio.run(scenario())

@@ -82,7 +82,7 @@ class Job:
             self.processes.pop(name).wait()
 
     def status(self, fits: Callable[[client.StatusJson], bool]) -> client.StatusJson:
-        """The first one that fits."""
+        """Poll the job's status and return the first one that satisfies `fits`."""
         deadline, last = time.monotonic() + HANG_S, None
         while time.monotonic() < deadline:
             try:
@@ -179,7 +179,7 @@ def newest_event(status: client.StatusJson) -> str:
 
 
 def lose(job: Job) -> str:
-    """A follower dies with its folder, and starts again."""
+    """Kill a follower, delete its folder, restart it, and return its id."""
     lost = next(name for name, role in roles(job.status(led)).items() if role != "leader")
     job.kill(lost)
     shutil.rmtree(job.folder / f"coordinator-{lost}")
@@ -188,7 +188,7 @@ def lose(job: Job) -> str:
 
 
 def counts(job: Job, name: str) -> None:
-    """It makes a majority with one other."""
+    """Check that coordinator `name` has a vote, by killing another one and waiting for a leader."""
     job.status(lambda s: led(s) and roles(s)[name] in ("leader", "follower"))
     job.kill(next(other for other in job.processes if other != name))
     job.status(lambda s: led(s) and "unreachable" in roles(s).values())
@@ -254,7 +254,7 @@ def test_a_stopped_leader_is_left_and_takes_its_place_again_as_a_follower(job: J
     stopped = asyncio.run(scenario())
     follows = {"id": stopped, "role": "follower"}  # right after SIGCONT it may still say otherwise
     status = job.status(lambda s: led(s) and any(follows.items() <= row.items() for row in s["coordinators"]))
-    assert status["views"] == 1  # it has accused nobody
+    assert status["views"] == 1  # no worker was removed
 
 
 def test_a_coordinator_ends_when_its_agent_is_gone(tmp_path: Path) -> None:
@@ -367,7 +367,7 @@ def test_an_unknown_consensus_is_a_sentence(job: Job, run: Callable[..., tuple[i
 def test_a_consensus_that_cannot_encrypt_is_for_one_host(
     job: Job, run: Callable[..., tuple[int, str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Such as one that was made before there was encryption."""
+    """An example is a plugin that was written before orch had encryption."""
     replica = FakeConsensus(FakeCluster([CoordinatorId("c0")]), CoordinatorId("c0"))
     monkeypatch.setattr(plugins.Plugins, "make_consensus", lambda *_: replica)
     row = replace(job.file.coordinators[0], peer_address="0.0.0.0:0")
@@ -377,7 +377,7 @@ def test_a_consensus_that_cannot_encrypt_is_for_one_host(
 
 
 class Broken(FakeConsensus):
-    """Its disk is full, or it is not what it should be."""
+    """A consensus backend whose `watch` raises `error`."""
 
     error: Exception
 

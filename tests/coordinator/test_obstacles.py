@@ -1,4 +1,4 @@
-"""What a replica says that has no vote."""
+"""Tests of the messages of a replica that cannot vote."""
 
 from dataclasses import replace
 from pathlib import Path

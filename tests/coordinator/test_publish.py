@@ -1,4 +1,4 @@
-"""Newest wins, per stream, without a queue."""
+"""Tests that each stream gets only the newest published values, without a queue."""
 
 import asyncio
 

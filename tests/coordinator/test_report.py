@@ -1,4 +1,4 @@
-"""What `orch status --json` prints."""
+"""Tests of the output of `orch status --json`."""
 
 import json
 from dataclasses import replace

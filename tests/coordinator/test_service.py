@@ -1,4 +1,4 @@
-"""The handlers: nonsense is dropped in one line, and nobody gets in without the token."""
+"""Tests that the gRPC handlers drop malformed messages and require the token."""
 
 import asyncio
 import json

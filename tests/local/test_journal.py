@@ -1,4 +1,4 @@
-"""The ring of a worker's steps: what is read of it while it is written, and when the worker has been killed."""
+"""Tests of reading the step journal, while it is written and after the worker has been killed."""
 
 import mmap
 import os
@@ -27,7 +27,7 @@ RECORDS = 6  # of one step, as it is written here
 
 
 def write(to, step, loss=None):
-    """A step whose numbers all follow from its own."""
+    """Write a step whose values are all derived from the step number."""
     begin(to, step)
     to.mark(WAIT, 10 * step + 2, 10 * step + 3)
     to.end(10 * step + 4, step, step % 2 == 0, loss, 3 * step, 5 * step, step / 4)
@@ -62,7 +62,7 @@ def written_to(shared):
 
 @pytest.fixture
 def opened(shared):
-    """Both ends."""
+    """Return a writer and a reader of the shared journal."""
     return written_to(shared), Reader(shared.memory)
 
 
@@ -213,7 +213,7 @@ def test_what_a_killed_process_has_written_is_whole_and_in_order(shared, after_s
 
 
 class Overtaken(mmap.mmap):
-    """Memory in which somebody writes just before it is read."""
+    """Memory that calls `then` just before its next read, to simulate a concurrent writer."""
 
     then = None
 

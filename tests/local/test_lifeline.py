@@ -1,4 +1,4 @@
-"""The lock that a dying process lets go of, and what /proc says about why."""
+"""Tests of the lock that a dying process releases, and of reading the fatal signal from /proc."""
 
 import os
 import subprocess

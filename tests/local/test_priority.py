@@ -1,4 +1,4 @@
-"""Which scheduling policy the processes of a job get."""
+"""Tests of the scheduling policy that a job's processes get."""
 
 import os
 import threading

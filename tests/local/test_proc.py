@@ -1,4 +1,4 @@
-"""What /proc tells of processes, read from real ones."""
+"""Tests of the /proc readers on real processes."""
 
 import os
 import signal

@@ -31,7 +31,7 @@ def test_what_one_end_writes_the_other_reads(shared):
 
 
 def test_memory_that_there_is_not_is_an_error_at_once(monkeypatch):
-    """Not a bus error when it is written to."""
+    """A lack of memory must fail the allocation, and not cause a bus error on a later write."""
     monkeypatch.setattr(shared_memory.syscalls, "memfd_create", refuse)
     whole = os.statvfs("/dev/shm")
     with pytest.raises(OSError, match="No space left"):

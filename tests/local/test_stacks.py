@@ -1,4 +1,4 @@
-"""What a process that hangs tells of its threads."""
+"""Tests of the stack dumps of a hanging process."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""What Python may lack, asked of the kernel itself."""
+"""Tests of the wrappers for system calls that Python may lack."""
 
 import os
 import select

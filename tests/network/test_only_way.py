@@ -1,4 +1,4 @@
-"""Connections are opened in `orch_core.network` only: what opens one elsewhere would go without credentials."""
+"""Tests that only `orch_core.network` opens connections, because any other connection would lack credentials."""
 
 import ast
 from collections.abc import Iterator
@@ -8,10 +8,10 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 SOURCES = [path for folder in (ROOT / "orch_core", *ROOT.glob("plugins/*/orch_*")) for path in folder.rglob("*.py")]
-STRANGERS = {  # these talk to somebody else than a process of the job
+STRANGERS = {  # these files connect to something other than a process of the job
     "plugins/dashboard_panel/orch_dashboard_panel/notify.py": {"build_opener"},  # the web hooks that a user names
-    "plugins/launch_ray/orch_launch_ray/driver.py": {"create_connection"},  # knocks at the user's Ray cluster
-    "orch_core/testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # plays somebody's OTLP receiver
+    "plugins/launch_ray/orch_launch_ray/driver.py": {"create_connection"},  # probes the user's Ray cluster
+    "orch_core/testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
     "orch_core/testing/netns.py": {"socket"},  # asks the kernel for its interfaces
 }
 OPENS = {
@@ -25,7 +25,7 @@ MODULES = {"asyncio", "grpc", "grpc.aio", "http.client", "http.server", "socket"
 
 
 def opened(source: str) -> Iterator[str]:
-    """What in it opens a connection. A socket that is made of a descriptor has been one before."""
+    """Yield the names in `source` that open a connection. Wrapping an existing descriptor does not count."""
     for node in ast.walk(ast.parse(source)):
         match node:
             case ast.Attribute(attr=name) if name in OPENS:

@@ -1,6 +1,6 @@
-"""What has a socket's methods over TLS, on socket pairs and on loopback, and who gets in.
+"""Tests of the TLS socket wrapper and of peer authentication, on socket pairs and on loopback.
 
-``0.0.0.0`` leads to this host, but it is not on loopback: connections to it are encrypted as those to other hosts are.
+``0.0.0.0`` reaches this host but is not a loopback address, so connections to it are encrypted.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ def tcp_pair():
 
 
 def moved(sender: socket.socket, receiver: socket.socket, sent: list[memoryview], received: list[memoryview]) -> int:
-    """Move all of it, in one thread; how often there was no room."""
+    """Transfer all buffers in one thread, and return how often the sender would have blocked."""
     full = 0
     while received:
         if sent:
@@ -122,7 +122,7 @@ def test_nothing_to_read_is_what_it_is_on_a_socket(pair):
 
 
 def test_a_closed_end_is_an_end_and_not_an_error(tcp_pair):
-    """Also for who has never read: nothing lies unread in a dialling end."""
+    """This holds even for an end that never reads, because no session tickets are left unread in it."""
     sender, receiver = tcp_pair
     sender.sendall(b"last words")
     sender.close()
@@ -198,7 +198,7 @@ def test_a_token_that_can_be_guessed_is_refused(token):
 
 
 def serving(scenario: Callable[[str, list[bytes]], Awaitable[None]], *, spares_host: bool) -> list[bytes]:
-    """Run it with a server's address. Returns what the server was sent by those whom it let in."""
+    """Run `scenario` with a server's address, and return what the server received from accepted clients."""
     heard = list[bytes]()
 
     async def receive(sock: socket.socket) -> None:
@@ -221,7 +221,7 @@ def serving(scenario: Callable[[str, list[bytes]], Awaitable[None]], *, spares_h
 
 
 async def says(address: str, token: str, *, spares_host: bool = False) -> None:
-    """And waits for the end."""
+    """Connect, send a greeting, and wait for the server to close the connection."""
     loop = asyncio.get_running_loop()
     with await links.dial(address, HANG_S, token, spares_host=spares_host) as sock:
         await loop.sock_sendall(sock, b"hello")
@@ -246,7 +246,7 @@ def test_a_plain_connection_gets_in_within_a_host_only_where_that_is_wanted():
 
 
 def expired() -> Identity:
-    """Of somebody who has had the token, and a certificate with a last day."""
+    """Return credentials that the job's authority has signed, but that expired yesterday."""
     known = identity(TOKEN)
     key = load_pem_private_key(known.key, None).public_key()
     name = x509.SubjectAlternativeName([x509.DNSName(authority.NAME)])

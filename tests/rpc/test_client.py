@@ -1,4 +1,4 @@
-"""Questions and commands."""
+"""Tests of status queries and commands."""
 
 import asyncio
 import threading
@@ -82,7 +82,7 @@ def test_who_watches_connects_anew_only_where_a_job_has_other_coordinators(monke
 
 
 def test_ctrl_c_cannot_strike_inside_grpc(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its exception is raised in the main thread. A channel that it leaves half way waits forever when it is closed."""
+    """KeyboardInterrupt is raised in the main thread, and a channel that it interrupts hangs when it is closed."""
     used = list[threading.Thread]()
 
     def note(*_: object, **__: object) -> Mock:

@@ -1,4 +1,7 @@
-"""0.0.0.0 leads to this host, but connections to it are encrypted as those to other hosts are."""
+"""Tests of `--insecure` mismatches.
+
+They use 0.0.0.0, which reaches this host but is encrypted like a remote address.
+"""
 
 import asyncio
 from functools import partial
@@ -26,7 +29,7 @@ class Coordinator(control_pb2_grpc.CoordinatorServicer):
 
 
 def checked(theirs: str, ours: str) -> tuple[str, list[dict[str, str]]]:
-    """What somebody who encrypts with `ours` hears if a coordinator encrypts with `theirs`, and what that one hears."""
+    """Run `check_fit` with TLS token `ours` against a coordinator with `theirs`, and return what each side receives."""
 
     async def scenario() -> None:
         add = partial(control_pb2_grpc.add_CoordinatorServicer_to_server, coordinator)

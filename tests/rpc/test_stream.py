@@ -40,7 +40,7 @@ def has_document(update: wire.Update) -> bool:
 
 
 class Scripted(control_pb2_grpc.CoordinatorServicer):
-    """A replica that does what a test wants."""
+    """A coordinator whose answers the test scripts."""
 
     def __init__(self, talk: Callable[[Any], AsyncIterator[wire.Update | str]]) -> None:
         self.calls = 0
@@ -65,7 +65,7 @@ async def serving(servicer: Scripted) -> AsyncIterator[str]:
 
 
 async def rate(calls: Callable[[], int]) -> float:
-    """Calls per second, over half a second or more from the start; a second one must come, however slow it is here."""
+    """Return the calls per second, measured until half a second after the second call."""
     loop = asyncio.get_running_loop()
     began = loop.time()
     await until(lambda: calls() >= 2)
@@ -179,7 +179,9 @@ def test_a_slow_reader_finds_the_newest_document_and_the_newest_progress() -> No
 
     async def scenario() -> None:
         async with serving(Scripted(talk)) as address, LeaderStream([address], TOKEN, "w0.1") as stream:
-            await until(lambda: bool(stream._news and stream._news.progress == b"the last progress"))
+            await until(
+                lambda: bool(stream._pending_update and stream._pending_update.progress == b"the last progress")
+            )
             update = await first(stream, lambda _: True)
             assert update == wire.Update(b"document 100", b"the last progress", Term(1), 100)
 
@@ -228,7 +230,7 @@ def test_a_leader_that_has_lost_its_log_is_sent_the_newest_document() -> None:
 
 
 def test_a_replica_that_never_answers_holds_nobody_up() -> None:
-    """It is stopped: the kernel accepts its connections, and that is all."""
+    """The replica acts like a stopped process: the kernel accepts its connections, but nothing answers."""
 
     async def scenario() -> None:
         async with ControlPlane(1) as plane:

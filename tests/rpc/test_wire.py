@@ -1,4 +1,4 @@
-"""Envelopes, and who may open them."""
+"""Tests of the protobuf envelopes and the token check."""
 
 import pytest
 

@@ -46,7 +46,7 @@ def arrives(data: socket.socket, wait_s: float) -> bool:
 
 
 def passing(hosts: Hosts, names: str, version: int) -> set[str]:
-    """Who hears whom: "ab" if what a says arrives at b."""
+    """Return the working links, with "ab" meaning that a datagram from a arrives at b."""
     with ExitStack() as stack:
         sockets = {name: stack.enter_context(datagrams(hosts[name], version)) for name in names}
         for a in names:
@@ -78,7 +78,7 @@ def test_what_is_cut_is_silent_and_the_rest_goes_on(hosts: Hosts, version: int) 
 
 
 def connection(hosts: Hosts, version: int) -> tuple[socket.socket, socket.socket]:
-    """From a to b."""
+    """Return both ends of a TCP connection from host a to host b."""
     kind = socket.AF_INET6 if version == 6 else socket.AF_INET
     where = (address(hosts["b"], version), 5001)
     with hosts["b"].call(lambda: socket.create_server(where, family=kind)) as server:

@@ -1,4 +1,4 @@
-"""A process that is forked is the one that a start of Python makes, as far as anybody can see."""
+"""Tests that a forked process is indistinguishable from a freshly started Python process."""
 
 import json
 import os

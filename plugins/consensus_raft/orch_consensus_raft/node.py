@@ -137,8 +137,7 @@ class Timing:
 
 @dataclass(slots=True)
 class _Progress:
-    """A replica's view of one peer: replication progress (figure 2: nextIndex, matchIndex), last contact and disk id.
-    """
+    """A replica's view of one peer: replication progress (figure 2: nextIndex, matchIndex), last contact and disk id."""
 
     next: int = 1
     match: int = 0
@@ -306,8 +305,7 @@ class Node:
         return (request.last_term, request.last_index) >= (self.log.last_term, self.log.last_index)
 
     def _may_commit(self, index: int) -> bool:
-        """Return whether the entry at `index` is from the current term; only those are committed by counting (5.4.2).
-        """
+        """Return whether the entry at `index` is from the current term; only those are committed by counting (5.4.2)."""
         return self.log.term_at(index) == self.term
 
     def _may_change(self) -> bool:
@@ -526,7 +524,7 @@ class Node:
 
     # ---- elections ---------------------------------------------------------------------------------------------------
 
-    def _rehearse(self) -> None:
+    def _start_pre_vote(self) -> None:
         """Start a pre-vote: ask the peers whether they would vote for this replica (thesis 9.6)."""
         self.role, self.leader, self._votes = Role.PRECANDIDATE, None, {self.id}
         self._contest_until = self._clock + self._contest_s()
@@ -653,8 +651,7 @@ class Node:
             self._send_append(peer)
 
     def _send_append(self, peer: CoordinatorId) -> None:
-        """Send `peer` the entries that it is believed to lack, and assume that they arrive until it rejects an append.
-        """
+        """Send `peer` the entries that it is believed to lack, and assume that they arrive until it rejects an append."""
         progress, base = self._progress[peer], self.log.base
         snapshot = base if progress.next <= base.index else None
         prev_index = base.index if snapshot is not None else progress.next - 1
@@ -720,7 +717,7 @@ class Node:
         if self.role is not Role.LEADER:
             if self._is_due(self._election_at):
                 if self.is_member:
-                    self._rehearse()
+                    self._start_pre_vote()
                 else:
                     self._introduce()
                     self._wait_for_leader()
@@ -752,8 +749,7 @@ class Node:
         return HardState(self.term, self.vote, self.log.base.index)
 
     def _collect(self) -> tuple[Effect, ...]:
-        """Return and clear the pending effects: immediate sends, then the Persist with dependent sends, then the rest.
-        """
+        """Return and clear the pending effects: immediate sends, then the Persist with dependent sends, then the rest."""
         effects: list[Effect] = list(self._sends)
         writes = self._state_changed or self._changed_from is not None
         if writes or (self._replies and self._sequence > self._written):

@@ -56,7 +56,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class _Ask:
+class _Request:
     """A request to the leader, with the future that completes when it is committed."""
 
     event: Proposal | Replace
@@ -126,7 +126,7 @@ class RaftReplica(Consensus):
         self._spec, self._draw = spec, draw
         self._wal = WriteAheadLog(spec.folder, spec.id)
         self._transport = Transport(spec, self._deliver, self._peer_connected, self._peer_reset)
-        self._inbox: asyncio.Queue[Event | _Ask] = asyncio.Queue(INBOX_SIZE)
+        self._inbox: asyncio.Queue[Event | _Request] = asyncio.Queue(INBOX_SIZE)
         self._links: dict[PeerConnected | PeerReset, None] = {}  # connection events in order; at most two per peer
         self._bell = _Bell()
         self._disk: ThreadPoolExecutor | None = None
@@ -168,7 +168,7 @@ class RaftReplica(Consensus):
             await asyncio.gather(self._owner, return_exceptions=True)
         if self._writing is not None:
             await asyncio.gather(self._writing, return_exceptions=True)
-        self._let_go("the replica is closed")
+        self._fail_waiters("the replica is closed")
         await self._transport.close()
         if self._disk is not None:
             self._disk.shutdown(wait=True)
@@ -224,10 +224,10 @@ class RaftReplica(Consensus):
         rejects a replacement. A replica that has failed raises its failure.
         """
         self._check_alive()
-        ask = _Ask(event, asyncio.get_running_loop().create_future())
+        ask = _Request(event, asyncio.get_running_loop().create_future())
         await self._inbox.put(ask)
         if self._closed or self._failure is not None:
-            self._let_go("the replica ended")
+            self._fail_waiters("the replica ended")
         await ask.committed
 
     async def resign(self, term: Term) -> None:
@@ -245,12 +245,12 @@ class RaftReplica(Consensus):
         await self._inbox.put(received)
 
     def _peer_connected(self, peer: CoordinatorId) -> None:
-        self._link_news(PeerConnected(peer))
+        self._queue_link_event(PeerConnected(peer))
 
     def _peer_reset(self, peer: CoordinatorId) -> None:
-        self._link_news(PeerReset(peer))
+        self._queue_link_event(PeerReset(peer))
 
-    def _link_news(self, news: PeerConnected | PeerReset) -> None:
+    def _queue_link_event(self, news: PeerConnected | PeerReset) -> None:
         self._links.pop(news, None)
         self._links[news] = None
         self._ring()
@@ -279,7 +279,7 @@ class RaftReplica(Consensus):
             logger.exception("the replica broke replica=%s", self._spec.id)
             self._fail(OrchError(f"replica {self._spec.id} stopped: {error!r}; see its log"))
 
-    def _turn(self, node: Node, event: Event | _Ask) -> None:
+    def _turn(self, node: Node, event: Event | _Request) -> None:
         """Handle `event` and all other pending events, start the next disk write, and reset the timer."""
         self._handle(node, event)
         for _ in range(self._inbox.qsize()):
@@ -291,14 +291,14 @@ class RaftReplica(Consensus):
         self._write(node)
         self._arm(node)
 
-    def _handle(self, node: Node, event: Event | _Ask) -> None:
+    def _handle(self, node: Node, event: Event | _Request) -> None:
         now = asyncio.get_running_loop().time()
-        if isinstance(event, _Ask):
+        if isinstance(event, _Request):
             self._perform(node.handle(event.event, now), event)
         else:
             self._perform(node.handle(event, now))
 
-    def _perform(self, effects: tuple[Effect, ...], ask: _Ask | None = None) -> None:
+    def _perform(self, effects: tuple[Effect, ...], ask: _Request | None = None) -> None:
         for effect in effects:
             match effect:
                 case Send():
@@ -423,12 +423,12 @@ class RaftReplica(Consensus):
     def _fail(self, error: OrchError) -> None:
         logger.error("replica failed replica=%s error=%s", self._spec.id, error)
         self._failure = error
-        self._let_go(str(error))
+        self._fail_waiters(str(error))
         self._transport.abort()
 
-    def _let_go(self, reason: str) -> None:
+    def _fail_waiters(self, reason: str) -> None:
         """Fail all pending requests with LeadershipLost, and end the leadership."""
         while not self._inbox.empty():
-            if isinstance(ask := self._inbox.get_nowait(), _Ask) and not ask.committed.done():
+            if isinstance(ask := self._inbox.get_nowait(), _Request) and not ask.committed.done():
                 ask.committed.set_exception(LeadershipLost(reason))
         self._end_leadership(reason)

@@ -1,4 +1,4 @@
-"""`table`: a handful of nodes on a table, with every message, sync and minute in the test's hands."""
+"""The `table` fixture: a few Raft nodes whose messages, disk writes and clocks the test controls."""
 
 from collections.abc import Callable
 
@@ -14,10 +14,10 @@ Letter = tuple[CoordinatorId, CoordinatorId, Message]
 
 
 class Table:
-    """Disks are instant or do not answer; letters lie in `wire` until :meth:`deliver`; time passes for who is told."""
+    """A hand-driven cluster. Disks answer at once or never, and messages wait in `wire` until :meth:`deliver`."""
 
     def __init__(self, count: int, make: Callable[..., Node] = Node, *, begun: bool = True) -> None:
-        """`begun`: they have met, and know each other's disks; else this is their first start."""
+        """Create `count` nodes. With `begun` they already share a configuration; otherwise they must bootstrap."""
         self.ids = tuple(CoordinatorId(f"c{number}") for number in range(count))
         self.make, self.now, self.disks_answer = make, 100.0, True
         self.disks = {me: Disk() if begun else Disk(DiskId(f"{me}'s first")) for me in self.ids}
@@ -48,7 +48,7 @@ class Table:
         return self.restart(me)
 
     def meet(self, *among: int) -> None:
-        """Connect these with each other, and let them talk for a while."""
+        """Connect the given replicas to each other, and deliver their messages for a while."""
         for number in among:
             for other in set(among) - {number}:
                 self.feed(number, PeerConnected(self.ids[other]))
@@ -59,7 +59,7 @@ class Table:
         self.deliver(*among)
 
     def feed(self, number: int, event: Event) -> tuple[Effect, ...]:
-        """Let `event` happen; carry out what follows, instantly."""
+        """Pass `event` to a node, and carry out and return its effects."""
         node = self[number]
         led = node.role is Role.LEADER
         effects = node.handle(event, self.now)
@@ -88,7 +88,7 @@ class Table:
             self.feed(number, Tick())
 
     def deliver(self, *between: int, only: type | tuple[type, ...] = object) -> None:
-        """Deliver until nothing is left, among these (default: all). What is not for them is lost."""
+        """Deliver all messages of type `only` among the given replicas (default: all), and drop the rest."""
         among = {self.ids[number] for number in between or range(len(self.ids))}
         while self.wire:
             sender, receiver, message = self.wire.pop(0)
@@ -96,7 +96,7 @@ class Table:
                 self.feed(self.ids.index(receiver), Received(sender, message, self.disks[sender].name))
 
     def elect(self, number: int, *voters: int, only: type | tuple[type, ...] = object) -> None:
-        """Let `number` campaign when these have lost patience with any leader; deliver what comes of it."""
+        """Let the leases of `voters` expire, make replica `number` campaign, and deliver the resulting messages."""
         for voter in voters:
             self.wait(voter, 0.35)
         self.wire.clear()

@@ -59,12 +59,12 @@ from orch_core.contracts.consensus import Committed
 from orch_core.contracts.ids import CoordinatorId, Term
 
 FAULTY_S, CALM_S = 5.0, 4.0
-OPERATOR_RATE = 2.0  # looks per second
+OPERATOR_RATE = 2.0  # checks per second
 EVENTS_LIMIT = 400_000  # of one run; the busiest sound runs have a quarter of it
 
 
 class InvariantBroken(AssertionError):
-    """A rule of Raft does not hold. The text says which, and where."""
+    """A violation of a Raft invariant."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ class Faults:
 
     @classmethod
     def drawn(cls, draw: random.Random) -> "Faults":
-        """A swarm member: each fault is absent from half of the runs. Some runs are all about elections."""
+        """Draw a random fault mix in which each fault is absent half of the time. Some mixes focus on elections."""
         if draw.random() < 0.15:
             return ELECTIONS
 
@@ -119,7 +119,7 @@ LOSSES = Faults(crash=0.005, cuts=2.0, late=0.1, losses=2.0)
 
 
 class Disk:
-    """What a replica finds when it starts again."""
+    """A simulated disk with the state that survives a replica's crash."""
 
     def __init__(self, name: DiskId = UNNAMED) -> None:
         self.name = name
@@ -143,7 +143,10 @@ class Disk:
 
 
 class Process:
-    """A replica that can die. `life` tells events of an earlier one apart."""
+    """A replica process that can crash.
+
+    `life` counts its crashes, so that events for an earlier process are ignored.
+    """
 
     def __init__(self, me: CoordinatorId) -> None:
         self.id, self.disk = me, Disk(DiskId(f"{me} 0"))
@@ -156,10 +159,10 @@ class Process:
 
 
 class History:
-    """All entries that ever were and all that is committed; raises InvariantBroken."""
+    """A global record of all entries and commits, which raises InvariantBroken on a violation."""
 
     def __init__(self, disks: Mapping[CoordinatorId, Sequence[Disk]]) -> None:
-        self._disks = disks  # by replica, lost ones included: what they said was true
+        self._disks = disks  # by replica, including lost disks, whose acknowledgements were valid
         self._entries: dict[tuple[int, Term], tuple[Term, Entry]] = {}
         self._leaders: dict[Term, CoordinatorId] = {}
         self.committed: dict[int, Term] = {0: Term(0)}
@@ -173,7 +176,7 @@ class History:
         return max(self.committed)
 
     def check_leader(self, node: Node) -> None:
-        """Election Safety and Leader Completeness, when `node` has just become leader."""
+        """Check Election Safety and Leader Completeness when `node` has just become leader."""
         other = self._leaders.setdefault(node.term, node.id)
         if other != node.id:
             raise InvariantBroken(f"Election Safety: {other} and {node.id} lead term {node.term}")
@@ -182,7 +185,7 @@ class History:
             raise InvariantBroken(f"Leader Completeness: {node.id} leads {node.term} without entry {index}")
 
     def check_lead(self, node: Node, document: Committed | None) -> None:
-        """Who may write has applied all that was committed before its term."""
+        """Check that a leader that may write has applied everything committed before its term."""
         index = self._committed_before(node.term)
         if node.log.base.index < index:
             raise InvariantBroken(f"{node.id} leads {node.term} and has not applied entry {index}")
@@ -190,7 +193,7 @@ class History:
             raise InvariantBroken(f"{node.id} leads {node.term} with a document that is not the newest")
 
     def record(self, node: Node, persist: Persist) -> None:
-        """Log Matching: (index, term) says what an entry is and which one stands before it."""
+        """Record new entries and check Log Matching: (index, term) determines an entry and its predecessor."""
         before = node.log.term_at(persist.first - 1)
         assert before is not None, "a Persist continues the log"
         for index, entry in enumerate(persist.entries, persist.first):
@@ -200,7 +203,7 @@ class History:
             before = entry.term
 
     def apply(self, node: Node, snapshot: Snapshot) -> None:
-        """State Machine Safety, and that what is committed is durable on a majority."""
+        """Record a commit, and check State Machine Safety and that the commit is durable on a majority."""
         new, index, term = [], snapshot.index, snapshot.term
         while index not in self.committed:
             new.append((index, term))
@@ -237,7 +240,7 @@ class History:
 
 
 class RaftCluster:
-    """`replicas` processes in virtual time. Same arguments, same run."""
+    """A deterministic simulation of `replicas` Raft processes in virtual time."""
 
     def __init__(self, seed: int, replicas: int, faults: Faults, make: Callable[..., Node] = Node) -> None:
         self.draw, self.faults, self._make = random.Random(seed), faults, make
@@ -255,7 +258,7 @@ class RaftCluster:
     # ---- driving -----------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """The faulty phase, then the calm one."""
+        """Run the phase with faults, and then the calm phase."""
         for rate, act in (
             (self.faults.proposals, self._propose_somewhere),
             (self.faults.cuts, self._cut),
@@ -293,7 +296,7 @@ class RaftCluster:
         heapq.heappush(self._queue, (when, self._order, act))
 
     def calm_down(self) -> None:
-        """Mend everything."""
+        """Stop injecting faults, heal the network and restart all crashed replicas."""
         self.faults = Faults(proposals=0.0)
         self._blocked.clear()
         for process in self.processes.values():
@@ -301,7 +304,7 @@ class RaftCluster:
                 self.start(process.id)
 
     def check_agreement(self) -> None:
-        """Liveness: one leader, and what it commits reaches everybody."""
+        """Check liveness: there is one leader, and its commits reach all replicas."""
         leaders = [process for process in self.processes.values() if process.leads is not None]
         if len(leaders) != 1:
             raise InvariantBroken(f"{len(leaders)} replicas lead after the network has healed")
@@ -337,7 +340,7 @@ class RaftCluster:
                 self.post(me, PeerConnected(peer), self._delay())
 
     def crash(self, me: CoordinatorId) -> None:
-        """End the process; a part of what its disk had begun is durable."""
+        """Crash a replica. A random prefix of its pending writes becomes durable."""
         process = self.processes[me]
         if process.node is None:
             return
@@ -347,11 +350,11 @@ class RaftCluster:
         process.pending, process.accepted = [], {}
         process.life += 1
         for peer in self.ids:
-            if peer != me and self.draw.random() < 0.8:  # else only its silence tells
+            if peer != me and self.draw.random() < 0.8:  # otherwise the peer notices only by a timeout
                 self.post(peer, PeerReset(me), self._delay())
 
     def wipe(self, me: CoordinatorId) -> None:
-        """Empty the folder of `me`, which ends with that."""
+        """Crash replica `me` and give it an empty disk."""
         self.crash(me)
         disks = self.disks[me]
         disks.append(Disk(DiskId(f"{me} {len(disks)}")))
@@ -359,17 +362,17 @@ class RaftCluster:
 
     @property
     def is_whole(self) -> bool:
-        """Whether each replica counts with the disk that it has."""
+        """Whether the committed configuration lists every replica's current disk."""
         return self.history.configuration == {me: process.disk.name for me, process in self.processes.items()}
 
     def replace(self, me: CoordinatorId) -> None:
-        """An operator tells whoever leads that the disk of `me` is gone for ever."""
+        """Ask every current leader to replace the disk of `me`, as an operator would."""
         for leader, process in self.processes.items():
             if process.leads is not None:
                 self._happen(leader, process.life, Replace(process.leads, me))
 
     def post(self, me: CoordinatorId, event: Event, delay_s: float) -> None:
-        """Let `event` happen to the present life of `me`."""
+        """Schedule `event` for the current process of replica `me`."""
         life = self.processes[me].life
         self.at(delay_s, lambda: self._happen(me, life, event))
 
@@ -449,7 +452,7 @@ class RaftCluster:
         self.at(self._disk_delay(), lambda: self._disk_done(process, life))
 
     def _disk_done(self, process: Process, life: int) -> None:
-        """One Persist is through: the oldest."""
+        """Complete the oldest pending Persist of a process."""
         if process.life != life or not process.pending:
             return
         if process.stalled_until > self.now:
@@ -516,12 +519,12 @@ class RaftCluster:
             self.processes[self.draw.choice(self.ids)].stalled_until = self.now + self.draw.uniform(0, 1.5)
 
     def _wipe(self) -> None:
-        """Lose a disk, unless another one is not replaced yet: a quorum may need what that held."""
+        """Wipe a random disk, unless an earlier one is not replaced yet and a quorum could be lost."""
         if self.faults.wipes and len(self.ids) > 1 and self.is_whole:
             self._wipe_and_start(self.draw.choice(self.ids))
 
     def _lose_a_disk(self) -> None:
-        """Any but the first replica's, at any time."""
+        """Wipe any disk except the first replica's, regardless of earlier losses."""
         if self.faults.losses and len(self.ids) > 1:
             self._wipe_and_start(self.draw.choice(self.ids[1:]))
 
@@ -530,7 +533,7 @@ class RaftCluster:
         self.at(self.draw.uniform(0, 2 * self.faults.down_s), lambda: self.start(me))
 
     def _replace_lost(self) -> None:
-        """The operator is right, or mistaken: then the replica comes back with the disk that it had."""
+        """Request the replacement of a lost disk or, in some fault mixes, mistakenly of a healthy one."""
         lost = [me for me, process in self.processes.items() if self.history.configuration.get(me) != process.disk.name]
         if lost or (self.faults.resigns and not self.faults.wipes):
             self.replace(self.draw.choice(lost or self.ids))
@@ -547,7 +550,7 @@ def run_seed(
     replicas: Sequence[int] = (1, 3, 3, 4, 5),
     faults: Faults | None = None,
 ) -> RaftCluster:
-    """One run, all of it drawn from `seed`. Raises InvariantBroken naming the seed."""
+    """Run one simulation that is determined by `seed`. Raises InvariantBroken with the seed in its message."""
     draw = random.Random(seed)
     cluster = RaftCluster(seed, draw.choice(replicas), faults or Faults.drawn(draw), make)
     try:

@@ -16,7 +16,7 @@ TOKEN = "0123456789abcdef" * 2
 
 
 class RaftReplicas(Replicas):
-    """Ports are reserved by bound sockets that never listen, as the agent does it."""
+    """Raft replicas on ports that are reserved by bound sockets, as the agent reserves them."""
 
     tls_token = ""
     host = "127.0.0.1"  # where replicas look for each other
@@ -48,7 +48,7 @@ class RaftReplicas(Replicas):
 
 
 class EncryptedReplicas(RaftReplicas):
-    """0.0.0.0 leads to loopback, but it is treated as the address of another host."""
+    """Raft replicas that use TLS, because 0.0.0.0 reaches this host but counts as a remote address."""
 
     tls_token = TOKEN
     host = "0.0.0.0"

@@ -1,5 +1,7 @@
-"""Schedules around a lost disk, each the answer to "which one would break this?". Numbers are sections of Ongaro's
-dissertation; `c1` is the replica that loses its disk."""
+"""Adversarial schedules around a lost disk.
+
+Numbers are sections of Ongaro's dissertation. `c1` is the replica that loses its disk.
+"""
 
 from collections.abc import Callable
 
@@ -31,7 +33,7 @@ C0, C1, C2 = (CoordinatorId(f"c{number}") for number in range(3))
 
 
 def commit(table: Callable, document: bytes, *among: int) -> None:
-    """By c0, which leads."""
+    """Propose `document` on the leader c0, and deliver messages among the given replicas."""
     table.feed(0, Proposal(table[0].term, document))
     table.deliver(*among)
 
@@ -41,14 +43,14 @@ def documents(node: Node) -> bytes | None:
 
 
 def talk(table: Callable, seconds: float, *among: int) -> None:
-    """Let c0 lead these for a while."""
+    """Let c0 send heartbeats to the given replicas for `seconds`."""
     for _ in range(round(seconds / HEARTBEAT_S)):
         table.wait(0, HEARTBEAT_S)
         table.deliver(*among)
 
 
 def replaced(table: Callable) -> None:
-    """A cluster whose c1 has lost its disk, and whose operator has said so."""
+    """Make c1 lose its disk, and have the leader accept a request to replace it."""
     table.elect(0, 1, 2)
     commit(table, b"known to all")
     table.wipe(1)
@@ -276,7 +278,7 @@ def test_only_a_leader_replaces(table: Callable) -> None:
 
 
 class ChangesTwoAtOnce(Node):
-    """Thesis 4.1 broken: the next change does not wait for the last one."""
+    """A mutant that starts a configuration change before the previous one is committed (thesis 4.1)."""
 
     def _may_change(self) -> bool:
         return True

@@ -1,4 +1,4 @@
-"""Bytes and values: there and back, and no bytes make the decoder raise anything but MalformedMessage."""
+"""Tests that messages survive encoding, and that the decoder raises only MalformedMessage."""
 
 import pytest
 from hypothesis import given, settings

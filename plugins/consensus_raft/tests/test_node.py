@@ -1,4 +1,4 @@
-"""The machine, rule by rule. Numbers are sections of the Raft paper (extended version), "thesis" is Ongaro's."""
+"""Tests of the Raft state machine, rule by rule. Numbers are sections of the extended Raft paper or Ongaro's thesis."""
 
 import dataclasses
 from collections.abc import Callable
@@ -66,7 +66,7 @@ def heartbeat(term: int = 1, *, prev: tuple[int, int] = (0, 0), commit: int = 0,
 
 
 def sends(effects: tuple[Effect, ...]) -> list[Message]:
-    """What is sent, whatever it waits for."""
+    """Return all messages in `effects`, including those that wait for a Persist."""
     found: list[Message] = []
     for effect in effects:
         if isinstance(effect, Send):

@@ -1,4 +1,4 @@
-"""The shell: full disks, wrong tokens, nonsense on the wire, silent links, and what is left behind."""
+"""Tests of real replicas with full disks, wrong tokens, malformed messages and silent links, and of their cleanup."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,7 @@ def bound() -> socket.socket:
 
 
 def specs(folder: Path, count: int = 1, tokens: tuple[str, ...] = ("t", "t", "t")) -> list[ReplicaSpec]:
-    """Each with its listener: bound, not listening."""
+    """Return the specs of `count` replicas, each with a bound socket that is not listening yet."""
     listeners = dict(zip((A, B, C), [bound() for _ in range(count)], strict=False))
     peers = {me: f"127.0.0.1:{one.getsockname()[1]}" for me, one in listeners.items()}
     return [
@@ -143,7 +143,7 @@ def test_the_others_lead_on_when_the_leaders_disk_is_full(tmp_path: Path, monkey
 
 
 def test_a_slow_disk_of_a_leader_stops_no_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A majority is durable without it, and its heartbeats go on."""
+    """The followers form a durable majority, and the leader keeps sending heartbeats."""
     import threading
 
     hold, real = threading.Event(), wal.WriteAheadLog.write
@@ -286,7 +286,7 @@ def test_options_and_unlisted_replicas_are_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("turns", range(24))
 def test_a_killed_replica_keeps_no_connection_however_new_it_is(tmp_path: Path, turns: int) -> None:
-    """A peer whose connection stayed open would send to nobody, and not dial the replica's next life."""
+    """A peer whose connection stayed open would never redial the restarted replica."""
 
     async def scenario() -> None:
         ours, theirs = (RaftReplica(spec)._transport for spec in specs(tmp_path, 2))

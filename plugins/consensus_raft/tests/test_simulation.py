@@ -41,7 +41,7 @@ def test_a_seed_gives_the_same_run_again() -> None:
 
 
 class ForgetsVotes(Node):
-    """5.2 broken: the vote is given before it is durable, in fact without."""
+    """A mutant that never persists its vote (5.2)."""
 
     def handle(self, event: Event, now: float) -> tuple[Effect, ...]:
         return tuple(
@@ -53,21 +53,21 @@ class ForgetsVotes(Node):
 
 
 class VotesForAnyLog(Node):
-    """5.4.1 broken."""
+    """A mutant that votes for candidates with outdated logs (5.4.1)."""
 
     def _is_up_to_date(self, request: VoteRequest) -> bool:
         return True
 
 
 class VotesTwice(Node):
-    """5.2 broken: two candidates get this replica's vote in one term."""
+    """A mutant that votes for two candidates in one term (5.2)."""
 
     def _has_free_vote(self, candidate: CoordinatorId) -> bool:
         return True
 
 
 class RepliesBeforeSync(Node):
-    """What hangs on a Persist is sent before it."""
+    """A mutant that sends the messages of a Persist before the write."""
 
     def handle(self, event: Event, now: float) -> tuple[Effect, ...]:
         effects: list[Effect] = []
@@ -80,7 +80,7 @@ class RepliesBeforeSync(Node):
 
 
 class CountsItselfBeforeSync(Node):
-    """The leader takes its own entry for durable when it is made."""
+    """A mutant leader that counts its own entry as durable as soon as it is appended."""
 
     def _append(self, document: bytes | None, configuration: Configuration | None = None) -> int:
         index = super()._append(document, configuration)
@@ -89,21 +89,21 @@ class CountsItselfBeforeSync(Node):
 
 
 class HalfIsEnough(Node):
-    """Off by one: half of an even number of replicas passes for a majority."""
+    """A mutant that takes half of an even number of replicas for a majority."""
 
     def _majority(self) -> int:
         return (len(self.others) + 2) // 2
 
 
 class CountsAnyDisk(Node):
-    """6 broken: a replica that has lost its memory votes, and acknowledges entries, as if it had not."""
+    """A mutant that counts the votes and acknowledgements of a replica that has lost its disk (6)."""
 
     def _is_named(self, peer: CoordinatorId) -> bool:
         return self._progress[peer].disk is not None
 
 
 class FoundsWithAMajority(Node):
-    """A first start does not wait for the last replicas, which may be the only ones that remember another."""
+    """A mutant that bootstraps without the last replicas, which may be the only ones that remember a lost disk."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -120,7 +120,7 @@ class _Hasty(Founding):
 
 
 class KeepsLeading(Node):
-    """5.1 broken: a leader that sees a higher term enters it and does not step down."""
+    """A mutant leader that enters a higher term without stepping down (5.1)."""
 
     def _enter(self, term: Term, reason: str) -> None:
         if self.role is Role.LEADER:
@@ -130,7 +130,7 @@ class KeepsLeading(Node):
 
 
 class LeadsUnproven(Node):
-    """8 broken: it writes before the first entry of its own term is committed."""
+    """A mutant leader that accepts proposals before its first entry is committed (8)."""
 
     def _take_over(self) -> None:
         super()._take_over()
@@ -139,7 +139,7 @@ class LeadsUnproven(Node):
 
 
 class SkipsTheBarrier(Node):
-    """A reply that relies on a Persist under way does not wait for it."""
+    """A mutant whose replies do not wait for an earlier, unfinished Persist."""
 
     def handle(self, event: Event, now: float) -> tuple[Effect, ...]:
         effects: list[Effect] = []
@@ -152,7 +152,7 @@ class SkipsTheBarrier(Node):
 
 
 class TrustsAnyPredecessor(Node):
-    """5.3 broken: entries are taken without looking at the one before them."""
+    """A mutant that accepts entries without checking the term of the preceding one (5.3)."""
 
     def _on_append(self, leader: CoordinatorId, append: Append) -> None:
         own = self.log.term_at(append.prev_index)

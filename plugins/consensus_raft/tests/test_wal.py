@@ -44,7 +44,7 @@ def documents(saved: Saved) -> list[bytes | None]:
 
 
 def written(folder: Path, *batches: Persist) -> bytes:
-    """The file's bytes with one record per batch."""
+    """Write one record per batch to a new log, and return the file's bytes."""
     log, saved = opened(folder)
     for batch in batches:
         log.write([batch], saved)
@@ -191,7 +191,7 @@ def test_a_tail_of_zeros_is_cut_off(tmp_path: Path) -> None:
 
 @pytest.fixture
 def no_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For tests that open hundreds of files and pull no plug."""
+    """Disable syncs, for tests that open hundreds of files and simulate no power failure."""
     monkeypatch.setattr(wal.os, "fsync", lambda _: None)
     monkeypatch.setattr(wal.os, "fdatasync", lambda _: None)
 
@@ -223,7 +223,7 @@ def test_a_flipped_bit_in_the_last_record_never_gives_another_document(tmp_path:
 
 
 def test_an_empty_file_is_refused(tmp_path: Path) -> None:
-    """It is never left behind by a crash: a file appears under its name with its first records."""
+    """A crash cannot leave an empty log, because the file gets its name only after its first records are written."""
     (tmp_path / "raft.log").write_bytes(b"")
     with pytest.raises(ConfigurationError, match="corrupt"):
         opened(tmp_path)
@@ -253,7 +253,7 @@ def test_a_folder_that_is_a_file_is_refused(tmp_path: Path) -> None:
 
 
 class Crashed(BaseException):
-    """The process ended between two lines."""
+    """A simulated crash between two lines of code."""
 
 
 def crash_before_line(number: int, act: Callable[[], Any]) -> bool:

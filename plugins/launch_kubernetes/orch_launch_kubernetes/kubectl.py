@@ -44,8 +44,8 @@ class Kubectl:
         except subprocess.TimeoutExpired as error:
             raise _error("timeout") from error
         if done.returncode:
-            said = (line for line in done.stderr.splitlines() if not OF_LIBRARY.match(line))
-            raise _error(OPENING.sub("", next(said, "nothing")))
+            message = (line for line in done.stderr.splitlines() if not OF_LIBRARY.match(line))
+            raise _error(OPENING.sub("", next(message, "nothing")))
         return done.stdout
 
     def start(self, *words: str) -> subprocess.Popen[bytes]:
@@ -59,13 +59,15 @@ class Kubectl:
         )
 
 
-def _error(said: str) -> OrchError:
-    if NO_CLUSTER.search(said):
-        return Unreachable(f"the cluster does not answer kubectl ({said}): choose another with --on-opt context=NAME")
-    if NO_USER.search(said):
-        return ConfigurationError(f"the cluster does not know you ({said}): log in, until `kubectl get pods` works")
-    if " is forbidden: User " in said:
-        return ConfigurationError(
-            f"you lack a permission in the cluster ({said}): ask for it, or choose another --on-opt namespace=NAME"
+def _error(message: str) -> OrchError:
+    if NO_CLUSTER.search(message):
+        return Unreachable(
+            f"the cluster does not answer kubectl ({message}): choose another with --on-opt context=NAME"
         )
-    return ConfigurationError(f"kubectl says: {said}")
+    if NO_USER.search(message):
+        return ConfigurationError(f"the cluster does not know you ({message}): log in, until `kubectl get pods` works")
+    if " is forbidden: User " in message:
+        return ConfigurationError(
+            f"you lack a permission in the cluster ({message}): ask for it, or choose another --on-opt namespace=NAME"
+        )
+    return ConfigurationError(f"kubectl says: {message}")

@@ -33,6 +33,7 @@ SERVER = "jsonpath={.clusters[0].cluster.server}"
 
 class Kubernetes(Launcher):
     """A launcher that runs each agent in its own Kubernetes Job."""
+
     def __init__(self, options: Mapping[str, str], agent: AgentCommand) -> None:
         manifests.check(options)
         self._kubectl = Kubectl([f"--{name}={options[name]}" for name in ("context", "namespace") if name in options])
@@ -126,8 +127,7 @@ class Kubernetes(Launcher):
     # ---------------------------------------------------------------- what there is
 
     def _look(self) -> None:
-        """Refresh the agents' states, follow the output of running agents, and delete ended ones after reading theirs.
-        """
+        """Refresh the agents' states, follow the output of running agents, and delete ended ones after reading theirs."""
         selected = manifests.selector(self._secret)
         found = pods.agents(self._kubectl.run("get", "jobs,pods", selected, "--output=json"))
         for name, agent in found.items():

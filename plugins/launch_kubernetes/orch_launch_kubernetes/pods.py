@@ -10,7 +10,7 @@ from orch_core.contracts.launch import AgentState
 JOB_NAME = "job-name"  # the label of a Job's pods, since the first version of Jobs
 NO_IMAGE = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName")
 HOPELESS = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
-SAYS_NOTHING = ("Completed", "Error")  # the agent's own output is more informative
+GENERIC_REASONS = ("Completed", "Error")  # the agent's own output is more informative
 
 Object = Mapping[str, Any]
 
@@ -82,7 +82,7 @@ def _end(status: Object) -> str:
         return _sentence(f"{status['reason']}: {status.get('message', '')}")
     for container in _containers(status):
         ended = container["state"].get("terminated", {})
-        if ended.get("reason", "Error") not in SAYS_NOTHING:
+        if ended.get("reason", "Error") not in GENERIC_REASONS:
             return _sentence(f"its container has ended: {ended['reason']} {ended.get('message', '')}")
     return ""
 

@@ -36,13 +36,15 @@ ADMIN, USER = "admin", "user"
 
 
 def readme(kind: str) -> str:
-    """The example there that has a manifest of this kind."""
+    """Return the README's YAML example that contains a manifest of this kind."""
     blocks = re.findall(r"^```yaml\n(.*?)^```$", README.read_text(), re.DOTALL | re.MULTILINE)
     return next(str(block) for block in blocks if f"kind: {kind}\n" in block)
 
 
 class ControlPlane:
-    """A context manager. Its `environment` is for a user who may do what the README asks for."""
+    """A context manager that runs a Kubernetes control plane. `environment` is for a user with the README's
+    permissions.
+    """
 
     def __init__(self, hosts: Hosts, folder: Path) -> None:
         self._host, *self._nodes = [*hosts]
@@ -72,11 +74,11 @@ class ControlPlane:
             kubelet.close()
 
     def host_of(self, agent: str) -> str:
-        """On which its pod is."""
+        """Return the node that runs the pod of `agent`."""
         return self.kubectl("get", "pods", f"--selector=job-name={agent}", "--output=jsonpath={..nodeName}")
 
     def kubectl(self, *words: str, text: str = "") -> str:
-        """As the administrator."""
+        """Run kubectl as the administrator and return its output."""
         command = ["kubectl", f"--kubeconfig={self._folder / ADMIN}", *words]
         process = self._host.popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

@@ -66,10 +66,13 @@ class Pod:
 
 
 class Kubelet:
-    """Of one host, until it is closed. It needs the network, so it is lost with its host."""
+    """A simulated kubelet for one host. It uses the host's network, so it is lost when the host is cut off."""
 
     def __init__(self, host: Host, server: str, token: str, certificates: Path, folder: Path, config: Path) -> None:
-        """`folder`: for files of pods, the same on all hosts. `config`: of a service account, for kubectl."""
+        """Set up the kubelet.
+
+        `folder` holds pods' files on all hosts, and `config` is a service account's kubeconfig.
+        """
         self._host, self._server, self._token, self._folder, self._config = host, server, token, folder, config
         self._pods: dict[str, Pod] = {}
         self._beat_at = 0.0
@@ -83,7 +86,7 @@ class Kubelet:
             thread.start()
 
     def close(self) -> None:
-        """Its pods end with the host."""
+        """Stop the kubelet's threads. Its pods end with the host."""
         self._closing.set()
         self._logs.shutdown()
         for thread in self._threads:
@@ -195,7 +198,7 @@ class Kubelet:
         return {"kubernetes.io/hostname": self._host.name}
 
     def _ask(self, method: str, path: str, body: Object | None = None) -> Object:
-        """{}: there is no such object, or there is one already."""
+        """Send a request to the API server and return the result, or {} if the object is missing or already exists."""
         context = ssl._create_unverified_context()
         connection = http.client.HTTPSConnection(self._server, context=context, timeout=ANSWER_S)
         kind = PATCH if method == "PATCH" else "application/json"
@@ -213,7 +216,7 @@ class Kubelet:
         return found
 
     def _handler(self) -> type[BaseHTTPRequestHandler]:
-        """For `kubectl logs`, which the API server passes on."""
+        """Return the HTTP handler for `kubectl logs` requests, which the API server forwards."""
         pods = self._pods
 
         class Logs(BaseHTTPRequestHandler):

@@ -1,4 +1,4 @@
-"""The engine with a program in place of kubectl, which notes what is typed and answers from files."""
+"""Tests of the Kubernetes launcher with a fake kubectl, which records its arguments and answers from files."""
 
 import json
 import os
@@ -53,7 +53,7 @@ class Site:
         return orch_make_launcher("", {"image": "mine", **options}, self.command)
 
     def has(self, *objects: Object) -> None:
-        """These objects are in the cluster."""
+        """Set the objects that the fake cluster reports."""
         (self.folder / "objects").write_text(json.dumps({"items": objects}))
 
     def typed(self) -> list[str]:

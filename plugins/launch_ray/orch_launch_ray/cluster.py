@@ -21,7 +21,7 @@ from orch_launch_ray import host
 
 PENDING, RUNNING = "pending", "running"  # the values of AgentState
 ENDED = "ended"  # certainly ended; agents that Ray has merely lost are not listed
-OWN_WORDS = {"CPU": "num_cpus", "GPU": "num_gpus"}
+RESOURCE_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus"}
 ANSWER_S = 5.0
 REASONS = ("The actor is dead because ", "The actor died because ")  # prefixes of the informative line of an error
 CRASHED = "its worker process has died"  # the node is still up, and the agent died with the actor
@@ -34,6 +34,7 @@ class Refused(Exception):
 @dataclass(slots=True)
 class Agent:
     """The Ray actor that hosts an agent, with its pending call and its state."""
+
     actor: Any
     answer: Any = None  # object reference for the pending call
     state: str = PENDING
@@ -91,8 +92,8 @@ class Cluster:
 
     def start(self, name: str, argv: Sequence[str], directory: str, reserved: Mapping[str, float]) -> None:
         """Create a detached actor for an agent. Ray must not restart it, because orch replaces lost agents itself."""
-        options = {word: reserved[resource] for resource, word in OWN_WORDS.items()}
-        others = {resource: number for resource, number in reserved.items() if resource not in OWN_WORDS}
+        options = {word: reserved[resource] for resource, word in RESOURCE_OPTIONS.items()}
+        others = {resource: number for resource, number in reserved.items() if resource not in RESOURCE_OPTIONS}
         actor = ray.remote(host.Host).options(
             name=name,
             namespace=self._job,
@@ -111,7 +112,7 @@ class Cluster:
         ready = self._wait(0)
         for name, agent in [*self._agents.items()]:
             if agent.answer in ready:
-                self._hear(name, agent)
+                self._handle_answer(name, agent)
         return {**dict.fromkeys(self._ended, ENDED), **{name: agent.state for name, agent in self._agents.items()}}
 
     def stop(self, name: str) -> None:
@@ -130,8 +131,7 @@ class Cluster:
         self._wait(ANSWER_S)
 
     def _wait(self, timeout_s: float) -> Sequence[Any]:
-        """Wait up to `timeout_s` for the actors' pending calls, and return the references of those that have completed.
-        """
+        """Wait up to `timeout_s` for the actors' pending calls, and return the references of those that have completed."""
         answers = [agent.answer for agent in self._agents.values()]
         return ray.wait(answers, num_returns=len(answers), timeout=timeout_s)[0] if answers else []
 
@@ -147,7 +147,7 @@ class Cluster:
         else:
             agent.answer = agent.actor.read.remote(size)
 
-    def _hear(self, name: str, agent: Agent) -> None:
+    def _handle_answer(self, name: str, agent: Agent) -> None:
         try:
             data, has_ended = ray.get(agent.answer)
         except ActorUnavailableError:

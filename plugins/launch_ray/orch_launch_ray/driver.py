@@ -19,7 +19,7 @@ from orch_core.contracts.errors import ConfigurationError, Unreachable
 
 VARIABLE = "RAY_ADDRESS"
 AUTO = "auto"  # Ray finds the cluster of this host
-KNOCK_S = 5.0
+PROBE_S = 5.0
 ANSWER_S = 60.0
 PATIENCE = {"RAY_gcs_server_request_timeout_seconds": "20"}  # Ray's own timeout, shorter than ANSWER_S
 END_S = 5.0
@@ -62,7 +62,7 @@ class Driver:
 
     def _start(self) -> None:
         self.close()
-        _knock(self._address)
+        _check_reachable(self._address)
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "orch_launch_ray.cluster"],
             stdin=subprocess.PIPE,
@@ -116,12 +116,12 @@ def connected(address: str) -> Driver:
     return driver
 
 
-def _knock(address: str) -> None:
+def _check_reachable(address: str) -> None:
     """Raise ConfigurationError if nothing listens at `address`. Ray itself would retry for minutes."""
     if address == AUTO:
         return
     try:
-        socket.create_connection(split(address), KNOCK_S).close()
+        socket.create_connection(split(address), PROBE_S).close()
     except OSError as error:
         raise ConfigurationError(
             f"no Ray cluster answers at {address} ({error}): --on-opt address=HOST:PORT names its head, as in "

@@ -23,6 +23,7 @@ LOST_S = 180.0  # Ray kills what runs on a lost node, as observed within two min
 
 class Ray(Launcher):
     """A launcher that runs each agent in its own Ray actor."""
+
     def __init__(self, driver: Driver, request: Request, agent: AgentCommand) -> None:
         self._driver, self._request, self._agent = driver, request, agent
         self._is_taken_up = False

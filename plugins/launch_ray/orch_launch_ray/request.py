@@ -20,6 +20,7 @@ OPTIONS: Sequence[Option] = (
 @dataclass(frozen=True, slots=True)
 class Request:
     """The parsed `--on-opt` options of the Ray launcher."""
+
     address: str
     num_cpus: float  # 0: one for each worker
     num_gpus: float

@@ -15,7 +15,7 @@ STORE = 80_000_000  # bytes of memory for objects; there are none
 
 
 class RayCluster:
-    """It ends with its hosts. `folder`: a short path, because there are sockets in it."""
+    """A real Ray cluster that ends with its hosts. `folder` must be a short path, because it holds Unix sockets."""
 
     def __init__(self, hosts: Hosts, folder: Path) -> None:
         self._folder = folder
@@ -35,7 +35,7 @@ class RayCluster:
             self._start(host, f"--address={address}")
 
     def _start(self, host: Host, *options: str) -> None:
-        """Each has a folder for its sockets, because the hosts share the file system."""
+        """Start a Ray node with its own folder for sockets, because the hosts share the file system."""
         own = self._folder / host.name
         own.mkdir()
         words = [f"--node-ip-address={host.address}", f"--temp-dir={own}", f"--object-store-memory={STORE}"]

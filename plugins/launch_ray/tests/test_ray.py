@@ -1,4 +1,4 @@
-"""The engine with a package in place of Ray, which starts here what it should start on a node."""
+"""Tests of the Ray launcher with a fake Ray package, which starts agents locally."""
 
 import json
 import os
@@ -26,7 +26,7 @@ echo over
 
 
 class Site:
-    """A cluster with 4 processors and 2 GPUs. Its agent prints what it was given, and ends when it is told to."""
+    """A fake cluster with 4 CPUs and 2 GPUs, and a fake agent that prints its inputs and exits on request."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -42,7 +42,7 @@ class Site:
         )
 
     def made(self) -> list[tuple[dict[str, object], list[object]]]:
-        """Options and arguments of each actor."""
+        """Return the options and arguments of each actor that was created."""
         return [json.loads(line) for line in (self.folder / "made").read_text().splitlines()]
 
     def output(self, agent: str) -> str:

@@ -37,6 +37,7 @@ ASK_S, NEVER = 3.0, float("-inf")  # polling more often would burden the Slurm c
 
 class Slurm(Launcher):
     """A launcher that submits each agent as its own Slurm job."""
+
     def __init__(self, options: Mapping[str, str], agent: AgentCommand) -> None:
         if shutil.which("sbatch") is None:
             raise ConfigurationError("--on slurm needs the program sbatch, which is not here: use a login node")
@@ -78,8 +79,7 @@ class Slurm(Launcher):
         return reasons and f"its reason is {reasons}, which `man squeue` explains"
 
     def stop(self, name: str) -> None:
-        """Cancel an agent's Slurm job, which gets SIGTERM, and SIGKILL after the cluster's KillWait (30 s by default).
-        """
+        """Cancel an agent's Slurm job, which gets SIGTERM, and SIGKILL after the cluster's KillWait (30 s by default)."""
         self._asked_at = NEVER
         _run(["scancel", name.removeprefix(PREFIX)])
 

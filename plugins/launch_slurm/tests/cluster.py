@@ -36,7 +36,7 @@ START_S = 20.0
 
 
 class Cluster:
-    """It ends with its hosts. `folder`: a short path, because there is a socket in it."""
+    """A real Slurm cluster that ends with its hosts. `folder` must be a short path, because it holds a Unix socket."""
 
     def __init__(self, hosts: Hosts, folder: Path) -> None:
         self._folder = folder
@@ -67,6 +67,6 @@ class Cluster:
             time.sleep(0.01)
 
     def _start(self, host: Host, *program: str) -> None:
-        """Slurm compares the host's name with its own."""
+        """Start a daemon under the host's own host name, which Slurm checks against its configuration."""
         named = ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', host.name, *program]
         host.popen(named, env=self.environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

@@ -1,4 +1,4 @@
-"""The engine with programs in place of Slurm's, which note what is typed."""
+"""Tests of the Slurm launcher with fake Slurm commands, which record their arguments."""
 
 import os
 from dataclasses import replace

@@ -20,6 +20,7 @@ END_S = 2.0
 
 class Ssh(Launcher):
     """A launcher that starts at most one agent on each of the given hosts over ssh."""
+
     def __init__(self, hosts: Sequence[str], options: Mapping[str, str], agent: AgentCommand) -> None:
         if not hosts or len({*hosts}) < len(hosts):
             raise ConfigurationError("--on ssh needs hosts, each of them once: --on ssh:h1,h2,h3")

@@ -12,7 +12,7 @@ SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
 
 
 def start_servers(hosts: Iterable[Host], folder: Path) -> Mapping[str, object]:
-    """They end with their hosts. Returns the options with which ssh can log in."""
+    """Start an sshd on each host, which ends with the host, and return the ssh options for logging in."""
     key = folder / "key"
     subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", key], check=True)
     Path("/run/sshd").mkdir(exist_ok=True)

@@ -34,7 +34,7 @@ def hosts() -> Iterator[Hosts]:
 
 @pytest.fixture
 def on(hosts: Hosts, tmp_path: Path) -> list[str]:
-    """The options that choose all hosts but the first."""
+    """Start sshd on all hosts but the first, and return the options that select them."""
     others = [hosts[name] for name in "bcd"]
     known = start_servers(others, tmp_path)
     given = [word for name, value in known.items() for word in ("--on-opt", f"{name}={value}")]
@@ -97,7 +97,7 @@ def test_a_dashboard_here_shows_what_workers_there_measure_and_nobody_waits_for_
 
 
 def until_both_tell(job: Launched, host: Host, metric: str, *, more_than: float = -1.0) -> None:
-    """The newest dashboard on this host has a value of both workers."""
+    """Wait until the newest dashboard on `host` has a value of `metric` above `more_than` for both workers."""
     page = re.findall(r"dashboard: (http\S+)", job.output())[-1]
     deadline = time.monotonic() + HANG_S
     found: dict[str, float] = {}
@@ -108,7 +108,7 @@ def until_both_tell(job: Launched, host: Host, metric: str, *, more_than: float 
 
 
 def told(host: Host, page: str, metric: str) -> list[dict[str, Any]]:
-    """What the dashboard on this host knows of a metric."""
+    """Query the dashboard on `host` for a metric."""
 
     def ask() -> Any:
         connection = http.client.HTTPConnection(urlsplit(page).netloc, timeout=30)

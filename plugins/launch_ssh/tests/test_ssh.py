@@ -1,4 +1,4 @@
-"""The engine with a program in place of ssh, which runs here what it should run on a host."""
+"""Tests of the ssh launcher with a fake ssh, which runs the remote scripts locally."""
 
 import os
 import shlex
@@ -29,7 +29,7 @@ echo over
 
 
 class Site:
-    """Hosts that are folders here. Its agent prints what it was given, and ends when it is told to."""
+    """Fake hosts that are local folders, and a fake agent that prints its inputs and exits on request."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

@@ -1,5 +1,6 @@
-"""As much of Ray as the engine calls. The cluster is one node, this host: an actor is an object in this process. In the
-folder FAKE_RAY a test finds what was asked for, and says what happens.
+"""A fake of the parts of Ray that the launcher uses, with one node and with actors as objects in this process.
+
+Files in the folder FAKE_RAY record the requests and let a test control what happens.
 """
 
 import json
@@ -36,7 +37,7 @@ class _Actor:
 
 
 class _Answer:
-    """To a call, which is made when the actor has a node."""
+    """The future result of an actor call, which runs once the actor has a node."""
 
     def __init__(self, actor, method, arguments):
         self._actor, self._method, self._arguments = actor, method, arguments
@@ -94,7 +95,7 @@ def nodes():
 
 
 def get_runtime_context():
-    """An actor's own."""
+    """Return the runtime context of an actor without GPUs."""
     return SimpleNamespace(get_accelerator_ids=lambda: {"GPU": []})
 
 
