@@ -110,7 +110,7 @@ def test_wheels_work_outside_the_repository(site: Path, tmp_path: Path) -> None:
 
 
 def test_the_dashboards_page_is_shipped_drawn(site: Path, tmp_path: Path) -> None:
-    program = "from orch_dashboard_panel.pages import kept; print(kept.shipped())"
+    program = "from orch_dashboard_panel.pages import page_cache; print(page_cache.shipped())"
     assert '<script type="module" src="static/orch/main.js">' in run("-c", program, cwd=tmp_path, PYTHONPATH=str(site))
 
 

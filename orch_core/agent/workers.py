@@ -12,7 +12,7 @@ from typing import Any, Protocol, assert_never
 
 from orch_core.agent.folder import JobFolder
 from orch_core.agent.report.journals import Journals
-from orch_core.agent.report.status import LastWords, Reporter, read_failure
+from orch_core.agent.report.status import ExitRecord, Reporter, read_failure
 from orch_core.agent.spawn import guardian
 from orch_core.agent.spawn.deathwatch import DeathWatch
 from orch_core.agent.spawn.environment import worker_environment
@@ -234,7 +234,7 @@ class Workers:
         failure = read_failure(self._folder.path, worker)
         if failure is not None and process.asked_at is not None:
             failure = None  # it was signaled to exit, which can raise an exception anywhere
-        self._reporter.heard(worker, LastWords(note, failure, None if saw is None else ViewNumber(saw)))
+        self._reporter.heard(worker, ExitRecord(note, failure, None if saw is None else ViewNumber(saw)))
         return process, failure
 
     def _captured(self, entry: Stuck, stacks: Stacks) -> None:

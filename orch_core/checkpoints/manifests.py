@@ -40,7 +40,7 @@ def halves(keys: Iterable[str]) -> dict[str, list[str]]:
     return {name: inside for name, inside in found.items() if f"{name}/{MANIFEST}" not in inside}
 
 
-def as_new_as(store: CheckpointStore, name: str) -> str:
+def at_least_as_new(store: CheckpointStore, name: str) -> str:
     """Return a complete checkpoint of the same run whose step and view are at least those of `name`, or "".
 
     A checkpoint of an earlier view does not count: it may be damaged, so that the run has since gone back to an older

@@ -28,11 +28,11 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.local import environ, journal, lifeline, stacks
 from orch_core.local.shared_memory import attach
 from orch_core.protocol.worker.member import is_failure
-from orch_core.worker import accelerator, script_errors
-from orch_core.worker.internals import import_hooks, missing_init
+from orch_core.worker import accelerator, missing_init, script_errors
+from orch_core.worker.internals import import_hooks
 from orch_core.worker.run import attach as attach_run
 from orch_core.worker.session import Session
-from orch_core.worker.settings import WorkerSettings, read_setting
+from orch_core.worker.settings import WorkerSettings, read_settings
 from orch_core.worker.view.control_thread import ControlThread, ignore_signal
 from orch_core.worker.view.thread_bridge import ControlBridge
 
@@ -50,7 +50,7 @@ def main(argv: Sequence[str]) -> int:
     The control thread may exit earlier through :func:`leave`.
     """
     try:
-        setting = read_setting()
+        setting = read_settings()
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), setting.worker)
     except ConfigurationError as error:
         print(f"orch: {error}", file=sys.stderr, flush=True)

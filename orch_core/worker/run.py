@@ -11,7 +11,7 @@ from orch_core.worker.loops.evaluation import Evaluation
 from orch_core.worker.loops.iterables import Batches, Epochs
 from orch_core.worker.loops.training_loader import TrainingLoader
 from orch_core.worker.session import Session
-from orch_core.worker.settings import read_setting
+from orch_core.worker.settings import read_settings
 from orch_core.worker.state.carried import Carried
 from orch_core.worker.streams.mixing import mixed
 from orch_core.worker.streams.shuffling import shuffled
@@ -46,7 +46,7 @@ def current() -> "Run":
     """Return this process's run without starting it. Under plain Python, create it on the first call."""
     global _run
     if _run is None:
-        _run = Run(Session.alone(read_setting()))
+        _run = Run(Session.alone(read_settings()))
     return _run
 
 

@@ -54,7 +54,7 @@ class WorkerSettings:
         return int(place[1:]) + self.spec.workers * is_server(place)
 
 
-def read_setting(environment: Mapping[str, str] = os.environ) -> WorkerSettings:
+def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings:
     """Read this process's settings from the environment and the job file. Raises ConfigurationError."""
     if "ORCH_WORKER" not in environment:
         return _alone(environment)

@@ -7,7 +7,7 @@ import pytest
 from orch_core import telemetry
 from orch_core.agent.report.status import (
     EventLog,
-    LastWords,
+    ExitRecord,
     Reporter,
     first_failure,
     read_failure,
@@ -51,7 +51,7 @@ def test_the_newest_incarnation_of_a_slot_is_always_told():
 def test_a_status_says_what_the_dead_have_left_behind():
     reporter = Reporter()
     note, failure = Note(3, 1, (5, 6)), Failure("w0.1", "script", "it broke")
-    reporter.heard("w0.1", LastWords(note, failure, ViewNumber(3)))
+    reporter.heard("w0.1", ExitRecord(note, failure, ViewNumber(3)))
     frozen = Process("w1.1", 12, 0.0, stopped=True)
     first = reporter.status((dead("w0.1"), frozen), None, None, "")
     second = reporter.status((frozen,), None, failure, "interrupted")

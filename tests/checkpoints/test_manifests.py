@@ -1,6 +1,6 @@
 import pytest
 
-from orch_core.checkpoints.manifests import as_new_as, name_of
+from orch_core.checkpoints.manifests import at_least_as_new, name_of
 from orch_core.testing.checkpoint import MemoryStore
 
 NAME = name_of(5.0, 12, 3)
@@ -19,10 +19,10 @@ NAME = name_of(5.0, 12, 3)
 def test_another_member_has_saved_a_state_if_it_is_as_new_and_of_this_run(run, step, view, counts):
     store, name = MemoryStore(), name_of(run, step, view)
     store.put(f"{name}/manifest.json", b"{}")
-    assert as_new_as(store, NAME) == (name if counts else "")
+    assert at_least_as_new(store, NAME) == (name if counts else "")
 
 
 def test_a_checkpoint_that_is_not_whole_does_not_count():
     store = MemoryStore()
     store.put(f"{NAME}/part-0-of-1.json", b"{}")
-    assert not as_new_as(store, NAME)
+    assert not at_least_as_new(store, NAME)

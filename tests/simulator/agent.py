@@ -4,7 +4,7 @@ import signal
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from orch_core.agent.report.status import LastWords, Reporter
+from orch_core.agent.report.status import ExitRecord, Reporter
 from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId
 from orch_core.contracts.status import Offer
 from orch_core.protocol.agent import children
@@ -79,7 +79,7 @@ class Agent(Client):
         """A child has ended: pidfd."""
         process = self.processes[worker.id]
         self.processes[worker.id] = replace(process, exited_at=self.world.now, exit_code=worker.exit_code)
-        self.reporter.heard(worker.id, LastWords(saw=worker.member.saw))
+        self.reporter.heard(worker.id, ExitRecord(saw=worker.member.saw))
         self.world.say(f"{self.name} reaps {worker.name}, exit code {worker.exit_code}")
         self.report()
         self._look()

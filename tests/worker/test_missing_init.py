@@ -6,11 +6,11 @@ from types import ModuleType
 import pytest
 import torch
 
-from orch_core import extras, plugins
+from orch_core import extras
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
-from orch_core.worker.internals import missing_init
+from orch_core.worker import missing_init
 from orch_core.worker.session import Session
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.standalone import standalone_bridge

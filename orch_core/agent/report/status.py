@@ -32,7 +32,7 @@ def first_sequence() -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class LastWords:
+class ExitRecord:
     """The information that a dead worker left in files: its crash note, failure record and latest view number."""
 
     note: Note | None = None
@@ -49,14 +49,14 @@ class Reporter:
         self.coming = 0  # see `AgentStatus`
         self.agent = agent or AgentId(f"agent-{self._host}")
         self._sequence = first_sequence()
-        self._last_words: dict[WorkerId, LastWords] = {}
+        self._last_words: dict[WorkerId, ExitRecord] = {}
         self._stacks: dict[WorkerId, Stacks] = {}
 
     def withdraw(self) -> None:
         """Withdraw this host's offer to run workers from all future statuses."""
         self.offer = Offer(0)
 
-    def heard(self, worker: WorkerId, words: LastWords) -> None:
+    def heard(self, worker: WorkerId, words: ExitRecord) -> None:
         self._last_words[worker] = words
 
     def captured(self, worker: WorkerId, stacks: Stacks) -> None:
@@ -82,7 +82,7 @@ class Reporter:
         )
 
     def _report(self, process: Process) -> ProcessReport:
-        words = self._last_words.get(process.worker, LastWords())
+        words = self._last_words.get(process.worker, ExitRecord())
         state = ProcessState.STOPPED if process.stopped else ProcessState.RUNNING
         code = -process.dying_of if process.alive and process.dying_of is not None else process.exit_code
         return ProcessReport(

@@ -393,7 +393,7 @@ class GradientReducer:
         groups = range(first, first + len(self.buffer_layout.groups))
         rounds = [(flags, results.sum_of(i, 1)) for i in groups if (flags := results.sum_of(i, 0)) is not None]
         model_buffers.write(self.buffer_layout, rounds, self._open.start, present_buffers)
-        return model_buffers.only_of_the_first(self.buffer_layout, rounds) if self.shards > 1 else ()
+        return model_buffers.taken_from_first_shard(self.buffer_layout, rounds) if self.shards > 1 else ()
 
     def carried(self, results: Decision) -> Sequence[Tensor] | None:
         """Return the bytes that each shard's pass has left for its next pass; None if nothing had to be sent."""

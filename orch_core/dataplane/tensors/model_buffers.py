@@ -106,7 +106,7 @@ async def reduce_buffers(
     return await comm.sum(_together(parts) if comm.shard == 0 else torch.zeros(sum(map(len, parts)), dtype=group.dtype))
 
 
-def only_of_the_first(layout: BufferLayout, rounds: Sequence[tuple[Tensor, Tensor | None]]) -> tuple[str, ...]:
+def taken_from_first_shard(layout: BufferLayout, rounds: Sequence[tuple[Tensor, Tensor | None]]) -> tuple[str, ...]:
     """Return the names of the changed buffers that take shard 0's values, except BatchNorm's batch counters."""
     found: list[str] = []
     for group, (flags, values) in zip(layout.groups, rounds, strict=True):

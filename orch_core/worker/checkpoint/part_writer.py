@@ -76,7 +76,7 @@ class PartWriter:
     def _write(self, part: Part, state_size: int, costs: cost_metrics.Costs) -> None:
         store, queue, began = self._connection.store, self._queue, time.monotonic()
         assert store is not None
-        if queue.alone is not None and (existing := manifests.as_new_as(store, part.name)):
+        if queue.alone is not None and (existing := manifests.at_least_as_new(store, part.name)):
             self._completed(existing, part)  # members that had to exit at the same time have saved the state
             costs.is_spare = True
             return
@@ -113,7 +113,7 @@ class PartWriter:
         until = time.monotonic() + PATIENCE_S
         while time.monotonic() < until:
             news = self._news()  # before listing the store, as in `_await_parts`
-            if manifests.as_new_as(store, name):
+            if manifests.at_least_as_new(store, name):
                 return False
             self._check(part, news)
             if are_gone(before, news):

@@ -80,7 +80,7 @@ class CheckpointReader:
         if (store := self._connection.store) is None:
             return ""
         try:
-            return manifests.as_new_as(store, manifests.name_of(self._policy.started_at, steps + 1, ended_in))
+            return manifests.at_least_as_new(store, manifests.name_of(self._policy.started_at, steps + 1, ended_in))
         except Exception as error:  # noqa: BLE001 - a store error: then no newer state is known
             logger.warning("event=checkpoints-unreadable why=%r", str(error) or type(error).__name__)
             return ""

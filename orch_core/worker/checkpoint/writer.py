@@ -333,7 +333,7 @@ def _is_written_by_another(store: CheckpointStore, name: str) -> bool:
         if store.put_if_absent(f"{name}/{CLAIM}", b"1"):
             return False
         while time.monotonic() < until:
-            if manifests.as_new_as(store, name):
+            if manifests.at_least_as_new(store, name):
                 return True
             time.sleep(POLL_S)
     except Exception as error:  # noqa: BLE001 - a store error, which is reported if it recurs while writing

@@ -22,12 +22,12 @@ EVALUATES = (
 )
 
 
-def who_is_elsewhere(me: WorkerId, other: WorkerId, step: GlobalStep, here: Cursor) -> str:
+def describe_peer_position(me: WorkerId, other: WorkerId, step: GlobalStep, here: Cursor) -> str:
     """Return the message for a member `other` whose script is not at this worker's position `here`."""
     return f"the scripts of {me} and {other} are at different points in step {step}: {me} is at {here}; {_why(here)}"
 
 
-def who_strays(results: Decision, workers: Sequence[WorkerId], step: GlobalStep) -> str:
+def describe_mismatch(results: Decision, workers: Sequence[WorkerId], step: GlobalStep) -> str:
     """Return the message for a barrier in which members were at different positions. `workers` lists the members."""
     one, other = results.parts[0], results.parts[results.strays[0]]
     names = [workers[part.member] if part.member < len(workers) else "a worker" for part in (one, other)]

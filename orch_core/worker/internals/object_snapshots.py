@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
-from orch_core.worker.step.gradients import prepared_buffers
+from orch_core.worker.internals.zero_grad_patch import prepared_buffers
 
 T = TypeVar("T")
 

@@ -22,13 +22,13 @@ from torch.utils.data import IterableDataset
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.worker.data.loader import Loader
-from orch_core.worker.diagnostics.partial_values import PartialValues
 from orch_core.worker.loops.batch_loop import LEFT_EARLY, BatchLoop
 from orch_core.worker.loops.epoch_loop import EpochLoop
 from orch_core.worker.loops.evaluation import Evaluation, EvaluationLoop
 from orch_core.worker.loops.guard import LoopGuard
 from orch_core.worker.loops.iterables import Batches, Epochs
 from orch_core.worker.loops.iterations import Iterations
+from orch_core.worker.loops.partial_values import PartialValues
 from orch_core.worker.loops.passes import CurrentPass, PassContext
 from orch_core.worker.loops.position import AnyLoader, LoopPosition
 from orch_core.worker.step.stopwatch import Stopwatch

@@ -28,7 +28,7 @@ from orch_core.worker.step.driver import StepDriver
 from orch_core.worker.step.stopwatch import LOSS, Stopwatch
 
 if TYPE_CHECKING:
-    from orch_core.worker.diagnostics.partial_values import PartialValues
+    from orch_core.worker.loops.partial_values import PartialValues
     from orch_core.worker.session import Session
 
 

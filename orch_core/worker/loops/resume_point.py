@@ -4,7 +4,7 @@ from orch_core.protocol.worker.stepper import REHEARSED
 from orch_core.worker.data.loader import Loader
 from orch_core.worker.diagnostics.reproducibility import OTHER_DATA
 from orch_core.worker.loops.position import AnyLoader, LoopPosition
-from orch_core.worker.resume.partial_epoch import PartlyRead, next_start, why_anew, why_other_kind
+from orch_core.worker.resume.partial_epoch import PartialEpoch, next_start, why_other_kind, why_restarted
 from orch_core.worker.step.driver import StepDriver
 from orch_core.worker.streams.loader import StreamLoader
 
@@ -14,7 +14,7 @@ class ResumePoint:
 
     def __init__(self, steps: StepDriver, position: LoopPosition) -> None:
         self._steps, self._position = steps, position
-        self._unchecked: PartlyRead | None = None  # the resumed epoch, until its data have been compared
+        self._unchecked: PartialEpoch | None = None  # the resumed epoch, until its data have been compared
 
     def locate(self, loader: AnyLoader) -> None:
         """Move the cursor to the first unread sample, or to the epoch's start if `loader` cannot continue the epoch.
@@ -23,7 +23,7 @@ class ResumePoint:
         """
         epoch = self._position.epoch
 
-        def find(saved: PartlyRead) -> int | str:
+        def find(saved: PartialEpoch) -> int | str:
             stream = self._steps.history.stream
             was_stream = stream is not None and stream.epoch == saved.cursor.epoch
             if stream is not None and was_stream and isinstance(loader, StreamLoader):
@@ -33,7 +33,7 @@ class ResumePoint:
             order = loader.order_of(epoch, saved.turn)
             start = next_start(order, loader.sampling, saved)
             if start is None:
-                return why_anew(order, saved)
+                return why_restarted(order, saved)
             self._unchecked = saved
             return saved.turn * len(order.samples) + start
 

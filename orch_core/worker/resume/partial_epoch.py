@@ -15,7 +15,7 @@ from orch_core.worker.data.sampling import ReadingOrder, Sampling, checksum
 
 
 @dataclass(frozen=True, slots=True)
-class PartlyRead:
+class PartialEpoch:
     """The position that a checkpoint records in an epoch that its run did not finish."""
 
     cursor: Cursor
@@ -34,7 +34,7 @@ class PartlyRead:
         return self.cursor.offset - self.turn * self.training.samples
 
 
-def next_start(order: ReadingOrder, sampling: Sampling, left: PartlyRead) -> int | None:
+def next_start(order: ReadingOrder, sampling: Sampling, left: PartialEpoch) -> int | None:
     """Return the index in the loop's sample `order` at which the next batch starts, or None to restart the epoch."""
     cursor, training = left.cursor, left.training
     if not training.batches(training.samples - left.offset):
@@ -43,13 +43,13 @@ def next_start(order: ReadingOrder, sampling: Sampling, left: PartlyRead) -> int
     return left.offset if same else None
 
 
-def why_other_kind(left: PartlyRead, *, was_stream: bool) -> str:
+def why_other_kind(left: PartialEpoch, *, was_stream: bool) -> str:
     """Return the message that the epoch restarts because the data changed from a stream to map-style, or back."""
     before = "a stream" if was_stream else "a map-style data set"
     return f"epoch {left.cursor.epoch} begins anew: a part of it was read before, but from {before}"
 
 
-def why_anew(order: ReadingOrder, left: PartlyRead) -> str:
+def why_restarted(order: ReadingOrder, left: PartialEpoch) -> str:
     """Return the message that the epoch restarts because the number or order of its samples has changed."""
     before, now = left.training.samples, len(order.samples)
     read = f"read {left.turn + 1} times" if left.turn else "read"
@@ -60,7 +60,7 @@ def why_anew(order: ReadingOrder, left: PartlyRead) -> str:
     )
 
 
-def _older(order: ReadingOrder, sampling: Sampling, left: PartlyRead) -> set[int]:
+def _older(order: ReadingOrder, sampling: Sampling, left: PartialEpoch) -> set[int]:
     """Return the values that :attr:`Cursor.reads` can have for `order` in older checkpoints, whose cursors have no
     size.
 

@@ -58,7 +58,7 @@ from orch_core.worker import accelerator
 from orch_core.worker.checkpoint.writer import Checkpoints
 from orch_core.worker.diagnostics.reproducibility import is_watched
 from orch_core.worker.resume.initial_options import options_of
-from orch_core.worker.resume.partial_epoch import PartlyRead
+from orch_core.worker.resume.partial_epoch import PartialEpoch
 from orch_core.worker.sharded_optimizer.owners import Owners
 from orch_core.worker.state.capture import Start, capture, weights_sha256
 from orch_core.worker.state.carried import CarriedValues
@@ -247,7 +247,7 @@ class StepDriver:
         self._bridge.tell(stops=None)
         return isinstance(task, Over)
 
-    def find_start(self, epoch: int, find: Callable[[PartlyRead], int | str]) -> None:
+    def find_start(self, epoch: int, find: Callable[[PartialEpoch], int | str]) -> None:
         """Move the cursor to where a checkpoint from the middle of `epoch` continues, if one has just been restored.
 
         `find` returns how many of the epoch's samples precede the next batch, or the reason why the epoch must restart.

@@ -6,7 +6,6 @@ explains what to do: a backward pass outside a pass, an optimizer step inside on
 """
 
 import functools
-import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,6 +14,7 @@ from torch import Tensor
 
 from orch_core.contracts.errors import LoopError
 from orch_core.worker.accelerator import Streams
+from orch_core.worker.internals import zero_grad_patch
 from orch_core.worker.state.prepared import NamedBuffer, Prepared
 
 STEPS_BELONG = (
@@ -61,8 +61,7 @@ class Gradients:
         for optimizer in prepared.optimizers:
             optimizer.register_step_pre_hook(self._before_step)
         for obj in (*prepared.optimizers, *prepared.models):
-            _GUARDED[id(obj)] = self
-            _guard_zero_grad(type(obj))
+            zero_grad_patch.watch(obj, self)
 
     def begin_step(self) -> None:
         """Record what the script has left in `.grad`, and the parameters' versions, when the inner loop begins."""
@@ -162,7 +161,12 @@ class Gradients:
             LoopError(f"{kind}.step() in a pass: {name} would have changed within the inner loop; {STEPS_BELONG}{hint}")
         )
 
-    def _before_zero_grad(self) -> None:
+    @property
+    def buffers(self) -> Sequence[NamedBuffer]:
+        """The buffers of the prepared models."""
+        return self._prepared.buffers
+
+    def before_zero_grad(self) -> None:
         if not self._in_pass or not self._anything_left or self.is_loader_loop:
             return
         raise self._remember_error(
@@ -178,35 +182,3 @@ class Gradients:
                 hint = TWO_NETWORKS if len(self._prepared.optimizers) > 1 else ""
                 return LoopError(f"parameter {name} changed in a pass: {STEPS_BELONG}{hint}")
         raise AssertionError("unreachable")
-
-
-# By the id of a prepared model or optimizer, which lives at least as long as its Gradients.
-_GUARDED: "weakref.WeakValueDictionary[int, Gradients]" = weakref.WeakValueDictionary()
-
-
-def prepared_buffers() -> list[NamedBuffer]:
-    """Return the buffers of all prepared models in this process."""
-    jobs = {gradients for reference in _GUARDED.valuerefs() if (gradients := reference()) is not None}
-    return [buffer for gradients in jobs for buffer in gradients._prepared.buffers]
-
-
-def _guard_zero_grad(kind: type) -> None:
-    """Make ``zero_grad()`` of class `kind` raise where it would be silently wrong. PyTorch has no hook for that method.
-
-    The class's method is wrapped, once per process, because an attribute of the object would be saved and copied with
-    it.
-    """
-    owner: Any = next(base for base in kind.__mro__ if "zero_grad" in vars(base))
-    method = owner.zero_grad
-    if hasattr(method, "is_guarded"):
-        return
-
-    @functools.wraps(method)
-    def zero_grad(self: Any, *args: Any, **kwargs: Any) -> Any:
-        gradients = _GUARDED.get(id(self))
-        if gradients is not None:
-            gradients._before_zero_grad()
-        return method(self, *args, **kwargs)
-
-    zero_grad.is_guarded = True  # type: ignore[attr-defined]
-    owner.zero_grad = zero_grad

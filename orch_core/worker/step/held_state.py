@@ -21,7 +21,7 @@ from orch_core.protocol.worker.stepper import Give, MoveState, Stepper, Take
 from orch_core.worker.checkpoint.writer import Checkpoints
 from orch_core.worker.diagnostics.reproducibility import Reproducibility
 from orch_core.worker.resume.adapt_state import fitted
-from orch_core.worker.resume.partial_epoch import PartlyRead
+from orch_core.worker.resume.partial_epoch import PartialEpoch
 from orch_core.worker.sharded_optimizer.owners import Owners
 from orch_core.worker.state.capture import Captured, Start, capture
 from orch_core.worker.state.carried import CarriedValues
@@ -276,7 +276,7 @@ class HeldState:
         if not history.cursor.is_epoch_start:
             assert history.training is not None
             same_seed = stored.facts["seed"] == self._seed
-            self.arrival.left = PartlyRead(history.cursor, history.training, same_seed, snapshot.decision)
+            self.arrival.left = PartialEpoch(history.cursor, history.training, same_seed, snapshot.decision)
 
     def _read(self, snapshot: Snapshot, *, whole: bool = False) -> None:
         """Adopt `snapshot`; its tensors are installed later. `whole` means that it contains all optimizer state."""

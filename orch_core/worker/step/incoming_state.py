@@ -8,7 +8,7 @@ from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.dataplane.wire.group import Blob
 from orch_core.worker.resume.adapt_state import Fitted
-from orch_core.worker.resume.partial_epoch import PartlyRead
+from orch_core.worker.resume.partial_epoch import PartialEpoch
 from orch_core.worker.state.capture import install
 from orch_core.worker.state.prepared import Prepared
 
@@ -23,7 +23,7 @@ class IncomingState:
     training: Training | None = None  # the dimensions of the job's loops, until this script's own are known
     is_from_an_end: bool = False  # it was saved at the end of training, so it precedes the next epoch's code
     resumed: Fitted | None = None  # how another job's checkpoint was adapted to this script
-    left: PartlyRead | None = None  # the checkpoint's partly read epoch, until the script has found its position
+    left: PartialEpoch | None = None  # the checkpoint's partly read epoch, until the script has found its position
     restart_reason: str = ""  # why that epoch restarts from its first sample, if it does
 
     def compare(self, here: Training) -> None:

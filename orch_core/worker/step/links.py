@@ -10,7 +10,7 @@ from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.wire.group import Group, LinkLost
 from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.stepper import Stepper
-from orch_core.worker.diagnostics.divergence import StatesDiffer, who_is_elsewhere
+from orch_core.worker.diagnostics.divergence import StatesDiffer, describe_peer_position
 from orch_core.worker.view.thread_bridge import ControlBridge
 
 MISMATCH_LIMIT = 3  # cursor mismatches with one member before the job fails; by then the leader knows of them
@@ -76,7 +76,7 @@ class Links:
         other = plan.view.workers[error.member]
         times = 1 if self._mismatch is None or self._mismatch[0] != other else self._mismatch[1] + 1
         if times > MISMATCH_LIMIT:
-            raise StatesDiffer(who_is_elsewhere(plan.me, other, step, here))
+            raise StatesDiffer(describe_peer_position(plan.me, other, step, here))
         self._mismatch = other, times
         self._bridge.tell_now(astray=other)
 

@@ -18,7 +18,7 @@ from orch_core.dataplane.step.barrier import MemberReport, means_of
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.protocol.worker.stepper import Fetch, Stepper
 from orch_core.worker.checkpoint.writer import Checkpoints
-from orch_core.worker.diagnostics.divergence import StatesDiffer, what_differs, who_strays
+from orch_core.worker.diagnostics.divergence import StatesDiffer, describe_mismatch, what_differs
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.step import state_transfers
 from orch_core.worker.step.gradients import Gradients
@@ -162,7 +162,7 @@ class StepEnd:
         plan, state, reducer = self._stepper.plan, self._state, self._state.reducer
         step, made, ended_in = results.step, state.made, ViewNumber(results.ended_in)
         if results.strays and plan is not None:
-            raise StatesDiffer(who_strays(results, plan.view.workers, made))
+            raise StatesDiffer(describe_mismatch(results, plan.view.workers, made))
         shards, cut = reducer.state_shards_when_applied, self._next_resharding(results)
         with self._bridge as stepper:
             if beside:

@@ -14,7 +14,7 @@ from typing import Any
 from orch_core.contracts.errors import ConfigurationError
 from orch_dashboard_panel.history import HistoryError
 from orch_dashboard_panel.job import JobError
-from orch_dashboard_panel.pages.kept import cache_folder
+from orch_dashboard_panel.pages.page_cache import cache_folder
 from orch_dashboard_panel.server import (
     PORT,
     ServeError,

@@ -22,7 +22,7 @@ from typing import Any
 from orch_dashboard_panel.board import Board
 from orch_dashboard_panel.job import Job
 from orch_dashboard_panel.metric_names import Kind, Labels, Metric
-from orch_dashboard_panel.pages.kept import cache_folder
+from orch_dashboard_panel.pages.page_cache import cache_folder
 from orch_dashboard_panel.server import Settings, end_with_signals, serve_board
 from orch_dashboard_panel.store import Event, Logged, Part, Phase, Span, Store, Value
 

@@ -10,7 +10,7 @@ import pytest
 from fastapi import FastAPI
 from starlette.testclient import TestClient
 
-from orch_dashboard_panel.pages import kept, site
+from orch_dashboard_panel.pages import page_cache, site
 from orch_dashboard_panel.pages.site import Site
 
 Open = Callable[[Path], TestClient]
@@ -51,12 +51,12 @@ def test_who_comes_before_the_page_is_drawn_is_told_so(
 def test_the_page_that_was_installed_is_there_at_once(
     visitor: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kept, "version", lambda name: "3.9.7")
+    monkeypatch.setattr(page_cache, "version", lambda name: "3.9.7")
     (tmp_path / "drawn-3.9.html").write_text("<p>the page")
-    assert kept.shipped(tmp_path) == "<p>the page"
-    monkeypatch.setattr(kept, "version", lambda name: "3.10.0")
-    assert kept.shipped(tmp_path) is None, "its scripts are others"
-    monkeypatch.setattr(kept, "shipped", lambda: "<p>the page")
+    assert page_cache.shipped(tmp_path) == "<p>the page"
+    monkeypatch.setattr(page_cache, "version", lambda name: "3.10.0")
+    assert page_cache.shipped(tmp_path) is None, "its scripts are others"
+    monkeypatch.setattr(page_cache, "shipped", lambda: "<p>the page")
     first = visitor(tmp_path).get("/")
     assert (first.status_code, first.text) == (200, "<p>the page")
 
@@ -66,7 +66,7 @@ def test_the_next_dashboard_does_not_draw(visitor: Open, tmp_path: Path, monkeyp
         raise AssertionError("it was kept")
 
     monkeypatch.setattr(site, "_draw", draw)
-    kept.write(kept.path_in(tmp_path), "<p>the page")
+    page_cache.write(page_cache.path_in(tmp_path), "<p>the page")
     later = visitor(tmp_path)
     later.get("/")
     assert later.get("/").text == "<p>the page"
@@ -84,23 +84,23 @@ def test_a_page_that_cannot_be_drawn_is_tried_again(
 
 
 def test_another_version_has_another_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    before = kept.path_in(tmp_path)
-    assert kept.path_in(tmp_path) == before
-    monkeypatch.setattr(kept, "version", lambda name: f"{name} of tomorrow")
-    assert kept.path_in(tmp_path) != before
+    before = page_cache.path_in(tmp_path)
+    assert page_cache.path_in(tmp_path) == before
+    monkeypatch.setattr(page_cache, "version", lambda name: f"{name} of tomorrow")
+    assert page_cache.path_in(tmp_path) != before
 
 
 def test_a_few_pages_are_kept(tmp_path: Path) -> None:
-    for number in range(kept.PAGES_KEPT + 2):
+    for number in range(page_cache.PAGES_KEPT + 2):
         path = tmp_path / "orch" / f"page-{number}.html"
-        kept.write(path, str(number))
+        page_cache.write(path, str(number))
         os.utime(path, (number, number))
-    assert len(list((tmp_path / "orch").iterdir())) == kept.PAGES_KEPT
-    assert kept.read(path) == str(number)
+    assert len(list((tmp_path / "orch").iterdir())) == page_cache.PAGES_KEPT
+    assert page_cache.read(path) == str(number)
 
 
 def test_a_folder_that_cannot_be_written_costs_nothing_but_time(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     path = tmp_path / "file" / "page-1.html"
-    kept.write(path, "<p>")
-    assert kept.read(path) is None
+    page_cache.write(path, "<p>")
+    assert page_cache.read(path) is None

@@ -17,7 +17,7 @@ from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import NEWEST
 from orch_core.worker.data.sampling import Sampling
-from orch_core.worker.resume.partial_epoch import PartlyRead, next_start
+from orch_core.worker.resume.partial_epoch import PartialEpoch, next_start
 
 NUMBERS = TensorDataset(torch.arange(20))
 WITHIN = Path(__file__).parents[2] / "stored" / "aa0622f" / "within-an-epoch"
@@ -42,7 +42,7 @@ def sampling(how: str, samples: int, batch_size: int, *, drop_last: bool = False
 def read(by: Sampling, left: Cursor, training: Training | None, most: int) -> tuple[list[int], Cursor, Training]:
     """What a run reads that makes `most` batches or ends with the epoch, and where it leaves that."""
     order, read = by.order(7, EPOCH), []
-    start = 0 if training is None else next_start(order, by, PartlyRead(left, training))
+    start = 0 if training is None else next_start(order, by, PartialEpoch(left, training))
     assert start is not None
     while most and (batch := order.batch(start)):
         read += [int(sample) for sample in order.samples[batch.start : batch.stop]]
@@ -78,7 +78,7 @@ def test_the_epoch_begins_anew_exactly_if_its_samples_come_in_another_order(one,
     _, place, training = read(sampling(one, before, batch_size), Cursor(1, EPOCH), None, 1)
     by = sampling(other, now, 3)
     same = before == now and (one == other or {one, other} == {"sampler", "batch sampler"})
-    assert next_start(by.order(7, EPOCH), by, PartlyRead(place, training)) == (batch_size if same else None)
+    assert next_start(by.order(7, EPOCH), by, PartialEpoch(place, training)) == (batch_size if same else None)
 
 
 @given(how, how, st.integers(1, 40), st.integers(1, 40), st.integers(1, 50), st.booleans())
@@ -86,14 +86,14 @@ def test_an_epoch_that_was_read_to_its_end_stays_so(one, other, before, now, bat
     batch_size = min(batch_size, before)
     _, place, training = read(sampling(one, before, batch_size, drop_last=drop_last), Cursor(1, EPOCH), None, before)
     by = sampling(other, now, 3)
-    assert next_start(by.order(7, EPOCH), by, PartlyRead(place, training)) == now
+    assert next_start(by.order(7, EPOCH), by, PartialEpoch(place, training)) == now
 
 
 @pytest.mark.parametrize("one", ["shuffled", "in order", "sampler", "batch sampler"])
 def test_another_seed_is_another_order_unless_there_is_no_chance_in_it(one):
     _, place, training = read(sampling(one, 20, 3), Cursor(1, EPOCH), None, 2)
     by = sampling(one, 20, 4)
-    assert next_start(by.order(8, EPOCH), by, PartlyRead(place, training)) == (6 if one == "in order" else None)
+    assert next_start(by.order(8, EPOCH), by, PartialEpoch(place, training)) == (6 if one == "in order" else None)
 
 
 # ---------------------------------------------------------------- jobs
@@ -268,7 +268,7 @@ def test_an_older_checkpoint_is_gone_on_with_at_its_sample(job, tmp_path, capfd,
 @pytest.mark.parametrize("same_seed", [True, False])
 def test_an_older_checkpoint_of_another_seed_is_of_another_order(same_seed):
     row = [1, 1, 3, 0, 29, 1631296206, 0]  # what "shuffled" has
-    left = PartlyRead(replace(Cursor.of(row), offset=9), Training(3, 20, 3), same_seed)
+    left = PartialEpoch(replace(Cursor.of(row), offset=9), Training(3, 20, 3), same_seed)
     by = Sampling(20, 4)
     assert next_start(by.order(7, 1), by, left) == (9 if same_seed else None)
 

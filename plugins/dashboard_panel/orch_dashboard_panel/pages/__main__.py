@@ -8,12 +8,12 @@ import sys
 
 gc.disable()
 
-from orch_dashboard_panel.pages import kept  # noqa: E402
+from orch_dashboard_panel.pages import page_cache  # noqa: E402
 from orch_dashboard_panel.pages.render import render  # noqa: E402
 
-page, cache = render(), kept.cache_folder()
+page, cache = render(), page_cache.cache_folder()
 if "--keep" not in sys.argv:
     sys.stdout.write(page)
 elif cache is not None:
-    kept.write(kept.path_in(cache), page)
+    page_cache.write(page_cache.path_in(cache), page)
 gc.freeze()  # skips the final collection at exit

@@ -10,7 +10,7 @@ from fastapi import FastAPI, HTTPException
 from fastapi.responses import HTMLResponse
 from starlette.staticfiles import StaticFiles
 
-from orch_dashboard_panel.pages import kept
+from orch_dashboard_panel.pages import page_cache
 
 DRAW_S = 600.0  # rendering takes 2 s of CPU time, but an unwatched dashboard gets 1/30 of a busy core
 OWN: Final = Path(__file__).parent / "static"
@@ -30,7 +30,7 @@ class Site:
 
     def __init__(self, cache: Path | None = None) -> None:
         self._cache = cache
-        self._shipped = kept.shipped()
+        self._shipped = page_cache.shipped()
         self._drawing: asyncio.Task[str] | None = None
 
     def start(self) -> None:
@@ -70,11 +70,11 @@ class Site:
     async def _drawn(self) -> str:
         if self._cache is None:
             return await _draw()
-        path = kept.path_in(self._cache)
-        page = kept.read(path)
+        path = page_cache.path_in(self._cache)
+        page = page_cache.read(path)
         if page is None:
             page = await _draw()
-            kept.write(path, page)
+            page_cache.write(path, page)
         return page
 
     @staticmethod

@@ -1,0 +1,48 @@
+"""The patch that reports calls of ``zero_grad()`` on prepared models and optimizers. PyTorch has no hook for it."""
+
+import functools
+import weakref
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+
+class Watcher(Protocol):
+    """The manager of the gradients of a job's prepared objects."""
+
+    @property
+    def buffers(self) -> Sequence[Any]:
+        """A `NamedBuffer` for each buffer of the prepared models."""
+
+    def before_zero_grad(self) -> None:
+        """Raise an error if clearing the gradients now would give a wrong result."""
+
+
+# By the id of a prepared model or optimizer, which lives at least as long as its watcher.
+_WATCHERS: "weakref.WeakValueDictionary[int, Watcher]" = weakref.WeakValueDictionary()
+
+
+def watch(obj: object, watcher: Watcher) -> None:
+    """Notify `watcher` before each ``obj.zero_grad()``.
+
+    The class's method is wrapped, once per process, because an attribute of `obj` would be saved and copied with it.
+    """
+    _WATCHERS[id(obj)] = watcher
+    owner: Any = next(base for base in type(obj).__mro__ if "zero_grad" in vars(base))
+    method = owner.zero_grad
+    if hasattr(method, "is_guarded"):
+        return
+
+    @functools.wraps(method)
+    def zero_grad(self: Any, *args: Any, **kwargs: Any) -> Any:
+        if (found := _WATCHERS.get(id(self))) is not None:
+            found.before_zero_grad()
+        return method(self, *args, **kwargs)
+
+    zero_grad.is_guarded = True  # type: ignore[attr-defined]
+    owner.zero_grad = zero_grad
+
+
+def prepared_buffers() -> list[Any]:
+    """Return the buffers of all prepared models in this process."""
+    watchers = {watcher for reference in _WATCHERS.valuerefs() if (watcher := reference()) is not None}
+    return [buffer for watcher in watchers for buffer in watcher.buffers]
