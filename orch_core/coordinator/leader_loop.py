@@ -221,7 +221,7 @@ class _LeaderTerm:
                 await self._leadership.resign()
 
     def _should_resign(self) -> bool:
-        """Return whether the job is training but no status has arrived for `patience_s`, so the leader should resign."""
+        """Return whether the job is training but no status has arrived for `patience_s`."""
         assert self._judge.cluster_state is not None
         trains = self._judge.cluster_state.view is not None and self._judge.cluster_state.finished is None
         return trains and not self.resigned and self._judge.now - self._judge.heard_at > self.patience_s

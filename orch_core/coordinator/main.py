@@ -224,7 +224,7 @@ def _report_error(error: BaseException) -> int:
 def _options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m orch_core.coordinator.main", description=__doc__)
     parser.add_argument("--job-file", type=Path, required=True, help="the job's job.json")
-    parser.add_argument("--id", required=True, help="which of its coordinators this is, c0 say")
+    parser.add_argument("--id", required=True, help="the id of this coordinator, such as c0")
     parser.add_argument("--folder", type=Path, help="where the replica keeps its log (default: beside job.json)")
     return parser.parse_args(argv)
 

@@ -26,7 +26,7 @@ def memory_limit(root: Path = ROOT) -> int:
 
 
 def memory_used(root: Path = ROOT) -> int | None:
-    """Return the bytes that this process's container uses, excluding inactive file cache, or None if it has no limit."""
+    """Return the bytes that this container uses, excluding inactive file cache, or None if it has no limit."""
     for group in _groups("memory", root):
         if any((_number(group / name) or _UNLIMITED) < _UNLIMITED for name in _MEMORY_LIMITS):
             used = _number(group / "memory.current") or _number(group / "memory.usage_in_bytes") or 0.0
@@ -45,7 +45,7 @@ def cpu_time_s(root: Path = ROOT) -> float | None:
 
 
 def is_frozen(pid: int, root: Path = ROOT) -> bool:
-    """Return whether the cgroup of a process, or an ancestor of it, is frozen. /proc shows such a process as waiting."""
+    """Return whether the cgroup of a process, or a parent group, is frozen. /proc shows such a process as waiting."""
     group = next(_groups("freezer", root, str(pid)), None)
     if group is None:
         return False

@@ -98,7 +98,7 @@ _kept: list[mmap.mmap] = []
 
 
 def killed_by(stat: bytes) -> int | None:
-    """Return the signal that is killing a process, given its /proc/PID/stat, or None if there is none or it is hidden."""
+    """Return the signal that is killing a process, given its /proc/PID/stat, or None if none is visible."""
     fields = proc.fields(stat)
     if len(fields) <= proc.EXIT_STATUS or not int(fields[proc.FLAGS]) & _PF_EXITING:
         return None

@@ -138,7 +138,7 @@ class Neighbour:
 
 
 def is_forbidden() -> bool:
-    """Return whether process_vm_readv is unavailable even for a process's own memory, as under some container filters."""
+    """Return whether process_vm_readv is unavailable even for a process's own memory, as in some containers."""
     seal = Seal()
     return reach(Window(os.getpid(), seal.address, seal.word)) is None
 

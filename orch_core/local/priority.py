@@ -20,7 +20,7 @@ def ordinary_policy() -> int:
 
 
 def carry_data() -> None:
-    """Reset the calling thread to ordinary priority, for threads that copy much data and may have inherited a high one."""
+    """Reset the calling thread to ordinary priority, for bulk data threads that may have inherited a high one."""
     try:
         os.sched_setscheduler(0, ordinary_policy(), os.sched_param(0))
         os.setpriority(os.PRIO_PROCESS, 0, max(0, os.getpriority(os.PRIO_PROCESS, 0)))

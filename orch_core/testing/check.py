@@ -39,7 +39,7 @@ class Suite(SyncSuite):
         self.make = make  # type: ignore[method-assign]
 
     def promises(self) -> list[str]:
-        """Return the names of the suite's tests in order, omitting the traffic test if there is no `most_sent` limit."""
+        """Return the suite's test names in order, omitting the traffic test if there is no `most_sent` limit."""
         names = [name for name in vars(SyncSuite) if name.startswith("test_")]
         return [name for name in names if self.most_sent is not None or name != "test_it_sends_as_little_as_it_says"]
 

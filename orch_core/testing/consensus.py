@@ -51,7 +51,7 @@ class Replicas(ABC):
 
     @abstractmethod
     async def kill(self, replica: CoordinatorId) -> None:
-        """Stop `replica` so that its peers see a SIGKILL, and free its ports and files, but keep its persistent state."""
+        """Stop `replica` so that its peers see a SIGKILL. Free its ports and files, but keep its stored state."""
 
     async def start(self, *replicas: CoordinatorId) -> None:
         """Create and start the given replicas, or all replicas if none is given, and add them to `alive`."""

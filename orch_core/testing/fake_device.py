@@ -64,7 +64,7 @@ class Queue:
         tensor.written = self, self.done
 
     def check(self, tensor: "FakeTensor") -> None:
-        """Raise RuntimeError if another stream wrote `tensor` and neither this stream nor the host has waited for that."""
+        """Raise RuntimeError if another stream wrote `tensor` and neither this stream nor the host has waited."""
         writer, done = tensor.written
         if writer is not self and max(queue.seen.get(writer, 0) for queue in (self, _module.host)) < done:
             raise RuntimeError("a stream reads what another one may still be writing: let it wait for that stream")
@@ -219,7 +219,7 @@ def remove() -> None:
 
 
 def counts() -> Counter[str]:
-    """Return the counts so far of transfers (`to_device`, `to_host`) and of the host's waits for the device (`waits`)."""
+    """Return the counts of transfers (`to_device`, `to_host`) and of the host's waits for the device (`waits`)."""
     return _module.counts.copy()
 
 

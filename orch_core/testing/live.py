@@ -160,7 +160,7 @@ class LiveJob:
         return found
 
     def status(self, timeout_s: float = 1.0) -> dict[str, Any] | None:
-        """Return the job's status in the format of ``orch status --json``, or None if no coordinator answers in time."""
+        """Return the job's status as ``orch status --json`` prints it, or None if no coordinator answers in time."""
         if self.inspector is None:
             job = self.job_file()
             if job is None or self.process is None or job["agent_pid"] != self.process.pid:

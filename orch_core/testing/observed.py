@@ -309,7 +309,7 @@ class _Coroutine:
                     self._seen.note(f"reduce changes {what}: {STATE_RULE}", self._line)
 
     def _look(self) -> dict[object, object]:
-        """Return fingerprints of everything that must not change: inputs by index, attributes and generators by name."""
+        """Return fingerprints of all that must not change: inputs by index, attributes and generators by name."""
         found: dict[object, object] = {number: _imprint(value) for number, (_, value) in enumerate(self._inputs)}
         found.update((f"self.{name}", _imprint(value)) for name, value in _attributes(self._strategy, self._author))
         found.update((name, state()) for name, state in GENERATORS.items())
@@ -317,7 +317,7 @@ class _Coroutine:
 
 
 def _attributes(strategy: GradientSync[Tensor], author: str) -> Iterator[tuple[str, object]]:
-    """Yield the strategy's instance attributes, and the non-callable class attributes that the author's classes define."""
+    """Yield the strategy's instance attributes, and the non-callable attributes of the author's classes."""
     for kind in type(strategy).__mro__:
         if kind.__module__.partition(".")[0] == author:
             yield from ((k, v) for k, v in vars(kind).items() if not k.startswith("__") and not callable(v))

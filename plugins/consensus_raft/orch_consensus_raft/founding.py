@@ -50,7 +50,7 @@ class Founding:
         self._heard.pop(peer, None)
 
     def next(self, written: Configuration) -> Configuration | None:
-        """Return the next configuration to persist after `written`, or None if the bootstrap cannot advance or is done."""
+        """Return the next configuration to persist after `written`, or None if the bootstrap is blocked or done."""
         if self.missing or self._me in written:
             return None
         others = {peer: disk for peer, (disk, _) in self._heard.items()}

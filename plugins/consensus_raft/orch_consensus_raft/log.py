@@ -91,7 +91,7 @@ class Log:
         self.configuration = configuration
 
     def install(self, snapshot: Snapshot) -> None:
-        """Install a newer snapshot, keeping the later entries if the log matches the snapshot's last entry (section 7)."""
+        """Install a newer snapshot, keeping later entries if the log matches the snapshot's last entry (section 7)."""
         if self.term_at(snapshot.index) == snapshot.term:
             del self._tail[: snapshot.index - self.base.index]
         else:

@@ -77,7 +77,7 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class VoteRequest:
-    """A RequestVote message (5.2) or, with `pre`, a PreVote (thesis 9.6), which asks about `term` without entering it."""
+    """A RequestVote (5.2) or, with `pre`, a PreVote (thesis 9.6), which asks about `term` without entering it."""
 
     term: Term
     last_index: int

@@ -137,7 +137,7 @@ class Timing:
 
 @dataclass(slots=True)
 class _Progress:
-    """A replica's view of one peer: replication progress (figure 2: nextIndex, matchIndex), last contact and disk id."""
+    """The state kept for a peer: replication progress (figure 2: nextIndex, matchIndex), last contact and disk id."""
 
     next: int = 1
     match: int = 0
@@ -305,7 +305,7 @@ class Node:
         return (request.last_term, request.last_index) >= (self.log.last_term, self.log.last_index)
 
     def _may_commit(self, index: int) -> bool:
-        """Return whether the entry at `index` is from the current term; only those are committed by counting (5.4.2)."""
+        """Return whether the entry at `index` is from the current term; only those commit by counting (5.4.2)."""
         return self.log.term_at(index) == self.term
 
     def _may_change(self) -> bool:
@@ -651,7 +651,7 @@ class Node:
             self._send_append(peer)
 
     def _send_append(self, peer: CoordinatorId) -> None:
-        """Send `peer` the entries that it is believed to lack, and assume that they arrive until it rejects an append."""
+        """Send `peer` the entries that it seems to lack, and assume that they arrive until it rejects an append."""
         progress, base = self._progress[peer], self.log.base
         snapshot = base if progress.next <= base.index else None
         prev_index = base.index if snapshot is not None else progress.next - 1
@@ -749,7 +749,7 @@ class Node:
         return HardState(self.term, self.vote, self.log.base.index)
 
     def _collect(self) -> tuple[Effect, ...]:
-        """Return and clear the pending effects: immediate sends, then the Persist with dependent sends, then the rest."""
+        """Return and clear the pending effects: immediate sends, the Persist with dependent sends, then the rest."""
         effects: list[Effect] = list(self._sends)
         writes = self._state_changed or self._changed_from is not None
         if writes or (self._replies and self._sequence > self._written):

@@ -127,7 +127,7 @@ class Kubernetes(Launcher):
     # ---------------------------------------------------------------- what there is
 
     def _look(self) -> None:
-        """Refresh the agents' states, follow the output of running agents, and delete ended ones after reading theirs."""
+        """Refresh the agents' states, follow running agents' output, and delete ended ones after reading theirs."""
         selected = manifests.selector(self._secret)
         found = pods.agents(self._kubectl.run("get", "jobs,pods", selected, "--output=json"))
         for name, agent in found.items():

@@ -88,7 +88,7 @@ def job(name: str, secret: str, pod: Manifest, agent: AgentCommand, workers: int
 
 
 def secret(name: str, values: Mapping[str, str]) -> Manifest:
-    """Return the Secret manifest for `values`: the token, and environment variables, which may hold credentials, too."""
+    """Return the Secret manifest for `values`: the token, and environment variables, which may be secret, too."""
     return {"apiVersion": "v1", "kind": "Secret", "metadata": _metadata(name, name), "stringData": dict(values)}
 
 

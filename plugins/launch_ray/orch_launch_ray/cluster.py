@@ -131,7 +131,7 @@ class Cluster:
         self._wait(ANSWER_S)
 
     def _wait(self, timeout_s: float) -> Sequence[Any]:
-        """Wait up to `timeout_s` for the actors' pending calls, and return the references of those that have completed."""
+        """Wait up to `timeout_s` for the actors' pending calls, and return the references of the completed ones."""
         answers = [agent.answer for agent in self._agents.values()]
         return ray.wait(answers, num_returns=len(answers), timeout=timeout_s)[0] if answers else []
 

@@ -52,7 +52,7 @@ class Host:
         return self.read(start)
 
     def read(self, start: int) -> tuple[bytes, bool]:
-        """Return up to READ_SIZE bytes of the agent's output from offset `start`, and whether the output is complete."""
+        """Return up to READ_SIZE bytes of the agent's output from offset `start`, and whether that is all of it."""
         assert self._output is not None
         self._asked_at = time.monotonic()
         has_ended = not self._is_running()

@@ -79,7 +79,7 @@ class Slurm(Launcher):
         return reasons and f"its reason is {reasons}, which `man squeue` explains"
 
     def stop(self, name: str) -> None:
-        """Cancel an agent's Slurm job, which gets SIGTERM, and SIGKILL after the cluster's KillWait (30 s by default)."""
+        """Cancel an agent's Slurm job: SIGTERM, then SIGKILL after the cluster's KillWait (30 s by default)."""
         self._asked_at = NEVER
         _run(["scancel", name.removeprefix(PREFIX)])
 
