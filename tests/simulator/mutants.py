@@ -382,7 +382,7 @@ class Edit:
         edited = self._edited(original)
         namespaces = [namespace]
         if not isinstance(namespace, type):  # other modules may have imported the function
-            modules = [m for name, m in sys.modules.items() if name.startswith("orch_core.")]
+            modules = [m for name, m in sys.modules.items() if name.startswith(("orch_core.", "tests.simulator."))]
             namespaces = [m for m in modules if getattr(m, name, None) is original]
         return [mock.patch.object(each, name, edited) for each in namespaces]
 
