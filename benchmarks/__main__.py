@@ -1,11 +1,10 @@
-"""Runs the benchmarks one after the other and keeps what they found in RESULTS.json: `make bench`.
+"""Runner for `make bench`, which runs the benchmarks in sequence and records their results in RESULTS.json.
 
     python benchmarks [--short] [--only NAME ...] [--minutes 25] [--output FILE] [-- ARGUMENT ...]
 
-The file is written after each benchmark, so that a run that is interrupted keeps what it has. A benchmark that fails is
-recorded like the others; the exit status says so at the end. When the minutes are over, no other one is started.
-Results of other benchmarks stay if they come from the same machine and versions. What stands after `--` is passed to
-the chosen scripts, too.
+The file is written after each benchmark, so an interrupted run keeps its results. A failed benchmark is recorded too,
+and makes the exit status nonzero. No benchmark is started after `--minutes`. Earlier results of other benchmarks are
+kept if they come from the same machine and versions. Arguments after `--` are passed to the chosen scripts.
 """
 
 import argparse
@@ -31,10 +30,10 @@ HERE = Path(__file__).parent
 MINUTES, SHORT_MINUTES = 25.0, 8.0  # for all of them; an idle machine with two cores needs less
 LIMIT_S = 300.0  # for one benchmark
 GRACE_S = 30.0  # to end what it has started
-SHOW_S = 0.5  # between two looks at what it says
-TOLD = 2000  # characters of what a failed benchmark said last
-TOO_LATE = 124  # as timeout(1) says it
-NOT_HERE = 77  # what a benchmark needs is not installed: its exit status then, as automake's tests have it
+SHOW_S = 0.5  # interval at which a benchmark's stderr is echoed
+TOLD = 2000  # characters of stderr that are recorded for a failed benchmark
+TOO_LATE = 124  # the exit status of timeout(1)
+NOT_HERE = 77  # exit status for a missing dependency, as in automake's tests
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +121,7 @@ def names(benchmarks: Iterable[Benchmark]) -> str:
 
 
 def arguments() -> argparse.Namespace:
-    """With `chosen`: benchmarks in the order in which they run."""
+    """Parse the command line, and add `chosen`: the benchmarks to run, in order."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--short", action="store_true", help="fewer repetitions, and without the longest ones")
     parser.add_argument("--only", nargs="*", default=[], metavar="NAME", help=f"of {names(BENCHMARKS)}")
@@ -143,7 +142,7 @@ def arguments() -> argparse.Namespace:
 
 
 def measure(script: str, given: Sequence[str], limit_s: float) -> dict[str, Any]:
-    """What is recorded of it, whatever happens to it."""
+    """Run one benchmark script and return its entry for the results file, even if the script fails."""
     entry: dict[str, Any] = {
         "script": script,
         "arguments": " ".join(given),
@@ -166,7 +165,7 @@ def measure(script: str, given: Sequence[str], limit_s: float) -> dict[str, Any]
 
 
 def run(command: Sequence[str], limit_s: float) -> tuple[int, str, str]:
-    """Exit status, output, and what went to stderr, which is shown meanwhile."""
+    """Run a command with a time limit, echoing its stderr, and return its exit status, stdout and stderr."""
     with tempfile.TemporaryDirectory() as name:
         output, said = Path(name) / "output", Path(name) / "said"
         with output.open("wb") as out, said.open("wb") as err, said.open(errors="replace") as shown:
@@ -191,13 +190,13 @@ def run(command: Sequence[str], limit_s: float) -> tuple[int, str, str]:
 
 
 def _can_be_interrupted() -> None:
-    """Also where a shell has started all of this in its background."""
+    """Make a child end with its parent and react to SIGINT, which shells ignore for background jobs."""
     end_with_parent()
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def end(process: "subprocess.Popen[bytes]") -> None:
-    """By an interrupt, on which a benchmark ends its jobs, if it has not ended."""
+    """Interrupt a running benchmark so that it ends its jobs, and kill it after a grace period."""
     if process.poll() is None:
         process.send_signal(signal.SIGINT)
     try:
@@ -230,7 +229,7 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def merged(earlier: Mapping[str, Any], on: Mapping[str, Any], name: str, entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Results of different machines or versions never stand beside each other: then the new one stands alone."""
+    """Return the results with `entry` added. Earlier results from another machine or other versions are dropped."""
     others = earlier["benchmarks"] if earlier.get("machine") == on else {}
     known = others | {name: entry}
     in_order = [benchmark.name for benchmark in BENCHMARKS if benchmark.name in known]
@@ -242,7 +241,7 @@ def write(path: Path, record: Mapping[str, Any]) -> None:
 
 
 def machine() -> dict[str, Any]:
-    """What results depend on, besides the code."""
+    """Return the hardware and software versions that results depend on."""
     models = [line.partition(":")[2].strip() for line in _lines("/proc/cpuinfo") if line.startswith("model name")]
     [memory] = [line for line in _lines("/proc/meminfo") if line.startswith("MemTotal")]
     return {
@@ -259,7 +258,7 @@ def _lines(path: str) -> list[str]:
 
 
 def revision() -> str | None:
-    """The commit, with a `+` if files differ from it; None outside of a git checkout."""
+    """Return the current commit, with a `+` if files are modified, or None outside a git checkout."""
     git = ["git", "-C", str(HERE.parent)]
     try:
         head = subprocess.run([*git, "rev-parse", "HEAD"], capture_output=True, text=True, check=True).stdout.strip()

@@ -1,9 +1,9 @@
-"""What it gains that workers keep the memory that each step frees, in huge pages, instead of giving it back.
+"""Benchmark of the speed-up from keeping freed memory in huge pages instead of returning it to the kernel.
 
     python benchmarks/allocator.py [--rounds 2] [--steps 30] [--json]
 
-Jobs of one worker that trains 25 million parameters with AdamW take turns: as `orch run` starts them, and with a
-GLIBC_TUNABLES that leaves malloc as it is.
+One worker trains 25 million parameters with AdamW. Jobs alternate between the malloc settings of `orch run` and a
+GLIBC_TUNABLES that keeps malloc's defaults.
 """
 
 import argparse
@@ -26,7 +26,7 @@ AS_IT_IS = {"GLIBC_TUNABLES": ":".join(part for part in LARGE_MODELS.split(":") 
 
 
 def measure(folder: Path, steps: int, env: dict[str, str]) -> tuple[list[float], int]:
-    """Seconds of each step, and the worker's resident bytes at the end."""
+    """Run one job, and return the seconds of each step and the worker's resident bytes at the end."""
     marks = folder / "marks"
     marks.mkdir(parents=True)
     with LiveJob(folder, SCRIPT, workers=1, shards=4, env={"JOIN_MARKS": str(marks), **env}) as job:

@@ -1,28 +1,27 @@
-"""What checkpoints cost a training, beside what people use otherwise, in copies of its state.
+"""Benchmark of the training time that checkpoints cost, compared with torch.save and async_save.
 
     python benchmarks/checkpoint.py [--short] [--rounds 2] [--seconds 40] [--pairs 2] [--json] [--output FILE]
 
-Two workers train 25 million parameters with AdamW, which are 300 MB of state, and save it after every tenth step
+Two workers train 25 million parameters with AdamW (300 MB of state) and save after every tenth step
 (`workloads/saving.py`):
 
     orch         orch run --checkpoint-every
     torch_save   DistributedDataParallel; the first process calls torch.save, the others wait for it
     async_save   DistributedDataParallel; all call torch.distributed.checkpoint.async_save
 
-`cost`: by how much longer than usual the step in which the state is saved and the four after it are, all together,
-because writing goes on beside them. Usual is the median of the other steps. It is counted in copies of the whole state
-by one thread, measured between the runs. The median over all checkpoints of all runs. `processor`: the same of the
-processor time that all workers use, which other programs on the machine hardly change. `waits`: how long orch's workers
-stand still, for the copy of their part.
+`cost` is the extra time of the saving step and the next four (writing continues in the background) over the median of
+the other steps. Its unit is the time one thread needs to copy the whole state, measured between runs. The median over
+all checkpoints is reported. `processor` is the same for the CPU time of all workers, which other programs hardly
+affect. `waits` is how long orch's workers pause to copy their part.
 
-`whole_run`: the time of a step with the default interval, as a ratio to that with `--checkpoint off`; runs take turns,
-each longer than the interval. A machine that others use, too, hardly shows 1 %: `expected` follows from `cost` and the
+`whole_run` is the step time with the default interval, relative to `--checkpoint off`. Runs alternate, and each is
+longer than the interval. A shared machine can hardly resolve 1 %, so `expected` derives the ratio from `cost` and the
 interval.
 
-`write`, `read`: the speed at which a part is written durably, and read with its checksum and taken apart, as a share of
-that of a plain file of the same size. Both are read from the disk, not from memory.
+`write` and `read` are the speeds of durably writing a part, and of reading, verifying and decoding it, relative to a
+plain file of the same size. Reads bypass the page cache.
 
-`--short`: one round, and no whole runs.
+`--short` runs one round and no whole runs.
 """
 
 import argparse
@@ -65,7 +64,7 @@ DISK_ROUNDS = 3
 @dataclass(frozen=True, slots=True)
 class Run:
     took: list[float]  # seconds, of each step
-    used: list[float]  # the same of processor time, of all workers together
+    used: list[float]  # CPU seconds of each step, summed over the workers
     saved: list[int]  # steps in which the state was saved
     waited: list[float]  # seconds, of each copy; orch's only
 
@@ -74,7 +73,7 @@ class Run:
         return statistics.median(s for i, s in enumerate(steps) if i >= WARM_STEPS and i not in around)
 
     def costs(self, steps: list[float]) -> list[float]:
-        """Seconds, per checkpoint of which all steps around it are known."""
+        """Return the extra seconds of each checkpoint for which all affected steps were recorded."""
         whole = [step for step in self.saved if WARM_STEPS <= step <= len(steps) - AROUND]
         return [sum(steps[step : step + AROUND]) - AROUND * self.usual(steps) for step in whole]
 
@@ -101,16 +100,16 @@ def measure(contestant: str, seconds: float, folder: Path, *options: str) -> Run
 
 
 def together(marks: Path) -> Run:
-    """Of each step the longest, as all processes wait for each other sooner or later."""
+    """Merge the processes' records, taking the longest duration of each step and the sum of its CPU times."""
     told = [json.loads(path.read_text()) for path in marks.glob("*.json")]
     took = [max(row) for row in zip(*(one["took"] for one in told), strict=False)]
     return Run(took, [sum(row) for row in zip(*(one["used"] for one in told), strict=False)], told[0]["saved"], [])
 
 
 def compare(folder: Path, options: argparse.Namespace) -> tuple[dict[str, Any], float]:
-    """What each costs, in copies of the state; and a copy's time."""
+    """Return each contestant's cost in units of one copy of the state, and the seconds that such a copy takes."""
     state = np.ones(STATE, np.float32)
-    copy = np.full_like(state, 0)  # memory that is there
+    copy = np.full_like(state, 0)  # touch the pages before timing
     runs: dict[str, list[Run]] = {name: [] for name in CONTESTANTS}
     copies = [copy_s(state, copy)]
     for number in range(options.rounds):
@@ -161,7 +160,7 @@ def whole_runs(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def disk(folder: Path) -> dict[str, Any]:
-    """Shares of the disk's speed: the newest checkpoint of a job is read, and its tensors are written again."""
+    """Return the speeds of reading and rewriting a job's newest checkpoint, relative to a plain file."""
     store = LocalStore(folder)
     name = manifests.found(store)[-1]
     files = [folder / row["key"] for row in manifests.read(store, name)["parts"]]
@@ -189,7 +188,7 @@ def write_plainly(path: Path, data: bytes) -> None:
 
 
 def forget(*paths: Path) -> None:
-    """Let the kernel drop what it keeps of these files."""
+    """Evict the files from the kernel's page cache."""
     for path in paths:
         with path.open("rb") as file:
             os.fsync(file.fileno())

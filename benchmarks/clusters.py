@@ -1,6 +1,6 @@
-"""The four engines of `orch run --on`, for real, on hosts that are network namespaces: those of their plugins' tests.
+"""Real clusters for the four backends of `orch run --on`, built in network namespaces by the plugins' test helpers.
 
-Each has its own way to start a program on two hosts, without orch.
+Each also provides a way to start a program on two hosts without orch.
 """
 
 import importlib.util
@@ -32,7 +32,7 @@ ray.get([ray.remote(num_cpus=2)(lambda argv: subprocess.call(argv)).remote(sys.a
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """On the first host. It runs agents on the others."""
+    """The settings for using one launcher backend from the first host. Agents run on the other hosts."""
 
     options: Sequence[str]  # of `orch run`: one worker on each host
     environment: Mapping[str, str]
@@ -41,7 +41,7 @@ class Engine:
 
 @contextmanager
 def ssh(hosts: Hosts, own: Path, work: Path) -> Iterator[Engine]:
-    """`own`: a folder for its files. `work`: where the script is."""
+    """Start SSH servers and yield the backend. `own` is a folder for its files, and `work` contains the script."""
     _, *others = hosts
     known = [f"{name}={value}" for name, value in start_servers(others, own).items()]
     options = ["--on", f"ssh:{','.join(host.address for host in others)}", *_on_options(known), "--per-host", "1"]

@@ -1,9 +1,10 @@
-"""What the dashboard costs after an hour of 8 workers at 10 steps/s, sent faster than real time, and then watched.
+"""Benchmark of the dashboard's memory, CPU and latency after an hour of data from 8 workers at 10 steps/s.
 
     python benchmarks/dashboard_hour.py [--minutes 60] [--live 30] [--json]
 
-Wanted: at most 300 MiB then; of one core 10 % with one viewer and 30 % with ten, at the feed's own pace; and that a
-viewer has each point at most a second after it was produced, which is up to an export's interval before it is sent.
+The history is sent faster than real time, and then data is sent at its natural rate. Targets: at most 300 MiB; 10 % of
+a core with one viewer and 30 % with ten; and each point reaches a viewer within a second of being produced, which
+includes up to one export interval.
 """
 
 import argparse
@@ -44,7 +45,7 @@ TOPICS = f"job,events,alerts,insights,phases,metric:orch.step.number,{WATCHED}"
 
 
 class Worker:
-    """What one worker's exporter would send."""
+    """A generator of the OTLP requests that one worker would send."""
 
     def __init__(self, number: int) -> None:
         self.name = f"w{number}"
@@ -73,7 +74,7 @@ class Worker:
             point.positive.bucket_counts.extend([0] * BUCKETS)
 
     def export(self, at_s: float) -> tuple[bytes, bytes]:
-        """Metrics and spans of the half second before `at_s`."""
+        """Return serialized metrics and spans for the half second before `at_s`."""
         self._spans_of(at_s)
         at_ns = int(at_s * 1e9)
         for number, metric in enumerate(self._scope.metrics):
@@ -100,7 +101,7 @@ class Worker:
 
 
 class Feed:
-    """All workers over one connection."""
+    """A sender of all simulated workers' telemetry over one gRPC connection."""
 
     def __init__(self, address: str) -> None:
         self._channel = grpc.insecure_channel(address.removeprefix("http://"))
@@ -147,7 +148,7 @@ def job_folder(root: Path) -> Path:
 
 
 def viewers(page: str, count: int) -> Iterator[list[float]]:
-    """How many seconds after its export each point of the watched metric came, as the first viewer sees it."""
+    """Connect `count` viewers, and yield a growing list of the delays from export to the first viewer, in seconds."""
     address = page.replace("http", "ws") + f"api/v1/stream?topics={TOPICS}"
     delays: list[float] = []
     with ExitStack() as opened:
@@ -170,7 +171,7 @@ def watch(socket: ClientConnection, delays: list[float]) -> None:
 
 
 def cost(pid: int, feed: Feed, seconds: float) -> float:
-    """Share of a core."""
+    """Send live data for `seconds`, and return the fraction of a core that process `pid` used meanwhile."""
     before_s, began = cpu_s(pid), time.monotonic()
     feed.live(seconds)
     return (cpu_s(pid) - before_s) / (time.monotonic() - began)

@@ -1,8 +1,9 @@
-"""How many data points a second the dashboard takes over OTLP/gRPC, its client in another process: at least 20,000.
+"""Benchmark of the data points per second that the dashboard ingests over OTLP/gRPC (target: 20,000).
 
     python benchmarks/dashboard_ingest.py [--points 100] [--seconds 4] [--json]
 
-Beside it: the same requests without the network, so that what the store costs can be told from what gRPC costs.
+The client runs in another process. The same requests are also ingested without the network, to separate the cost of the
+store from that of gRPC.
 """
 
 import argparse
@@ -49,7 +50,7 @@ def send(port: int, points: int, seconds: float, started: Event) -> None:
 
 
 async def over_grpc(points: int, seconds: float) -> tuple[float, float]:
-    """Points per second, and points per second of this process's CPU time."""
+    """Return the points ingested per second of wall time and per second of this process's CPU time."""
     store = Store()
     server = GrpcReceiver(Intake(store), "127.0.0.1:0")
     port = await server.start()

@@ -1,11 +1,10 @@
-"""How long a browser waits for the dashboard's page, and for what has just happened to be painted on it.
+"""Benchmark of the dashboard page's load time, and of the delay until new data appears in the browser.
 
     python benchmarks/dashboard_page.py [--visits 5] [--watch 20] [--json]
 
-Opens the page of the synthetic job in Debian's Chromium again and again, each time with nothing cached. Then one tab
-stays open, and for each new bar of the step timeline it is noted how long ago it ended when it was there to be painted.
-The oldest are as old as an export's interval when they are sent. Wanted: 3 s to a page that shows what REST has
-told, and 1 s to a bar.
+Opens the synthetic job's page in Debian's Chromium repeatedly with an empty cache. Then one tab stays open and records
+the age of each new bar of the step timeline when it is ready to paint. That age includes up to one export interval.
+Targets: 3 s until the page shows the REST data, and 1 s for a bar.
 """
 
 import argparse

@@ -1,9 +1,9 @@
-"""How long a commit takes on three replicas, and how long it takes from a leader's death to the next leadership.
+"""Benchmark of commit latency and leader failover time with three Raft replicas.
 
-Three processes on loopback with real disks, as coordinators run. The commit is measured in the leader (where `decide`
-asks for it); beside it, in the same process and on the same disk, one synced append of the same size, which is the
-least that durability costs. Then the leader is killed with SIGKILL, again and again; each time the next leader's clock
-(CLOCK_MONOTONIC is one for all processes of a host) tells when it led.
+Three processes run on loopback with real disks, as coordinators do. Commits are timed in the leader. For comparison,
+the same process times synced appends of the same size on the same disk, which is the minimum cost of durability. Then
+the leader is killed repeatedly with SIGKILL, and each new leader reports when it took over (all processes of a host
+share CLOCK_MONOTONIC).
 
     python benchmarks/raft_commit.py [--commits 500] [--bytes 30000] [--deaths 20] [--json]
 """
@@ -54,7 +54,7 @@ def main() -> None:
 
 
 async def serve(what: Mapping[str, Any]) -> None:
-    """Lead whenever possible: say when, measure, go on. Ends by a signal."""
+    """Run one replica until it is killed. Each time it becomes leader, time commits and print the results."""
     peers = {CoordinatorId(name): address for name, address in what["peers"].items()}
     spec = ReplicaSpec(CoordinatorId(what["id"]), peers, Path(what["folder"]), what["token"])
     replica = RaftReplica(spec)
@@ -99,7 +99,7 @@ def time_syncs(path: Path, count: int, size: int) -> list[float]:
 
 
 class Replicas:
-    """Three processes. Each says when it is in touch with a majority, and when it led."""
+    """Three replica processes, each of which reports when it reaches a majority and when it becomes leader."""
 
     def __init__(self, folder: Path, size: int) -> None:
         self._folder, self._size = folder, size
@@ -160,7 +160,7 @@ def measure(folder: Path, arguments: argparse.Namespace) -> dict[str, Any]:
             dead, leader = leader["id"], replicas.wait_for("led_at")
             failovers.append(leader["led_at"] - died_at)
             replicas.start(dead, 1)
-            replicas.wait_for("ready")  # three again: what is measured is the death of a calm cluster's leader
+            replicas.wait_for("ready")  # so that each kill hits the leader of a complete cluster
         return {
             "version": 1,
             "bytes": arguments.bytes,
@@ -192,7 +192,7 @@ def describe(result: Mapping[str, Any]) -> str:
 
 
 def reserve() -> socket.socket:
-    """Hold a port that the replica then binds, too (SO_REUSEPORT), as the agent does."""
+    """Reserve a port that the replica can also bind (SO_REUSEPORT), as the agent does."""
     one = socket.socket()
     one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     one.bind(("127.0.0.1", 0))

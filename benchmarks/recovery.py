@@ -1,10 +1,10 @@
-"""What a SIGKILL costs: the gap it tears into the survivors' steps, beside the longest gap of a calm run.
+"""Benchmark of the pause that killing a worker causes, compared with the longest pause of an undisturbed run.
 
     python benchmarks/recovery.py [--kills 30] [--workers 3] [--loaders 0] [--transport auto] [--json]
 
-Kills a random member at a random instant, the next one when the replacement is a member, over as many jobs as it
-takes. Every survivor writes down when it had applied each step; the gap of a kill is the longest pause between two of
-them around it. Also checked: no step lost, no survivor restarted, the undisturbed run's weights.
+Kills a random member at a random time, and the next once the replacement has joined, over as many jobs as needed.
+Survivors log when they apply each step, and a kill's gap is the longest pause between two steps around it. Also checks
+that no step is lost, no survivor restarts, and the weights match the undisturbed run.
 """
 
 import argparse
@@ -23,11 +23,11 @@ from orch_core.testing.live import LiveJob, members, run_job
 
 HERE = Path(__file__).parent
 KILLS_PER_JOB = 10
-WINDOW_S = 0.5  # from a kill on; nobody is asked anything meanwhile, for that takes time from who trains
+WINDOW_S = 0.5  # after a kill; the status is not polled meanwhile, because that would slow the workers
 
 
 def timeline(folder: Path) -> dict[int, list[float]]:
-    """Per process: when it had applied each step."""
+    """Return the times at which each step was applied, by process id."""
     return {
         int(p.name): [float(line.split()[1]) for line in p.read_text().splitlines() if len(line.split()) == 2]
         for p in folder.iterdir()
@@ -35,12 +35,12 @@ def timeline(folder: Path) -> dict[int, list[float]]:
 
 
 def longest_gap(times: list[float], since: float = 0.0, until: float = float("inf")) -> float:
-    """Of the pauses between neighbours that overlap [since, until]."""
+    """Return the longest gap between consecutive times, among the gaps that overlap [since, until]."""
     return max((b - a for a, b in pairwise(times) if b >= since and a <= until), default=0.0)
 
 
 def calm(folder: Path, workers: int, env: dict[str, str]) -> tuple[float, float, str]:
-    """Longest gap, median step and hash of a run that nobody disturbs."""
+    """Run an undisturbed job, and return its longest gap, median step time and weights hash."""
     (folder / "t").mkdir(parents=True)
     ended = run_job(
         folder, HERE / "workloads" / "timeline.py", workers=workers, env={**env, "TIMELINE": str(folder / "t")}

@@ -1,17 +1,16 @@
-"""What gradient sync strategies that send less cost and bring: two hosts, a narrow link between them, the same steps.
+"""Benchmark of compressing sync strategies against all-reduce, on two hosts with a rate-limited link.
 
     python benchmarks/strategies.py [--mbit 100] [--rounds 1] [--only digits powersgd:rank=1 ...] [--json]
                                     [--output FILE]
 
-Trains with all-reduce and with each other strategy, a worker on each of two hosts (network namespaces) whose link
-carries `--mbit` in each direction. Beside each other: what the examples' models then know of data that they have never
-seen, steps per second, and the bytes that a worker has sent per step, as the network device has counted them.
+Trains with each strategy, with one worker on each of two hosts (network namespaces) whose link carries `--mbit` in each
+direction. Reports the model's quality on held-out data, steps per second, and the bytes that a worker sends per step,
+as counted by the network device.
 
     digits, bytegpt   the examples, shortened
-    mlp-1m            a million parameters that take little time to compute: here all training waits for the link
+    mlp-1m            a million parameters with little computation, so the link is the bottleneck
 
-Without root, `ip` or `tc` there is no such link. Then both workers are on this host, as with `--mbit 0`, and no bytes
-are counted.
+Without root, `ip` or `tc`, both workers run on this host, as with `--mbit 0`, and no bytes are counted.
 """
 
 import argparse
@@ -43,7 +42,7 @@ HANG_S = 900.0
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A script with its arguments, and where it says how good the model has become."""
+    """A training script with its arguments, and the pattern that extracts the model's quality from its output."""
 
     script: tuple[str, ...]
     measure: str = ""
@@ -74,13 +73,13 @@ class Run:
 
 
 def what_is_missing() -> str | None:
-    """For a narrow link."""
+    """Return the reason why this machine cannot create a rate-limited link, or None if it can."""
     programs = ("tc", "unshare")
     return why_not() or next((f"there is no {program}" for program in programs if not shutil.which(program)), None)
 
 
 def on_two_hosts(folder: Path, task: str, strategy: str, mbit: float) -> Run:
-    """Raises RuntimeError if the job fails."""
+    """Train on two hosts with a rate-limited link. Raise RuntimeError if the job fails."""
     with Hosts(("a", "b")) as hosts:
         for host in hosts:
             (folder / host.name).mkdir(parents=True)
@@ -108,7 +107,7 @@ def on_two_hosts(folder: Path, task: str, strategy: str, mbit: float) -> Run:
 
 
 def start(host: Host, folder: Path, *words: str) -> subprocess.Popen[bytes]:
-    """A part of the job. In a process namespace of its own, or workers would read each other's memory as neighbours."""
+    """Start an orch subcommand on `host` in its own PID namespace, so that workers cannot read each other's memory."""
     apart = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
     command = [*apart, sys.executable, "-m", "orch_core.cli.main", *words]
     home = folder / host.name
@@ -123,7 +122,7 @@ def narrow(host: Host, mbit: float) -> None:
 
 
 def bytes_sent() -> int:
-    """On eth0 of the host that this thread is on."""
+    """Return the bytes sent on eth0 in the calling thread's network namespace."""
     [line] = [line for line in Path("/proc/thread-self/net/dev").read_text().splitlines() if "eth0:" in line]
     return int(line.partition(":")[2].split()[8])
 
@@ -137,7 +136,7 @@ def on_this_host(folder: Path, task: str, strategy: str) -> Run:
 
 
 def chosen(strategy: str) -> list[str]:
-    """NAME[:OPTION=VALUE,...] as options of orch. Without checkpoints: writing them takes time of some steps."""
+    """Convert NAME[:OPTION=VALUE,...] to orch options, with checkpoints off because they would slow some steps."""
     name, _, given = strategy.partition(":")
     return [
         "--checkpoint",
@@ -158,7 +157,7 @@ def read(task: str, summary: dict[str, Any], output: str, sent: float | None) ->
 
 
 def row(task: str, strategy: str, runs: Sequence[Run], others: Sequence[Run]) -> dict[str, Any]:
-    """`others`: all-reduce's, of the same rounds."""
+    """Return the result row of one strategy. `others` are the all-reduce runs of the same rounds."""
     first, usual = runs[0], others[0]
     speeds = [run.steps_per_s / other.steps_per_s for run, other in zip(runs, others, strict=True)]
     result: dict[str, Any] = {"task": task, "strategy": strategy, "steps": first.steps}

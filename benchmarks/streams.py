@@ -1,9 +1,9 @@
-"""What a stream costs: its steps beside those of a map-style data set, and finding its place at `--resume`.
+"""Benchmark of streams: step time compared with map-style datasets, and the time to seek on `--resume`.
 
     python benchmarks/streams.py [--workers 2] [--epochs 5] [--widths 24 490] [--samples 10000000] [--json]
 
-One job reads the same tensors from memory in turn: as a stream, as a data set with `__getitem__`, and as a
-TensorDataset, of which orch takes a whole pass at once. Other jobs stop after `--samples` numbers and are resumed.
+One job reads the same in-memory tensors in turn as a stream, as a dataset with `__getitem__`, and as a TensorDataset,
+from which orch fetches a whole pass at once. Other jobs stop after `--samples` samples and are resumed.
 """
 
 import argparse

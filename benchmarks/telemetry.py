@@ -1,19 +1,19 @@
-"""What telemetry costs a step: jobs with `--telemetry otlp`, to a receiver that is here, and jobs without take turns.
+"""Benchmark of telemetry overhead, from alternating jobs with and without `--telemetry otlp` to a local receiver.
 
     python benchmarks/telemetry.py [--rounds 5] [--seconds 10] [--workers 1] [--width 512] [--protocol grpc]
                                    [--limit 1.0] [--dashboard] [--json]
 
-With `--dashboard` it is the dashboard, as `orch run --dashboard` starts it. Wanted is then a `steps_ratio` of 0.97.
+With `--dashboard` the receiver is the dashboard of `orch run --dashboard`, and the target is a `steps_ratio` of 0.97.
 
-Training and telemetry share nothing but the cores. So what a step loses is the time for which its script's thread is
-ready to run and another one has its core. The kernel adds that up to the nanosecond (schedstat), and `more_percent` is
-by how much its part of the time grows. The steps' own times are given, too, but tell no single percent: on a virtual
-machine a core's speed can change by a quarter from one tenth of a second to the next, and two equal processes can
-differ by some percent for all of their lives. `others_percent` is what all else in the job takes of one core.
+Training and telemetry share only the cores, so a step loses the time in which the script's thread is runnable but waits
+for a core. The kernel counts that time (schedstat), and `more_percent` is the growth of its share. Step times are also
+reported but cannot resolve one percent: on a virtual machine a core's speed can change by a quarter within a tenth of a
+second, and two identical processes can differ by several percent throughout. `others_percent` is the share of one core
+that the rest of the job uses.
 
-With as many workers as cores, the scripts have what all else in the job leaves of them. `steps_ratio` is what telemetry
-leaves of the steps per second, calculated from this processor time. So it depends less than `cpu_ms`, the whole job's
-processor time for a step, on what else runs on the machine; but a dashboard gives way to that, too.
+With as many workers as cores, the scripts get the CPU time that the rest of the job leaves. `steps_ratio` is the
+relative throughput with telemetry, calculated from that time. It depends less on the machine's load than `cpu_ms`, the
+whole job's CPU time per step, although a dashboard also yields to other load.
 """
 
 import argparse
@@ -37,14 +37,14 @@ from orch_core.testing.live import LiveJob
 from orch_core.testing.otlp import Receiver
 
 SCRIPT = Path(__file__).parent / "workloads" / "steady.py"
-WARM_STEPS = 100  # first times of everything
+WARM_STEPS = 100  # skipped, to exclude one-time costs
 STEPS_LEFT = 0.97  # with the dashboard, of those without it
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass(frozen=True, slots=True)
 class Spent:
-    """Of one job, per cent of the time that it was watched."""
+    """The time measurements of one job. Percentages refer to the observation period."""
 
     waited_percent: float  # by a script's thread, for a core; the mean of all workers
     others_percent: float  # on a core, by all other threads of the job
@@ -72,7 +72,7 @@ def watch(folder: Path, options: argparse.Namespace, chosen: Sequence[str], envi
 
 
 def _threads(scripts: Iterable[int]) -> dict[int, tuple[float, float]]:
-    """Id -> seconds on a core, and seconds that it has waited for one. A script's thread has its process's id."""
+    """Return the seconds that each process's main thread has run and has waited for a core, by process id."""
     found = {}
     for script in scripts:
         ran, waited, _ = map(int, Path(f"/proc/{script}/task/{script}/schedstat").read_text().split())
@@ -81,7 +81,7 @@ def _threads(scripts: Iterable[int]) -> dict[int, tuple[float, float]]:
 
 
 def _cpu_s(job: LiveJob) -> float:
-    """Processor time of the job's processes, also of children that have ended."""
+    """Return the CPU seconds of the job's processes, including children that have exited."""
     ticks = 0
     for process in job.processes():
         try:

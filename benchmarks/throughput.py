@@ -1,25 +1,25 @@
-"""How fast orch trains beside what people use otherwise: contestants take turns, and neighbouring turns are compared.
+"""Benchmark of orch's training speed against DDP and plain PyTorch, comparing adjacent turns of each.
 
     python benchmarks/throughput.py [--pairs 20] [--seconds 0.2] [--starts 1] [--workers CORES] [--shards S]
                                     [--only NAME ...] [--batch 96 960] [--json] [--output FILE]
 
     orch          orch run --workers N
-    orch-loader   the same with an ordinary loop, as `plain` has it, over run.loader()
+    orch-loader   the same with an ordinary loop, like that of `plain`, over run.loader()
     orch-shards   orch with --shards S, if that is given
-    ddp           DistributedDataParallel under torchrun, at its best
-    ddp-passes    the same with as many passes in a step as orch-shards makes, which accumulate gradients
-    alone         python train.py: orch with a job of one
-    plain         a plain PyTorch loop with a DataLoader, as people write it
+    ddp           tuned DistributedDataParallel under torchrun
+    ddp-passes    the same with gradient accumulation over as many passes per step as orch-shards
+    alone         python train.py: orch in a single process
+    plain         a typical PyTorch loop with a DataLoader
     whole         the same, but the DataLoader reads a TensorDataset by whole batches
 
-All train the same model on the same data with the same global batch, with one thread per worker
-(`workloads/side_by_side.py`). A speed of 1.25 means 1.25 times as many steps per second as the other one. It is the
-median over the pairs, of which half lie within the `middle`; a turn's speed is that of its median step. Memory is the
-most that a worker has held, as a ratio, too. Contestants stay alive while they wait (`gate.py`), so what
-orch's agents and coordinators do meanwhile slows all of them alike.
+All train the same model on the same data with the same global batch and one thread per worker
+(`workloads/side_by_side.py`). A speed of 1.25 means 1.25 times the other contestant's steps per second. It is the
+median over the pairs, and `middle` is the interquartile range. A turn's speed is that of its median step. Memory is the
+ratio of a worker's peak usage. Contestants stay alive while they wait (`gate.py`), so orch's agents and coordinators
+slow all of them equally.
 
-`--only` takes names of workloads and of contestants. `orch run` tunes malloc for large models (GLIBC_TUNABLES); a value
-of your own holds for all contestants.
+`--only` takes names of workloads and contestants. `orch run` tunes malloc for large models (GLIBC_TUNABLES). If you set
+that variable, it applies to all contestants.
 """
 
 import argparse
@@ -72,7 +72,7 @@ HANG_S = 600.0
 
 @contextmanager
 def taking_part(name: str, workload: str, batch: int, folder: Path, options: argparse.Namespace) -> Iterator[Gate]:
-    """A contestant that has warmed up, and waits for its turns."""
+    """Start a contestant, wait for its warm-up, and yield the gate that grants its turns."""
     folder.mkdir()
     loop = "orch" if name in ("orch-shards", "alone") else name
     command = [str(SCRIPT), loop, workload, str(batch), str(options.seconds), str(folder)]
@@ -104,7 +104,7 @@ def taking_part(name: str, workload: str, batch: int, folder: Path, options: arg
 
 
 def run(command: Sequence[str], folder: Path, **more: str) -> tuple[int, str]:
-    """A program and whatever it starts; its exit status and its output."""
+    """Run a command, kill what remains of its process group, and return its exit status and output."""
     with started(command, folder, **more) as process:
         code = process.wait(HANG_S)
     return code, (folder / "output").read_text(errors="replace")
@@ -127,13 +127,13 @@ def started(command: Sequence[str], folder: Path, **more: str) -> Iterator[subpr
     try:
         yield process
     finally:
-        with suppress(ProcessLookupError):  # as it should be
+        with suppress(ProcessLookupError):  # normally the group has already exited
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
 
 def compare(workload: str, batch: int, folder: Path, options: argparse.Namespace) -> list[dict[str, Any]]:
-    """One row per pair of contestants."""
+    """Run the contestants in turns on one workload, and return a result row for each compared pair."""
     names = [name for name in ORDER if any(name in pair for pair in options.compared)]
     runs: dict[str, list[Turn]] = {name: [] for name in names}
     for start in range(options.starts):
@@ -211,7 +211,7 @@ def main() -> int:
 
 
 def arguments() -> argparse.Namespace:
-    """With `workloads` and `compared`, which are what is left of all by `--only`."""
+    """Parse the command line, and add the `workloads` and `compared` pairs that `--only` selects."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--pairs", type=int, default=20, help="turns of each contestant")
     parser.add_argument("--seconds", type=float, default=0.2, help="of each turn")

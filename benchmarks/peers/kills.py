@@ -1,8 +1,7 @@
-"""What a SIGKILL of a worker costs a training: orch and a peer take turns, and the same code judges both.
+"""Shared harness that kills workers of orch and of a competing system (the peer), and measures both alike.
 
-Each worker writes into a file that is named after its process when it had applied each step, as `STEP SECONDS`, or when
-it threw one away, as `STEP SECONDS lost`. Everything is read from these files, so that nobody who trains is asked
-anything.
+Each worker logs to a file named after its process id: `STEP SECONDS` for an applied step, and `STEP SECONDS lost` for a
+discarded one. All results come from these files, so the training processes are never queried.
 """
 
 import argparse
@@ -32,7 +31,7 @@ from orch_core.testing.parent import end_with_parent
 WORKLOADS = Path(__file__).parents[1] / "workloads"
 CALM_STEPS = 20  # that every worker has applied before one of them is killed, and up to as many more
 CALM_S = 1.0  # before a kill, for the time of an undisturbed step
-LOOK_S = 0.2  # between two looks at the files: reading them takes time from who trains
+LOOK_S = 0.2  # polling interval; reading the files slows the workers
 START_S = 120.0
 
 
@@ -41,7 +40,7 @@ START_S = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """One line of a worker's file."""
+    """One line of a worker's step log."""
 
     step: int
     at: float
@@ -58,10 +57,10 @@ class Cost:
 
 
 def cost(marks: Marks, victim: int, killed_at: float) -> Cost | None:
-    """None: training has not recovered yet.
+    """Return the time and steps that one kill cost, or None if training has not recovered yet.
 
-    What the victim had already given may let the others end the step under way as if nothing had happened. Nobody can
-    end the one after that without a recovery. So the recovery ends with the longest of the pauses up to there.
+    The victim's last contribution may let the others finish the current step normally, but the next step requires a
+    recovery. So the recovery is taken to end with the longest pause up to that step.
     """
     first = first_times(marks)
     before = max(step for step, at in first.items() if at <= killed_at)
@@ -74,7 +73,7 @@ def cost(marks: Marks, victim: int, killed_at: float) -> Cost | None:
 
 
 def _lost(marks: Marks, killed_at: float, reached: int, recovered_at: float) -> int:
-    """`reached`: the last step that was applied before the recovery."""
+    """Return the number of discarded or repeated steps. `reached` is the last step applied before the recovery."""
     meanwhile = {pid: [m for m in rows if killed_at < m.at <= recovered_at] for pid, rows in marks.items()}
     survivors = {pid for pid, rows in marks.items() if rows and rows[0].at <= killed_at}
     again = {m.step for pid, rows in meanwhile.items() if pid not in survivors for m in rows if m.step <= reached}
@@ -84,7 +83,7 @@ def _lost(marks: Marks, killed_at: float, reached: int, recovered_at: float) -> 
 
 
 def first_times(marks: Marks) -> dict[int, float]:
-    """When each step was applied for the first time."""
+    """Return the time at which each step was first applied by any worker."""
     found: dict[int, float] = {}
     for rows in marks.values():
         for mark in rows:
@@ -94,7 +93,7 @@ def first_times(marks: Marks) -> dict[int, float]:
 
 
 def read(folder: Path) -> dict[int, list[Mark]]:
-    """A last line that is still being written is left out."""
+    """Return the step logs by process id, ignoring an incomplete last line."""
     found = {}
     for path in folder.iterdir():
         words = [line.split() for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
@@ -103,7 +102,7 @@ def read(folder: Path) -> dict[int, list[Mark]]:
 
 
 def summary(costs: Sequence[Cost | None], steps_s: Sequence[float]) -> dict[str, Any]:
-    """`costs`: of each kill, None if training never recovered from it. `steps_s`: undisturbed steps."""
+    """Summarize the kills' `costs` (None if training never recovered) and the undisturbed step times `steps_s`."""
     recovered = [one for one in costs if one is not None]
     seconds, steps = [one.seconds for one in recovered], [one.steps for one in recovered]
     return {
@@ -122,7 +121,7 @@ def summary(costs: Sequence[Cost | None], steps_s: Sequence[float]) -> dict[str,
 
 class Training(Protocol):
     def ended(self) -> bool:
-        """Whether it has given up."""
+        """Return whether the training has exited."""
 
     def output(self) -> str: ...
 
@@ -131,7 +130,7 @@ Start = Callable[[Path, Path], AbstractContextManager[Training]]  # a folder of 
 
 
 class Programs:
-    """What a peer consists of. A context manager: whatever is left at its end is killed."""
+    """A context manager for a peer's processes, which kills any that remain on exit."""
 
     def __init__(self, folder: Path, env: Mapping[str, str]) -> None:
         self._folder, self._marker = folder, uuid.uuid4().hex
@@ -201,7 +200,7 @@ def orch(workers: int) -> Start:
 
 @dataclass(slots=True)
 class Contestant:
-    """What has been found of it so far."""
+    """A system under test and its measurements so far."""
 
     name: str
     start: Start
@@ -210,7 +209,7 @@ class Contestant:
 
 
 def disturb(who: Contestant, folder: Path, kills: int, options: argparse.Namespace, rng: random.Random) -> None:
-    """Kill workers of one training until there were enough, or until it does not recover."""
+    """Start one training and kill up to `kills` workers in sequence, stopping early if it does not recover."""
     marks = folder / "marks"
     marks.mkdir(parents=True)
     with who.start(folder, marks) as training:
@@ -237,7 +236,7 @@ def disturb(who: Contestant, folder: Path, kills: int, options: argparse.Namespa
 
 
 def calm(training: Training, marks: Path, workers: int, steps: int, patience_s: float) -> bool:
-    """Wait until all workers have trained together for some steps."""
+    """Wait until all workers have applied `steps` steps. Return False on timeout or if the training exits."""
     deadline = time.monotonic() + patience_s
     while len(busy(read(marks), steps)) != workers:
         if training.ended() or time.monotonic() > deadline:
@@ -247,7 +246,7 @@ def calm(training: Training, marks: Path, workers: int, steps: int, patience_s: 
 
 
 def busy(marks: Marks, steps: int) -> list[int]:
-    """Living processes that have applied so many steps, and the newest one or the one before."""
+    """Return the ids of live processes that have logged at least `steps` steps and are at most one step behind."""
     newest = max(first_times(marks), default=0)
     alive = [pid for pid, rows in marks.items() if len(rows) >= steps and proc.state(pid) not in ("", "Z", "X")]
     return [pid for pid in alive if marks[pid][-1].step >= newest - 1]
@@ -265,7 +264,7 @@ def recovered(training: Training, marks: Path, victim: int, killed_at: float, pa
 
 
 def compare(name: str, start: Start, options: argparse.Namespace) -> dict[str, Any]:
-    """The peer and orch take turns until each has lost `--kills` workers."""
+    """Alternate between the peer and orch until each has lost `--kills` workers, and return the results."""
     rng = random.Random(options.seed)
     both = [Contestant(name, start, [], []), Contestant("orch", orch(options.workers), [], [])]
     with tempfile.TemporaryDirectory() as root:
@@ -291,7 +290,7 @@ def compare(name: str, start: Start, options: argparse.Namespace) -> dict[str, A
 
 
 def arguments(description: str | None) -> argparse.ArgumentParser:
-    """What the commands for all peers have in common."""
+    """Return a parser with the options that all peer benchmarks share."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--best", action="store_true", help="tuned, instead of as shipped")
     parser.add_argument("--kills", type=int, default=10, help="of workers of each, the peer and orch")

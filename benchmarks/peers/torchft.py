@@ -1,18 +1,17 @@
-"""What a SIGKILL of a worker costs under torchft, beside orch in the same run.
+"""Benchmark of the cost of killing a worker under torchft, compared with orch in the same run.
 
     python benchmarks/peers/torchft.py [--best] [--kills 10] [--workers 3] [--patience 60] [--json]
 
-Both train the model of `recovery.py` on the same data with the same batch. With torchft each worker is a replica under
-a torchrun of its own, which starts it again. The others throw the step under way away, and go on without it and without
-its part of each batch.
+Both train the model of `recovery.py` with the same data and batch. With torchft each worker is a replica under its own
+torchrun, which restarts it. The others discard the current step and continue without that worker's part of each batch.
 
-As shipped: the timeouts of torchft's own example, and the lighthouse as its README starts it. With `--best`, all that
-decides how soon a death is noticed is as low as it can be without living replicas being taken for dead, on two cores:
+The default uses the timeouts of torchft's example and the lighthouse options of its README. `--best` makes failure
+detection as fast as two cores allow without false positives:
 
-    heartbeats every 10 ms, missed for 100 ms     5 s as shipped: for so long nobody goes on after a death
-    the lighthouse looks every 5 ms               100 ms as shipped
-    a collective call takes 1 s at most           5 s in the example: for so long a survivor can wait for another
-    forked workers                                as in torchrun.py: a replacement takes less time from the others
+    heartbeats every 10 ms, timeout 100 ms        5 s by default, during which training stalls after a death
+    the lighthouse checks every 5 ms              100 ms by default
+    collectives time out after 1 s                5 s in the example, during which a survivor can wait for another
+    forked workers                                as in torchrun.py: a replacement takes less CPU from the others
 """
 
 import json
@@ -79,7 +78,7 @@ def written(port: Path, programs: Programs) -> str:
 
 
 def versions(python: str) -> dict[str, Any] | None:
-    """None if torchft cannot be imported there."""
+    """Return the torchft and torch versions of the interpreter `python`, or None if it cannot import torchft."""
     ask = "import json, torchft; from importlib.metadata import version; "
     ask += "print(json.dumps({name: version(name) for name in ('torchft', 'torch')}))"
     try:

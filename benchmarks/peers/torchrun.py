@@ -1,17 +1,17 @@
-"""What a SIGKILL of a worker costs under torchrun, beside orch in the same run.
+"""Benchmark of the cost of killing a worker under torchrun, compared with orch in the same run.
 
     python benchmarks/peers/torchrun.py [--best] [--kills 10] [--workers 3] [--patience 60] [--json]
 
-Both train the model of `recovery.py` on the same data with the same batch. torchrun ends all workers when one dies, and
-starts them again; they go on from a snapshot, which is written after every ten steps.
+Both train the model of `recovery.py` with the same data and batch. When a worker dies, torchrun restarts all workers,
+which resume from a snapshot written every ten steps.
 
-As shipped: `torchrun --standalone --max-restarts 1000`, snapshots on the disk. With `--best`, what makes it fast:
+The default is `torchrun --standalone --max-restarts 1000` with snapshots on disk. `--best` adds:
 
-    --run-path --start-method fork            workers are forked from a process that has imported torch, DDP's compiler
-                                              too, which are most of a cold start
-    --monitor-interval 0.02                   a death is noticed five times as soon
-    TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1      new workers never meet the addresses that the dead ones have left
-    snapshots in /dev/shm                     neither written to a disk nor read from it
+    --run-path --start-method fork            workers are forked after importing torch and DDP's compiler, which
+                                              take most of a cold start
+    --monitor-interval 0.02                   a death is detected five times sooner
+    TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1      new workers never see the stale addresses of dead ones
+    snapshots in /dev/shm                     no disk reads or writes
 """
 
 import signal

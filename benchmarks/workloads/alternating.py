@@ -1,5 +1,4 @@
-"""Trains with an ordinary loop and with explicit ones, an epoch each, and writes how long their steps take
-(benchmarks/loops.py).
+"""Workload of loops.py, which alternates epochs of ordinary and explicit loops and records their step times.
 
     alternating.py WIDTH EPOCHS FILE
 """

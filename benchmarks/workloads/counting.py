@@ -1,4 +1,4 @@
-"""Reads an endless stream of numbers, and prints how long it has waited for its first samples (benchmarks/streams.py).
+"""Workload of streams.py, which reads an endless stream of numbers and prints the wait for its first samples.
 
 counting.py {state,count} SAMPLES
 """

@@ -2,8 +2,8 @@
 
     elastic.py SNAPSHOT EVERY
 
-torchrun ends all workers when one has died, and starts them again. They go on from the snapshot that the first one
-writes after every EVERY steps. Each writes down when it had applied each step.
+After a death torchrun restarts all workers, which resume from the snapshot that rank 0 writes every EVERY steps. Each
+worker logs when it applied each step.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What the recovery benchmarks train, for orch and for its peers: an MLP on seeded noise."""
+"""The model and data of the recovery benchmarks, for orch and its peers: an MLP on seeded noise."""
 
 import torch
 from torch import Tensor, nn
@@ -21,7 +21,7 @@ def perceptron(width: int = 512, depth: int = 4) -> nn.Module:
 
 
 def share(data: TensorDataset, step: int, rank: int, workers: int) -> tuple[Tensor, Tensor]:
-    """The part of a step's batch that one of several workers trains on; the same again if the step is repeated."""
+    """Return one worker's part of a step's batch. A repeated step gets the same samples."""
     epoch, batch = divmod(step, SAMPLES // BATCH)
     order = torch.randperm(SAMPLES, generator=torch.Generator().manual_seed(epoch))
     samples, labels = data[order[batch * BATCH : (batch + 1) * BATCH][rank::workers]]

@@ -3,11 +3,10 @@
     replica.py train '{"number": 0, "replicas": 3, ...}'
     replica.py lighthouse '{"port_file": "...", "min_replicas": 2, ...}'
 
-It runs in an environment of its own, without orch. A replica writes down when it had applied each step, and when it
-had to throw one away.
+The script runs in its own environment, without orch. A replica logs when it applied or discarded each step.
 
-The gradients are averaged by one call of `Manager.allreduce`. torchft 0.2.0's DistributedDataParallel makes the same
-call, but in that version every worker then ends on an assertion when a neighbour has died.
+Gradients are averaged by one call of `Manager.allreduce`. torchft 0.2.0's DistributedDataParallel makes the same call,
+but in that version every worker then fails an assertion when another has died.
 """
 
 import json
@@ -68,7 +67,7 @@ def train(
 
 
 def one_buffer(model: nn.Module) -> Tensor:
-    """All gradients are views of it from now on."""
+    """Make all of the model's gradients views of one flat tensor, and return that tensor."""
     parameters = list(model.parameters())
     buffer = torch.zeros(sum(parameter.numel() for parameter in parameters))
     for parameter, part in zip(parameters, buffer.split([parameter.numel() for parameter in parameters]), strict=True):

@@ -1,11 +1,11 @@
-"""One training that saves its state, as orch does it and as people write it otherwise (benchmarks/checkpoint.py).
+"""Workload of checkpoint.py: one training that saves its state with orch, torch.save or async_save.
 
     saving.py {orch,torch_save,async_save} SECONDS FOLDER
 
-25 million parameters with AdamW: 300 MB of state. `torch_save`: in every tenth step the first process writes weights
-and optimizer, and the others wait for it in the next one. `async_save`: all of them give theirs to PyTorch's
-distributed checkpoints. orch decides itself; its log says when. Each process writes into FOLDER how long its steps
-took, how much processor time it has used in each, and in which of them it saved.
+The model has 25 million parameters with AdamW, or 300 MB of state. With `torch_save`, rank 0 writes the state every
+tenth step and the others wait for it in the next step. With `async_save`, all ranks use PyTorch's distributed
+checkpoints. orch chooses its own steps and logs them. Each process writes to FOLDER the wall and CPU time of its steps,
+and the steps in which it saved.
 """
 
 import functools
@@ -30,7 +30,7 @@ Save = Callable[[nn.Module, torch.optim.Optimizer, Path], None]
 
 
 class Steps:
-    """Until the time is over, and there are enough of them."""
+    """A recorder of the wall and CPU time of each step."""
 
     def __init__(self, seconds: float) -> None:
         self._until = time.monotonic() + seconds
@@ -40,7 +40,7 @@ class Steps:
         self.used: list[float] = []
 
     def ended(self) -> bool:
-        """A step has; whether time is up."""
+        """Record the end of a step, and return whether the time is up and enough steps were recorded."""
         now, used = time.monotonic(), time.process_time()
         self.took.append(now - self._last)
         self.used.append(used - self._last_used)
@@ -95,7 +95,7 @@ def others(save: Save, seconds: float, folder: Path) -> None:
 
 
 def torch_save(model: nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:
-    """Durable, as a checkpoint has to be."""
+    """Save the model and optimizer durably from rank 0 with torch.save."""
     if dist.get_rank() == 0:
         with (folder / "new.tmp").open("wb") as file:
             torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, file)
@@ -105,7 +105,7 @@ def torch_save(model: nn.Module, optimizer: torch.optim.Optimizer, folder: Path)
 
 
 pending: list[Any] = []  # what async_save has not written yet: it takes one at a time
-apart = functools.cache(dist.new_group)  # its threads agree beside the training, which must not get their messages
+apart = functools.cache(dist.new_group)  # a separate group keeps async_save's messages apart from the training's
 
 
 def async_save(model: nn.Module, optimizer: torch.optim.Optimizer, folder: Path) -> None:

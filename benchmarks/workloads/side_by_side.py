@@ -1,9 +1,9 @@
-"""One training, written for plain PyTorch, for DistributedDataParallel and for orch (benchmarks/throughput.py).
+"""Workload of throughput.py: one training, written for plain PyTorch, DistributedDataParallel and orch.
 
     side_by_side.py {plain,whole,ddp,ddp-passes,orch,orch-loader} WORKLOAD BATCH SECONDS FOLDER
 
-Model, data, optimizer, seed and global batch are the same in all of them. Each process writes into FOLDER when its
-steps have ended, and the most memory that it has held. With a gate in FOLDER it takes turns instead: `../gate.py`.
+All variants use the same model, data, optimizer, seed and global batch. Each process writes its steps' end times and
+its peak memory to FOLDER. If FOLDER contains a gate socket, the process runs in turns instead: see `../gate.py`.
 """
 
 import json
@@ -31,7 +31,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def plain(workload: "Workload", batch_size: int, seconds: float, folder: Path, *, whole: bool = False) -> None:
-    """`whole`: the data set is asked for batches, not for samples, where it can do that."""
+    """Train with a plain PyTorch loop. With `whole`, index a TensorDataset by batch instead of by sample."""
     torch.manual_seed(SEED)
     there = device()
     model, data = workload.model().to(there), workload.data()
@@ -53,7 +53,7 @@ def plain(workload: "Workload", batch_size: int, seconds: float, folder: Path, *
 
 
 def ddp(workload: "Workload", batch_size: int, seconds: float, folder: Path, passes: int = 1) -> None:
-    """`passes`: of each process in a step. They accumulate gradients."""
+    """Train with DistributedDataParallel, accumulating gradients over `passes` passes per process and step."""
     import torch.distributed as dist
     from torch.nn.parallel import DistributedDataParallel
     from torch.utils.data.distributed import DistributedSampler
@@ -93,7 +93,7 @@ def ddp(workload: "Workload", batch_size: int, seconds: float, folder: Path, pas
 
 
 def orch(workload: "Workload", batch_size: int, seconds: float, folder: Path, *, ordinary: bool = False) -> None:
-    """`ordinary`: with the loop of :func:`plain`."""
+    """Train with orch's explicit loop or, with `ordinary`, with a loop like that of :func:`plain`."""
     import orch_core
 
     run = orch_core.init()
@@ -129,7 +129,7 @@ def orch(workload: "Workload", batch_size: int, seconds: float, folder: Path, *,
 
 
 def device(rank: int = 0) -> torch.device:
-    """As `run.device`."""
+    """Select and return the accelerator for `rank`, or the CPU if there is none, like `run.device`."""
     if not torch.accelerator.is_available():
         return torch.device("cpu")
     torch.accelerator.set_device_index(rank % torch.accelerator.device_count())
@@ -156,7 +156,10 @@ def timed(
 
 
 class Steps:
-    """When each step has ended. How many there will be is known after the warm-up, and is what `agree` makes of it."""
+    """A recorder of step end times, which sets the number of steps after the warm-up.
+
+    `agree` turns this process's estimate of that number into the one that all processes use.
+    """
 
     def __init__(self, warm_steps: int, seconds: float, agree: Callable[[int], int]) -> None:
         self._warm_steps, self._seconds, self._agree = warm_steps, seconds, agree
@@ -168,7 +171,7 @@ class Steps:
         return len(self._times) > self._last
 
     def ended(self) -> bool:
-        """A step has; whether it was the last one."""
+        """Record the end of a step, and return whether it was the last."""
         self._times.append(time.monotonic())
         if len(self._times) == self._warm_steps + 1:
             usual = sorted(after - before for before, after in zip(self._times, self._times[1:], strict=False))
@@ -182,7 +185,7 @@ class Steps:
 
 
 class Turns:
-    """As :class:`Steps`, whenever the gate lets it. The first turn is the warm-up, for which it does not wait."""
+    """A step recorder like :class:`Steps` that runs only in turns granted by the gate, except for the warm-up."""
 
     def __init__(self, folder: Path, warm_steps: int) -> None:
         self._left, self._times = warm_steps, [time.monotonic()]
@@ -195,7 +198,10 @@ class Turns:
         return not self._left
 
     def ended(self) -> bool:
-        """A step has; whether it was the last one of all."""
+        """Record the end of a step, and return whether it was the last.
+
+        After a turn, report it and wait for the next.
+        """
         if self._left:
             self._times.append(time.monotonic())
             self._left -= 1
@@ -205,13 +211,13 @@ class Turns:
         return self.over
 
     def write(self, folder: Path, **more: int) -> None:
-        """The gate has everything."""
+        """Close the connection. The gate has already received all results."""
         self._line.close()
         self._socket.close()
 
 
 def peak_kib() -> int:
-    """The most memory that this process has held."""
+    """Return this process's peak resident memory in KiB."""
     status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
     return int(status["VmHWM"].split()[0])
 
@@ -223,7 +229,7 @@ def from_first_rank(steps: int) -> int:
 
 
 def by_batches(data: Dataset[Any], batch_size: int, sampler: Sampler[int]) -> DataLoader[Any]:
-    """One look-up per tensor, not one per sample: the fastest way to read a TensorDataset."""
+    """Return a DataLoader that indexes by whole batches, which is the fastest way to read a TensorDataset."""
     return DataLoader(data, batch_size=None, sampler=BatchSampler(sampler, batch_size, drop_last=True))
 
 
@@ -255,7 +261,7 @@ def classify(model: nn.Module, batch: Any) -> Tensor:
 
 
 def digits() -> TensorDataset:
-    """The example's training images, again and again."""
+    """Return the digits example's training set, repeated to SAMPLES images."""
     train, _ = example("digits")["data"](SEED)
     again = torch.arange(SAMPLES) % len(train)
     return TensorDataset(*train[again])

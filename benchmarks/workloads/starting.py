@@ -1,4 +1,4 @@
-"""Writes down when it has made each step, and on which host (benchmarks/engines.py).
+"""Workload of engines.py, which logs the time and host of each step.
 
 starting.py {plain,orch} FOLDER
 """
@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 
 def note_step() -> None:
-    """All hosts are this machine, so they have one clock."""
+    """Log the time and the network namespace. All hosts are this machine, so they share one clock."""
     with open(os.path.join(sys.argv[2], str(os.getpid())), "a") as file:
         print(time.monotonic(), os.readlink("/proc/self/ns/net"), file=file)
 

@@ -1,4 +1,4 @@
-"""The workload of the telemetry benchmark: an MLP, for ever."""
+"""Workload of telemetry.py: an MLP that trains until it is stopped."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Trains on three forms of the same data in turn, and writes their median steps (benchmarks/streams.py).
+"""Workload of streams.py, which trains on three forms of the same data in turn and records median step times.
 
 streamed.py WIDTH EPOCHS FILE
 """

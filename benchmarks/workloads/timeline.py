@@ -1,6 +1,6 @@
-"""The workload of the recovery benchmarks: an MLP whose every applied step is written down with its time.
+"""Workload of the recovery benchmarks: an MLP that logs the time of every applied step.
 
-One place may hold more memory than it needs.
+The worker in slot RESIDENT_PLACE allocates RESIDENT_MEBIBYTES of extra memory.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Passes of equal length on every worker but one, whose passes take SLOWER times as long (a busy loop)."""
+"""Workload with one slow worker: passes in slot SLOW_PLACE busy-wait SLOWER times as long as the others sleep."""
 
 import os
 import time

@@ -1,7 +1,7 @@
-"""25 million parameters and AdamW: 300 MB of state.
+"""Workload with 25 million parameters and AdamW, or 300 MB of state.
 
-Writes down when each step was applied, and for how long this thread has stood still in it: neither run nor waited for a
-core, as the kernel counts it.
+Logs when each step was applied, and how long the thread was blocked in it: neither running nor waiting for a core, as
+counted by the kernel.
 """
 
 import os
@@ -17,7 +17,7 @@ WIDTH = 5000
 
 
 def busy_s() -> float:
-    """This thread's time on a core and in the queue for one, so far."""
+    """Return the seconds that this thread has spent running or waiting for a core."""
     with open("/proc/thread-self/schedstat") as file:
         ran, queued, _ = file.read().split()
     return (int(ran) + int(queued)) / 1e9

@@ -1,7 +1,7 @@
-"""Learn to write Python: a small GPT on bytes, trained on the sources of Python's own standard library.
+"""A small byte-level GPT, trained on the source code of Python's standard library.
 
-Three workers:                       orch run --workers 3 examples/bytegpt/train.py
-One process, and the same weights:   python examples/bytegpt/train.py
+    Three workers:                       orch run --workers 3 examples/bytegpt/train.py
+    One process, and the same weights:   ORCH_SHARDS=3 python examples/bytegpt/train.py
 """
 
 import argparse
@@ -66,7 +66,7 @@ def main() -> None:
 
 
 class GPT(nn.Module):
-    """Bytes in, a score for each possible next byte out: (batch, length) -> (batch, length, 256)."""
+    """A GPT that maps bytes to next-byte logits: (batch, length) -> (batch, length, 256)."""
 
     def __init__(self, layers: int, width: int, heads: int, context: int, dropout: float) -> None:
         super().__init__()
@@ -88,7 +88,7 @@ class GPT(nn.Module):
 
 
 class Block(nn.Module):
-    """Attention to what came before, then a small network for each byte, both added to what comes in."""
+    """A pre-norm transformer block: causal self-attention and an MLP, each with a residual connection."""
 
     def __init__(self, width: int, heads: int, dropout: float) -> None:
         super().__init__()
@@ -120,14 +120,14 @@ def initialize(module: nn.Module) -> None:
 
 
 def groups(model: nn.Module) -> list[dict[str, object]]:
-    """Matrices decay, biases and norms do not."""
+    """Return optimizer parameter groups that apply weight decay to matrices but not to biases and norms."""
     matrices = [p for p in model.parameters() if p.dim() >= 2]
     vectors = [p for p in model.parameters() if p.dim() < 2]
     return [{"params": matrices, "weight_decay": 0.1}, {"params": vectors, "weight_decay": 0.0}]
 
 
 def schedule(step: int, steps: int) -> float:
-    """The factor of the learning rate: a warm-up over the first twentieth, then half a cosine down to a tenth."""
+    """Return the learning rate factor: linear warm-up over the first 5 % of steps, then cosine decay to 0.1."""
     warm_up = max(1, steps // 20)
     if step < warm_up:
         return (step + 1) / warm_up
@@ -135,7 +135,7 @@ def schedule(step: int, steps: int) -> float:
 
 
 class Windows(Dataset[Tensor]):
-    """A text cut into windows, each with the byte that follows it: `context` + 1 numbers."""
+    """A dataset of text windows, each with `context` bytes plus the byte that follows."""
 
     def __init__(self, text: bytes, context: int) -> None:
         self.text = torch.frombuffer(bytearray(text), dtype=torch.uint8)
@@ -150,8 +150,10 @@ class Windows(Dataset[Tensor]):
 
 
 def corpus(limit: int, context: int, seed: int) -> tuple[Windows, Windows]:
-    """What is trained on and what is only tested on, `limit` bytes together: whole files (the last one is cut), in an
-    order that depends on the seed, not on the file system."""
+    """Return training and test sets from `limit` bytes of the standard library's source files.
+
+    The split is by whole files, and the last file is truncated. The order depends on the seed, not on the file system.
+    """
     stdlib = Path(sysconfig.get_paths()["stdlib"])
     files = sorted(path for path in stdlib.rglob("*.py") if NOT_READ.isdisjoint(path.relative_to(stdlib).parts))
     random.Random(seed).shuffle(files)
@@ -168,7 +170,7 @@ def corpus(limit: int, context: int, seed: int) -> tuple[Windows, Windows]:
 
 @torch.no_grad()
 def evaluate(model: GPT, test: Windows, device: torch.device) -> tuple[float, float]:
-    """(bits per byte, share of bytes whose best score is right), over evenly spread windows of the held-out files."""
+    """Return bits per byte and next-byte accuracy over evenly spaced windows of the test set."""
     model.eval()
     every = max(1, len(test) // TEST_WINDOWS)
     window = torch.stack([test[i] for i in range(0, len(test), every)]).to(device)
@@ -183,7 +185,7 @@ def sample(model: GPT, prompt: str, length: int, generator: torch.Generator) -> 
     text = torch.tensor([list(prompt.encode())], device=model.embed.weight.device)
     for _ in range(length):
         scores = model(text[:, -model.context :])[0, -1]
-        chances = torch.softmax(scores / 0.8, -1)  # a little bolder than what it believes
+        chances = torch.softmax(scores / 0.8, -1)  # a temperature below 1 favours likely bytes
         text = torch.cat([text, torch.multinomial(chances, 1, generator=generator)[None]], 1)
     return bytes(text[0].tolist()).decode("utf-8", "replace")
 

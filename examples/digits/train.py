@@ -1,7 +1,7 @@
-"""Learn to read handwritten digits: 1797 real images of 8 x 8 pixels that come with scikit-learn.
+"""A classifier for scikit-learn's handwritten digits: 1797 images of 8 x 8 pixels.
 
-Three workers:                       orch run --workers 3 examples/digits/train.py
-One process, and the same weights:   ORCH_SHARDS=3 python examples/digits/train.py
+    Three workers:                       orch run --workers 3 examples/digits/train.py
+    One process, and the same weights:   ORCH_SHARDS=3 python examples/digits/train.py
 """
 
 import argparse
@@ -69,7 +69,7 @@ class Net(nn.Module):
 
 
 def data(seed: int) -> tuple[TensorDataset, TensorDataset]:
-    """Pixels in [0, 1] and labels, shuffled and cut into what is trained on and what is only tested on."""
+    """Return a seeded random split of the digits into training and test sets, with pixels in [0, 1]."""
     digits = load_digits()
     images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16
     labels = torch.tensor(digits.target, dtype=torch.int64)

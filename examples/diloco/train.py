@@ -1,11 +1,11 @@
-"""Talk once in 8 steps: DiLoCo, in which workers train copies of the model and average how far these have come.
+"""DiLoCo: workers train local copies of the model and average their updates once every 8 steps.
 
-Three workers:                       orch run --workers 3 examples/diloco/train.py
-One process, and the same weights:   ORCH_SHARDS=3 python examples/diloco/train.py
+    Three workers:                       orch run --workers 3 examples/diloco/train.py
+    One process, and the same weights:   ORCH_SHARDS=3 python examples/diloco/train.py
 
-After Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models" (2023). It needs no sync
-strategy: a pass trains a copy and leaves the way that this has gone as its gradient, and an outer optimizer makes a
-step with the mean of all.
+See Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models" (2023). No special sync
+strategy is needed: each pass trains a copy and stores the difference in weights as its gradient, and an outer optimizer
+steps with the mean of these differences.
 """
 
 import argparse
@@ -38,7 +38,7 @@ def main() -> None:
                 for parameter, moved in zip(model.parameters(), local.parameters(), strict=True):
                     parameter.grad = parameter.detach() - moved.detach()
                 run.log(loss=loss)
-            outer.step()  # here .grad is the mean of all copies' ways, the same bits on every worker
+            outer.step()  # here .grad is the mean of all copies' differences, the same bits on every worker
             outer.zero_grad()
 
     run.save(options.out, model.state_dict())
@@ -48,9 +48,9 @@ def main() -> None:
 
 
 def train_copy(model: nn.Module, images: Tensor, labels: Tensor, steps: int, lr: float) -> tuple[nn.Module, Tensor]:
-    """A copy of the model after some steps, each on a part of the images, and its mean loss.
+    """Train a copy of the model for `steps` steps, each on a part of the images, and return it with its mean loss.
 
-    Its optimizer begins anew each time: a pass may run on any worker, so it keeps nothing for the next one.
+    The optimizer is new each time: a pass may run on any worker, so it cannot keep state for the next pass.
     """
     local = copy.deepcopy(model)
     inner = torch.optim.AdamW(local.parameters(), lr=lr)
@@ -65,7 +65,7 @@ def train_copy(model: nn.Module, images: Tensor, labels: Tensor, steps: int, lr:
 
 
 def data(seed: int) -> tuple[TensorDataset, TensorDataset]:
-    """Pixels in [0, 1] and labels, shuffled and cut into what is trained on and what is only tested on."""
+    """Return a seeded random split of the digits into training and test sets, with pixels in [0, 1]."""
     digits = load_digits()
     images = torch.tensor(digits.images, dtype=torch.float32) / 16
     labels = torch.tensor(digits.target, dtype=torch.int64)

@@ -1,9 +1,9 @@
-"""`orch demo`: scenarios that run for real, tell what happens, and check what they claim.
+"""The `orch demo` plugin: scenarios that run real jobs, narrate them and check their claims.
 
-A demo is a user of orch: it starts `orch run`, asks it for its status, sends orders and signals, and reads what the
-workers have written down. Nothing in here is known to the rest of the product.
+A demo uses orch as a user would: it starts `orch run`, polls the status, sends commands and signals, and reads the
+workers' step logs. The rest of the product does not depend on this package.
 
-`command` is the verb, and each file of `scenarios` is one demo. A scenario gets a `Stage`: it speaks and claims there,
-and starts its jobs. `script/train.py` is what they train. `report` makes the page and the JSON of what the stage has
-collected.
+`command` defines the subcommand, and each module of `scenarios` is one demo. A scenario receives a `Stage`, through
+which it prints messages, records claims and starts jobs. The jobs train `script/train.py`. `report` writes the
+collected results as HTML and JSON.
 """

@@ -1,6 +1,6 @@
-"""Charts as SVG for the report: lines over time, bars with parts, and lanes that show who did what when.
+"""SVG charts for the report: line charts, stacked bars, and timelines with one row per worker slot.
 
-Colours and fonts are classes of `page.html`, so that a chart follows the reader's light or dark mode.
+Colours and fonts are CSS classes of `page.html`, so that a chart follows the reader's light or dark mode.
 """
 
 import math
@@ -12,10 +12,10 @@ from orch_demo.claims import shown
 
 WIDTH, LEFT, RIGHT = 880, 64, 16
 PLOT = WIDTH - LEFT - RIGHT
-TOP, HEIGHT = 48, 210  # of the plot of a chart with lines. Marks have their words above it
+TOP, HEIGHT = 48, 210  # of a line chart's plot area; the labels of marks are above it
 BARE_TOP = 12  # without marks
 ROW, BAR = 30, 18  # of bars and lanes
-LETTER = 6.6  # wide, about
+LETTER = 6.6  # approximate width of a character
 COLOURS = 6
 TICKS = 6
 
@@ -24,7 +24,7 @@ Point = tuple[float, float]
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Something that happened at this time."""
+    """A labelled event on a chart's time axis."""
 
     at: float
     text: str
@@ -35,7 +35,7 @@ class Series:
     name: str  # "": not in the legend
     points: Sequence[Point]
     dashed: bool = False
-    dots: bool = False  # where the points are
+    dots: bool = False  # draw a dot at each point
     colour: int | None = None  # None: the next one
 
 
@@ -75,7 +75,7 @@ class Bar:
 
 @dataclass(frozen=True, slots=True)
 class Bars:
-    """One row for each bar, its parts beside each other."""
+    """A chart of horizontal stacked bars."""
 
     title: str
     about: str
@@ -108,7 +108,7 @@ class Span:
     until: float
     text: str = ""
     colour: int = 0
-    weight: float = 1.0  # 0 to 1: how much of its colour
+    weight: float = 1.0  # opacity, 0 to 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +139,7 @@ Chart = Lines | Bars | Lanes
 
 
 class Scale:
-    """From values to places. It begins and ends at round numbers, unless it is `exact`."""
+    """A linear map from data values to pixel coordinates, whose range is extended to round numbers unless `exact`."""
 
     def __init__(self, low: float, high: float, begin: float, end: float, *, exact: bool = False) -> None:
         self.step = round_step((high - low) / TICKS) if high > low else 1.0
@@ -151,13 +151,13 @@ class Scale:
         return self._begin + (value - self.low) / (self.high - self.low) * (self._end - self._begin)
 
     def ticks(self) -> Iterable[float]:
-        """The round numbers on it."""
+        """Return the round values within the scale's range."""
         first, last = math.ceil(self.low / self.step - 1e-6), math.floor(self.high / self.step + 1e-6)
         return (number * self.step for number in range(first, last + 1))
 
 
 def round_step(least: float) -> float:
-    """The next one of 1, 2, 5, 10, ..."""
+    """Return the smallest number of the series 1, 2, 5, 10, ... (at any power of ten) that is at least `least`."""
     power = 10.0 ** math.floor(math.log10(least))
     return next(power * digit for digit in (1, 2, 5, 10) if power * digit >= least * 0.999)
 
@@ -178,8 +178,11 @@ def _times(across: Scale, top: float, bottom: float, what: str) -> Iterable[str]
 
 
 def _marks(marks: Sequence[Mark], across: Scale, bottom: float) -> Iterable[str]:
-    """Words stand above the plot, in two rows. Those without room are left to the pointer."""
-    free = {TOP - 14: 0.0, TOP - 32: 0.0}  # baseline of a row -> where there is room in it
+    """Yield a vertical line and a label for each mark.
+
+    Labels are placed in two rows above the plot. A label that fits in neither appears only as a tooltip.
+    """
+    free = {TOP - 14: 0.0, TOP - 32: 0.0}  # baseline of a row -> first free x coordinate in that row
     for mark in sorted(marks, key=lambda mark: mark.at):
         x = across(mark.at)
         yield (
@@ -214,6 +217,6 @@ def _svg(height: float, parts: Iterable[str], title: str) -> str:
 
 
 def _legend(names: Sequence[tuple[str, int]]) -> str:
-    """Each with its colour."""
+    """Return an HTML legend for (name, colour index) pairs."""
     keys = (f'<span><i class="b{colour % COLOURS}"></i>{escape(name)}</span>' for name, colour in names)
     return f'<p class="legend">{"".join(keys)}</p>'

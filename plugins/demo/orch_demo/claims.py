@@ -1,4 +1,4 @@
-"""What a demo claims: a sentence, what was measured, and what had to be measured for it to hold."""
+"""Claims of a demo: a statement, the measured value and the expected value."""
 
 from dataclasses import dataclass
 from typing import Self
@@ -26,17 +26,17 @@ class Claim:
 
     @classmethod
     def broken(cls, text: str) -> Self:
-        """The demo ended before it could be measured."""
+        """Return a failed claim for a demo that ended before the measurement."""
         return cls(text, None, "to the end", False)
 
     @property
     def found(self) -> str:
-        """What was measured, as people read it."""
+        """The measured value, formatted for display."""
         return "not measured" if self.measured is None else shown(self.measured, self.unit)
 
 
 def shown(value: float | str, unit: str = "") -> str:
-    """Three digits are enough to judge by. Seconds below one are milliseconds. A long hash is cut."""
+    """Format a value for display: about three digits, milliseconds below one second, and long hashes truncated."""
     if isinstance(value, str):
         return f"{value[:12]}..." if len(value) > 40 else value
     if unit == "s" and abs(value) < 1:

@@ -1,4 +1,4 @@
-"""`orch demo`: lists the scenarios, or runs one and leaves a report."""
+"""The `orch demo` subcommand, which lists the scenarios, or runs one and writes a report."""
 
 import signal
 import tempfile
@@ -53,8 +53,8 @@ def _run(name: str | None, folder: Path | None, *, dashboard: bool, short: bool)
     from orch_demo.stage import Stage
 
     for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)  # its processes end in any case
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background ignores it
+        signal.signal(number, signal.default_int_handler)  # so that the demo's processes are always cleaned up
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # shells start background jobs with SIGINT ignored
     where = claim_folder(name, folder)
     return play(scenarios[name], Stage(where, dashboard=dashboard and _has_dashboard(), short=short))
 
@@ -69,7 +69,7 @@ def listing(scenarios: "Mapping[str, Scenario]") -> str:
 
 
 def play(scenario: "Scenario", stage: "Stage") -> int:
-    """The exit code."""
+    """Run a scenario, write its report, and return the exit code: 0 if all claims hold, else 1."""
     from orch_core.testing.live import Hung, Refused
     from orch_demo import report
     from orch_demo.claims import Claim
@@ -89,7 +89,11 @@ def play(scenario: "Scenario", stage: "Stage") -> int:
 
 
 def claim_folder(name: str, asked: Path | None) -> Path:
-    """An empty folder for the report. Raises ConfigurationError."""
+    """Return an empty folder for the report, creating it if necessary.
+
+    Raises:
+        ConfigurationError: The folder `asked` is not empty or cannot be created.
+    """
     if asked is not None:
         try:
             asked.mkdir(parents=True, exist_ok=True)
@@ -106,7 +110,7 @@ def claim_folder(name: str, asked: Path | None) -> Path:
             return folder
         except FileExistsError:
             number += 1
-        except OSError:  # nothing can be written here
+        except OSError:  # the current folder is not writable
             return Path(tempfile.mkdtemp(prefix=f"{REPORTS}-{name}-"))
 
 

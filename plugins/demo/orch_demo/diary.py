@@ -1,4 +1,5 @@
-"""What the workers of `script/train.py` have written down: when each step was applied, and where its time went."""
+"""Reader of the step logs that workers of `script/train.py` write: when each step ended and how long its phases took.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -9,7 +10,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One worker's step."""
+    """One worker's record of one step."""
 
     step: int
     at: float  # time.monotonic()
@@ -17,12 +18,12 @@ class Entry:
     compute_s: float
     exchange_s: float  # waiting for the others included
     update_s: float
-    compute_cpu_s: float  # the processor's time in `compute_s`: less where other programs want it, too
-    cpu_s: float  # in the whole step
+    compute_cpu_s: float  # CPU time within `compute_s`; lower when other programs compete for the core
+    cpu_s: float  # CPU time of the whole step
 
 
 def read(folder: Path) -> dict[str, list[Entry]]:
-    """By worker."""
+    """Return the entries of all step logs in `folder`, by worker id."""
     return {path.name: list(_entries(path)) for path in sorted(folder.iterdir())}
 
 
@@ -31,11 +32,11 @@ def _entries(path: Path) -> Iterator[Entry]:
         try:
             yield Entry(*json.loads(line))
         except (ValueError, TypeError):
-            pass  # its writer was killed
+            pass  # a partial line from a killed worker
 
 
 def progress(folder: Path) -> list[Entry]:
-    """The job's steps in order, each as the worker has it that applied it first."""
+    """Return the job's steps in order, each as recorded by the first worker that applied the step."""
     first: dict[int, Entry] = {}
     for entries in read(folder).values():
         for entry in entries:
@@ -45,17 +46,17 @@ def progress(folder: Path) -> list[Entry]:
 
 
 def longest_pause(steps: Sequence[Entry], since: float = 0.0, until: float = float("inf")) -> float:
-    """Seconds between two neighbouring steps, of those pauses that overlap [since, until]."""
+    """Return the longest gap in seconds between consecutive steps, among the gaps that overlap [since, until]."""
     return max((b.at - a.at for a, b in pairwise(steps) if b.at >= since and a.at <= until), default=0.0)
 
 
 def speed(steps: Sequence[Entry], since: float, until: float) -> float:
-    """Steps per second."""
+    """Return the steps per second between `since` and `until`."""
     return sum(since < step.at <= until for step in steps) / (until - since)
 
 
 def speeds(steps: Sequence[Entry], window_s: float) -> list[tuple[float, float]]:
-    """The middle of each window, and its steps per second; also of windows without any."""
+    """Return (midpoint, steps per second) for each complete time window, including windows without steps."""
     if not steps:
         return []
     counts = [0] * (int((steps[-1].at - steps[0].at) / window_s) + 1)

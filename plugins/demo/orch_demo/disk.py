@@ -1,4 +1,4 @@
-"""A small disk that can be full: a file system of its own in memory, for which Linux wants root."""
+"""A small tmpfs that a demo can fill up. Mounting it requires root."""
 
 import os
 import shutil
@@ -9,12 +9,12 @@ from types import TracebackType
 from typing import Self
 
 PIECE = 64 * 1024
-#: Ends the mount when standard input closes: also if whoever has mounted it is killed.
+#: Unmounts the disk when standard input closes, even if the process that mounted it is killed.
 KEEPER = ("sh", "-c", 'read -r _; umount -l "$0"')
 
 
 def why_not() -> str | None:
-    """What is missing here for such a disk, or None."""
+    """Return the reason why this machine cannot mount a small disk, or None if it can."""
     if os.geteuid() != 0:
         return "only root can make a small disk"
     missing = [program for program in ("mount", "umount") if shutil.which(program) is None]
@@ -23,18 +23,20 @@ def why_not() -> str | None:
     try:
         with tempfile.TemporaryDirectory() as folder, SmallDisk(Path(folder) / "disk", PIECE):
             return None
-    except OSError as error:  # a container's root may not
+    except OSError as error:  # root in a container may not be allowed to mount
         return f"no small disk can be made here: {error}"
 
 
 class SmallDisk:
-    """Mounted at `path`. What is on it at the end stays there as ordinary files."""
+    """A context manager that mounts a tmpfs of `size` bytes at `path`, and keeps the contents as ordinary files on
+    exit.
+    """
 
     def __init__(self, path: Path, size: int) -> None:
         self.path, self.size = path, size
 
     def __enter__(self) -> Self:
-        """Raises OSError."""
+        """Mount the disk, or raise OSError."""
         self.path.mkdir(parents=True)
         try:
             _run("mount", "-t", "tmpfs", "-o", f"size={self.size},mode=700", "orch-demo", str(self.path))
@@ -55,7 +57,7 @@ class SmallDisk:
         kept.rename(self.path)
 
     def fill(self) -> None:
-        """To the last byte, as a program does that nobody has told how much room there is."""
+        """Fill the disk to the last byte with one file, as a runaway program would."""
         with (self.path / "somebody-elses-file").open("ab", buffering=0) as file:
             for size in (PIECE, 1):
                 try:

@@ -1,8 +1,8 @@
-"""What more workers would bring: a step lasts ``fixed + shared / workers`` seconds.
+"""A fit of Amdahl's law to measured step times: a step lasts ``fixed + shared / workers`` seconds.
 
-`shared` is what the workers share out, `fixed` what each of them does anyway (Amdahl, 1967). An exchange that sends
-each byte once, as orch's do, costs ``c * (n - 1) / n``, which has the same form. What grows with the number of
-workers, such as waiting for the slowest of them, is not in it.
+`shared` is the work that is divided among the workers, and `fixed` is the work that each does in full (Amdahl, 1967).
+An exchange that sends each byte once, as orch's do, costs ``c * (n - 1) / n``, which has the same form. Costs that grow
+with the number of workers, such as waiting for the slowest, are not modelled.
 """
 
 import random
@@ -25,12 +25,12 @@ class Fit:
         return self.fixed_s + self.shared_s / workers
 
     def speed_up(self, workers: int) -> float:
-        """Beside one worker."""
+        """Return the predicted speed-up over one worker."""
         return self.step_s(1) / self.step_s(workers)
 
 
 def fit(samples: Sequence[Sample]) -> Fit:
-    """Least squares, with neither part below zero. At least two numbers of workers are needed."""
+    """Return the non-negative least-squares fit. The samples must cover at least two worker counts."""
     shares, times = [1 / workers for workers, _ in samples], [time for _, time in samples]
     slope, intercept = statistics.linear_regression(shares, times)
     if slope < 0:
@@ -41,20 +41,20 @@ def fit(samples: Sequence[Sample]) -> Fit:
 
 
 def error(samples: Sequence[Sample], found: Fit) -> float:
-    """The largest difference between the fit and the mean of one number of workers, as a part of that."""
+    """Return the largest relative difference between the fit and the mean step time at any worker count."""
     return max(abs(found.step_s(workers) / mean - 1) for workers, mean in means(samples).items())
 
 
 def means(samples: Sequence[Sample]) -> dict[int, float]:
-    """Seconds per step, by number of workers."""
+    """Return the mean seconds per step, by number of workers."""
     sizes = sorted({workers for workers, _ in samples})
     return {size: statistics.fmean(time for workers, time in samples if workers == size) for size in sizes}
 
 
 def speed_up_range(samples: Sequence[Sample], workers: int, seed: int = 1) -> tuple[float, float]:
-    """Between which most fits lie if the measurements of each size are drawn anew from those there are (the bootstrap).
+    """Return a bootstrap interval (10th to 90th percentile) for the predicted speed-up with `workers`.
 
-    It shows how much the machine's noise matters, and nothing of whether the form is right.
+    The interval shows the effect of measurement noise, not whether the model is right.
     """
     chance, by_size = random.Random(seed), [[s for s in samples if s[0] == size] for size in means(samples)]
     drawn = sorted(

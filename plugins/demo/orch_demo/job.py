@@ -1,4 +1,4 @@
-"""A job of a demo: an `orch run` of `script/train.py`, and the same training in one process."""
+"""Demo jobs: `script/train.py` under `orch run`, and the same training in a single process."""
 
 import json
 import os
@@ -27,7 +27,7 @@ Status = dict[str, Any]
 
 
 class Job(LiveJob):
-    """It trains until it is told to end."""
+    """A demo's `orch run` job, which trains until it is stopped."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Job(LiveJob):
         self.diary = folder / name / "diary"
         self.has_dashboard = dashboard
         self.options = [*(() if shards is None else ("--shards", str(shards))), *options]  # as a user gives them
-        self.seen: list[tuple[float, Status]] = []  # every answer, and when it came
+        self.seen: list[tuple[float, Status]] = []  # every status received, with its time
         more = ["--dashboard"] if dashboard else []
         given = ("--steps", str(ENDLESS), "--diary", str(self.diary), *args)
         super().__init__(
@@ -64,7 +64,7 @@ class Job(LiveJob):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Returns when no process of the job is left, also after Ctrl-C."""
+        """End the job and wait until none of its processes is left, even after Ctrl-C."""
         super().__exit__(kind, error, traceback)
         kill_marked(self.marker)
 
@@ -75,31 +75,31 @@ class Job(LiveJob):
         return status
 
     def address(self) -> str:
-        """Of its dashboard."""
+        """Wait for and return the URL of the job's dashboard."""
         return self.until("the dashboard's address", lambda: ADDRESS.search(self.output()))[1]
 
     def steps(self) -> list[diary.Entry]:
-        """Those of the job so far."""
+        """Return the steps that the job has completed so far."""
         return diary.progress(self.diary)
 
     def diaries(self) -> dict[str, list[diary.Entry]]:
-        """By worker."""
+        """Return the step logs, by worker id."""
         return diary.read(self.diary)
 
     def wait_full(self, workers: int) -> Status:
-        """Until so many members train, in a formed view, and nobody else is on the way."""
+        """Wait until exactly `workers` members train in a formed view and no other worker is alive."""
         return self.wait(f"{workers} workers train", lambda s: is_full(s, workers), START_S)
 
     def wait_seconds(self, seconds: float) -> tuple[float, float]:
-        """Let it train; the time before and after."""
+        """Let the job train for `seconds`, and return the monotonic start and end times."""
         began = time.monotonic()
         while (left := began + seconds - time.monotonic()) > 0:
-            self.wait("the time is over", lambda _: True)  # it lives, and its status is seen
+            self.wait("the time is over", lambda _: True)  # checks that the job is alive, and records its status
             time.sleep(min(left, SEEN_S))
         return began, time.monotonic()
 
     def end(self) -> dict[str, Any]:
-        """`orch stop`, and the job's summary. Raises Hung if it fails."""
+        """Run `orch stop` and return the job's summary. Raise Hung if the job fails."""
         self.orch("stop")
         ended = self.finish()
         if ended.code != 0 or ended.summary is None:
@@ -111,7 +111,7 @@ class Job(LiveJob):
 
 
 def events_of(folder: Path, kind: str) -> list[dict[str, Any]]:
-    """Those that a job's folder knows of. Their `at` is Unix time."""
+    """Return the events of one kind from a job's folder. Their `at` field is Unix time."""
     path = folder / "events.jsonl"
     whole = path.read_text().rpartition("\n")[0] if path.exists() else ""  # the last line may be half written
     return [event for event in map(json.loads, whole.splitlines()) if event["kind"] == kind]
@@ -123,9 +123,10 @@ def is_full(status: Status, workers: int) -> bool:
 
 
 def alone(folder: Path, summary: Mapping[str, Any], *args: str) -> tuple[dict[str, Any], list[diary.Entry]]:
-    """The training of a job that has ended, again in one process: its summary and its steps.
+    """Repeat a finished job's training in a single process, and return that run's summary and steps.
 
-    Raises Hung if it fails.
+    Raises:
+        Hung: The process exited with an error.
     """
     (folder / "diary").mkdir(parents=True)
     env = {k: v for k, v in os.environ.items() if not of_the_user(k)}
@@ -156,5 +157,5 @@ def alone(folder: Path, summary: Mapping[str, Any], *args: str) -> tuple[dict[st
 
 
 def of_the_user(variable: str) -> bool:
-    """It would change what is shown, and a demo has a home of its own."""
+    """Return whether an environment variable is a user's orch setting, which demo jobs must not inherit."""
     return variable.startswith("ORCH_") and not variable.startswith("ORCH_TEST_")

@@ -1,4 +1,4 @@
-"""Charts over time of who was there: made of the workers' diaries, and of what `orch status` has said meanwhile."""
+"""Rows for timeline charts of the workers, built from their step logs and from recorded job statuses."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import groupby
@@ -12,7 +12,7 @@ Lane = tuple[str, Sequence[Span]]
 
 
 def lives(diaries: Mapping[str, Sequence[Entry]], since: Callable[[float], float]) -> list[Lane]:
-    """A lane for each place, with a span for each life, from its first step to its last."""
+    """Return a row for each slot, with a span for each incarnation from its first step to its last."""
     written = sorted((worker.partition("."), steps) for worker, steps in diaries.items() if steps)
     lanes: list[Lane] = []
     for place, group in groupby(written, key=lambda row: row[0][0]):
@@ -25,7 +25,7 @@ def lives(diaries: Mapping[str, Sequence[Entry]], since: Callable[[float], float
 
 
 def shares(seen: Iterable[tuple[float, Mapping[str, Any]]], shards: int, since: Callable[[float], float]) -> list[Lane]:
-    """A lane for each place, with how many shards its worker computed. The more, the darker."""
+    """Return a row for each slot, with spans that show how many shards its worker computed (darker for more)."""
     open_spans: dict[str, tuple[float, int]] = {}
     lanes: dict[str, list[Span]] = {}
     at = 0.0

@@ -1,8 +1,8 @@
-"""Hosts on one machine without any privilege: what they say to each other passes a relay, which can hold it back.
+"""Simulated hosts that need no privileges: their traffic passes through relays that can hold it back.
 
-The same face as :class:`orch_core.testing.netns.Hosts`, which needs root. Each host has a loopback address of its own,
-and its processes open their connections through its relay (ORCH_PROXY). A cut is silent, as of a cable: what is sent
-stays in the relay, and arrives when the network is whole again, as after TCP's retransmission.
+The interface is that of :class:`orch_core.testing.netns.Hosts`, which needs root. Each host has its own loopback
+address, and its processes connect through its relay (ORCH_PROXY). A partition is silent, like an unplugged cable: data
+stays in the relay and arrives when the partition heals, as after a TCP retransmission.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ class Host:
             PROXY: f"127.0.0.1:{port}",
             "no_grpc_proxy": "nowhere",
             MARKER: self._marker,
-        }  # which comes before $no_proxy
+        }  # no_grpc_proxy takes precedence over $no_proxy
         self._started.append(subprocess.Popen(argv, env=env, preexec_fn=end_with_parent, **options))
         return self._started[-1]
 
@@ -48,7 +48,7 @@ class Host:
 
 
 class Relays:
-    """Three hosts at most."""
+    """A network of up to three simulated hosts that can be partitioned."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self._marker = uuid.uuid4().hex
@@ -76,14 +76,17 @@ class Relays:
         self._loop.close()
 
     def isolate(self, names: Collection[str]) -> None:
-        """A partition: these on one side, all others on the other."""
+        """Partition the network, with the named hosts on one side and all others on the other."""
         asyncio.run_coroutine_threadsafe(self._cut(frozenset(names)), self._loop).result()
 
     def heal(self) -> None:
         asyncio.run_coroutine_threadsafe(self._cut(frozenset()), self._loop).result()
 
     async def _cut(self, apart: frozenset[str]) -> None:
-        """Both at once: whoever saw a cut of a whole network would look again and again, and let nobody else run."""
+        """Set the isolated hosts and the event that signals a whole network together.
+
+        If the event were set during a partition, `_open_way` would spin and block the event loop.
+        """
         self._apart = apart
         if apart:
             self._whole.clear()
@@ -104,7 +107,7 @@ class Relays:
             await server.close()
 
     async def _relay(self, caller: str, near: socket.socket) -> None:
-        """One connection, from the request to its end."""
+        """Serve one proxy connection, from its CONNECT request until it closes."""
         with near:
             loop = asyncio.get_running_loop()
             try:
@@ -125,7 +128,7 @@ class Relays:
                         both.create_task(self._pass_on(near, far, caller, called))
                         both.create_task(self._pass_on(far, near, caller, called))
                 except* OSError:
-                    pass  # one end is gone; closing both tells the other
+                    pass  # one end is gone; closing both sockets notifies the other
 
     async def _pass_on(self, source: socket.socket, target: socket.socket, one: str, other: str) -> None:
         loop = asyncio.get_running_loop()
@@ -136,6 +139,6 @@ class Relays:
         target.shutdown(socket.SHUT_WR)
 
     async def _open_way(self, one: str, other: str) -> None:
-        """Returns when nothing is between them."""
+        """Wait until no partition separates the two hosts."""
         while (one in self._apart) != (other in self._apart):
             await self._whole.wait()

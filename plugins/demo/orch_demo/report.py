@@ -1,4 +1,4 @@
-"""`report.html` and `report.json` of a demo. The page needs nothing but itself; the JSON has every number in it."""
+"""Writer of a demo's self-contained `report.html`, and of `report.json`, which holds all of its numbers."""
 
 import json
 import os
@@ -31,7 +31,7 @@ def verdict(claims: Sequence[Claim]) -> str:
 
 
 def table(claims: Sequence[Claim]) -> str:
-    """For the terminal."""
+    """Format the claims as a table for the terminal."""
     rows = [("", "claim", "measured", "expected")]
     rows += [("holds" if claim.holds else "FAILED", claim.text, claim.found, claim.expected) for claim in claims]
     wide = [max(len(row[column]) for row in rows) for column in range(4)]
@@ -60,7 +60,7 @@ def machine() -> dict[str, Any]:
 
 
 def as_json(scenario: Scenario, stage: Stage, where: Mapping[str, Any], wall: float) -> dict[str, Any]:
-    """`wall`: Unix time, seconds."""
+    """Return the contents of `report.json`. `where` describes the machine, and `wall` is the Unix time of the end."""
     return {
         "version": 1,
         "demo": scenario.name,
@@ -93,7 +93,7 @@ def as_html(scenario: Scenario, stage: Stage, where: Mapping[str, Any]) -> str:
 
 
 def write(scenario: Scenario, stage: Stage) -> Path:
-    """Both files; the page's path. Raises OSError."""
+    """Write both report files and return the path of the HTML page. May raise OSError."""
     where = machine()
     text = json.dumps(as_json(scenario, stage, where, time.time()), indent=1, allow_nan=False)
     write_atomically(stage.folder / "report.json", text.encode())

@@ -1,4 +1,4 @@
-"""The samples of `script/night.py`: files that workers have mapped, so what is written there is what they train on."""
+"""Sample files for `script/night.py`. Workers memory-map them, so changes affect a running training."""
 
 import random
 from array import array
@@ -21,18 +21,18 @@ class Samples:
         self.write()
 
     def write(self) -> None:
-        """As they should be."""
+        """Write the correct pixels and labels."""
         self._put("pixels", self._pixels)
         self._put("labels", self._labels)
 
     def spoil(self) -> None:
-        """As a program leaves them that divides by a contrast of zero."""
+        """Overwrite all pixels with NaN, as a preprocessing bug that divides by zero would."""
         self._put("pixels", array("f", [float("nan")]) * len(self._pixels))
 
     def mislabel(self) -> None:
-        """With a pattern that the network has no output for."""
+        """Overwrite all labels with a class for which the network has no output."""
         self._put("labels", array("q", [PATTERNS]) * len(self._labels))
 
     def _put(self, name: str, values: "array[float] | array[int]") -> None:
-        with (self.folder / name).open("r+b") as file:  # never shorter: who has it mapped would die
+        with (self.folder / name).open("r+b") as file:  # never truncate: processes that map the file would crash
             file.write(values.tobytes())

@@ -1,4 +1,4 @@
-"""A job on three hosts, started by hand as docs/several-hosts.md says: a coordinator, an agent and a worker on each."""
+"""A job on three hosts, started as in docs/several-hosts.md: a coordinator, an agent and a worker on each."""
 
 import json
 import os
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class Network(Protocol):
-    """What :class:`netns.Hosts` and :class:`Relays` have in common."""
+    """The common interface of :class:`netns.Hosts` and :class:`Relays`."""
 
     def __enter__(self) -> Self: ...
 
@@ -44,7 +44,7 @@ class Network(Protocol):
 
 
 def network(*, visible: bool) -> tuple[Network, str]:
-    """Hosts for a job, and what they are made of. `visible`: a browser on this machine reaches them."""
+    """Return simulated hosts and a sentence that describes them. With `visible`, a local browser can reach them."""
     reason = "a browser cannot look into network namespaces" if visible else netns.why_not()
     if reason is None:
         return netns.Hosts(HOSTS), "Each host is a network namespace, and a cut is as silent as that of a cable."
@@ -57,7 +57,7 @@ class Site:
         self.folder, self.hosts = folder, hosts
         self.diary = folder / "diary"
         self.dashboard = ""  # its address
-        self._telemetry: dict[str, str] = {}  # where it is sent
+        self._telemetry: dict[str, str] = {}  # environment variables that configure the exporter
         self._running: dict[str, Any] = {}
 
     def start(self, *, dashboard: bool) -> None:
@@ -85,17 +85,17 @@ class Site:
             self._run(name, "status", "--watch", "--json")
 
     def status(self, name: str) -> Status | None:
-        """What `orch status` on this host has said last; it does every second."""
+        """Return the latest status that `orch status --watch` has printed on the named host, or None."""
         lines = (self.folder / f"{name}-status.out").read_text().splitlines(keepends=True)
         whole = [line for line in lines if line.startswith("{") and line.endswith("\n")]
         return json.loads(whole[-1]) if whole else None
 
     def events(self, name: str, kind: str) -> list[dict[str, Any]]:
-        """Those that this host knows of."""
+        """Return the events of one kind that the named host has recorded."""
         return events_of(self._home(name) / f"{JOB}@{name}", kind)
 
     def until(self, what: str, look: Callable[[], T | None], timeout_s: float = START_S) -> T:
-        """Poll until it returns something true. Raises Hung."""
+        """Poll `look` and return its first true result. Raise Hung on timeout or if a process fails."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             if found := look():
@@ -110,14 +110,14 @@ class Site:
         return diary.progress(self.diary)
 
     def diaries(self) -> dict[str, list[diary.Entry]]:
-        """By worker."""
+        """Return the step logs, by worker id."""
         return diary.read(self.diary)
 
     def _serve_dashboard(self, *join: str) -> None:
-        """It stands beside the hosts and sees all of them, whatever is cut.
+        """Start a dashboard that reaches all hosts regardless of partitions.
 
-        A dashboard belongs to an agent, and those of the hosts send it what they see from their start on. So it gets an
-        agent of its own, for a place that the job does not have.
+        A dashboard belongs to an agent, and the hosts' agents send it telemetry from their start. So it gets its own
+        agent, for a slot that the job does not have.
         """
         self._run(DESK, "agent", *join, "--places", f"w{len(HOSTS)}", "--host", "127.0.0.1", "--name", DESK)
         self.until("the dashboard's agent has joined", partial(self._joined, DESK))
@@ -128,17 +128,17 @@ class Site:
         self._send_telemetry_to(self.dashboard)  # another port if that was taken meanwhile
 
     def _send_telemetry_to(self, page: str) -> None:
-        """From what is started after this."""
+        """Make processes that are started from now on send their telemetry to the URL `page`."""
         self._telemetry = {ENDPOINT: page.rstrip("/"), "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}
 
     def end(self) -> dict[str, Any]:
-        """`orch stop`, and the job's summary."""
+        """Run `orch stop`, wait for the job to end, and return its summary."""
         self._run(HOSTS[0], "stop")
         dashboard = self._running.pop(f"{DESK}-dashboard", None)
         self.until("the job has ended", lambda: all(process.poll() == 0 for process in self._running.values()))
         if dashboard is not None:
             dashboard.terminate()
-            dashboard.wait()  # it writes down what it has seen
+            dashboard.wait()  # the dashboard saves its data on exit
         found: dict[str, Any] = json.loads((self.folder / f"{HOSTS[0]}.json").read_text())
         return found
 

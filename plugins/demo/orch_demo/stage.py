@@ -1,4 +1,4 @@
-"""Where a scenario plays: it speaks here, makes its claims, and hands in figures and charts for the report."""
+"""The `Scenario` description, and the `Stage` that collects a running scenario's messages, claims and charts."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -19,7 +19,7 @@ SHORT = 0.25  # of the usual time
 class Scenario:
     name: str
     about: str  # one line of the list
-    plan: str  # what will happen, said at the beginning
+    plan: str  # description that is printed at the start
     lasts_s: int  # on two cores
     play: "Callable[[Stage], None]"
 
@@ -42,13 +42,13 @@ class Stage:
         self.claims.append(claim)
 
     def mark(self, text: str, at: float | None = None) -> float:
-        """Remember that this happens now, or happened `at` a time of the monotonic clock; that time."""
+        """Record an event for the charts at the monotonic time `at` (default: now), and return that time."""
         at = time.monotonic() if at is None else at
         self.marks.append(Mark(self.since(at), text))
         return at
 
     def since(self, at: float) -> float:
-        """A time of the monotonic clock as seconds of the story."""
+        """Convert a monotonic time to seconds since the demo began."""
         return at - self.story.began
 
     def seconds(self, usual: float) -> float:
@@ -66,7 +66,7 @@ class Stage:
         )
 
     def greet(self, job: Job, workers: int) -> None:
-        """Say what is started, and wait until it trains."""
+        """Print the job's command line, and wait until all workers train and step 10 is reached."""
         self.say(" ".join(["orch run", "--workers", str(workers), *job.options, SCRIPT.name]))
         if job.has_dashboard:
             self.say(f"Dashboard: {job.address()} (while this job runs)")
@@ -77,7 +77,7 @@ class Stage:
         self.charts.append(chart)
 
     def compare(self, summary: dict[str, Any], *args: str) -> list[Entry]:
-        """Train as many steps again in one process, and claim that the weights are the same. What it wrote down."""
+        """Repeat a job's training in one process, claim that the weights are equal, and return that process's steps."""
         steps = summary["steps"]
         self.say(f"The job has ended after {steps:,} steps. Now one process repeats them, alone and undisturbed.")
         repeated, entries = alone(self.folder / "jobs" / "alone", summary, *args)

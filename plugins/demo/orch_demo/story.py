@@ -1,4 +1,4 @@
-"""What a demo says while it runs: short sentences with the seconds since it began."""
+"""A demo's narration: messages that are printed with the seconds since the demo began, and kept for the report."""
 
 import shutil
 import textwrap

@@ -1,1 +1,1 @@
-"""The demos, one a file. Each defines `SCENARIO`."""
+"""The demo scenarios, one per module. Each module defines `SCENARIO`."""

@@ -1,4 +1,4 @@
-"""Three workers train together, and end with the weights that one process has, bit for bit."""
+"""The baseline demo: three workers end with the same weights as a single process, bit for bit."""
 
 import time
 
@@ -38,7 +38,7 @@ def _mean_loss(steps: list[Entry]) -> float:
 
 
 def _curve(steps: list[Entry]) -> list[tuple[float, float]]:
-    """Means of neighbours, because the loss of single batches jumps."""
+    """Return (step, loss) points averaged over neighbouring steps, because the loss of single batches is noisy."""
     size = max(1, len(steps) // POINTS)
     groups = [steps[at : at + size] for at in range(0, len(steps), size)]
     return [(float(group[0].step), _mean_loss(group)) for group in groups]

@@ -1,4 +1,4 @@
-"""A worker is killed, then the leading coordinator, then a worker hangs. Training goes on with the same step."""
+"""The faults demo: a worker is killed, then the leader, then a worker hangs, and no step is lost."""
 
 import os
 import signal
@@ -117,8 +117,8 @@ def _hang(stage: Stage, job: Job) -> None:
 
 
 def _pause(job: Job, at: float) -> float:
-    """The longest one since a fault that the job has survived."""
-    job.wait_step(job.steps()[-1].step + 2)  # so that it has ended
+    """Wait for two more steps, then return the longest pause between steps since the fault at time `at`."""
+    job.wait_step(job.steps()[-1].step + 2)  # so that the pause has ended
     return longest_pause(job.steps(), at)
 
 

@@ -1,4 +1,4 @@
-"""A night in which everything goes wrong that can, while nobody looks. In the morning one command explains it."""
+"""The night demo: an unattended job suffers a series of failures, which `orch status` then has to explain."""
 
 import json
 import os
@@ -27,7 +27,7 @@ from orch_demo.samples import Samples
 from orch_demo.stage import Scenario, Stage
 
 NAME, WORKERS = "night", 3
-CALM_S = 75.0  # between two misfortunes
+CALM_S = 75.0  # between two failures
 SAVED_S, TIMEOUT_S = 15, 20  # of --checkpoint-every and --step-timeout
 HURRY_S = 2  # both, in a short night
 DISK = 128 * 2**20  # bytes: orch leaves 64 MiB of each disk free
@@ -53,7 +53,7 @@ def play(stage: Stage) -> None:
 
 
 class Start(Job):
-    """One of the starts of the job, always with the same command, as whatever repeats it types it."""
+    """One run of the night's job, started with the same command each time, as a supervisor would."""
 
     def __init__(self, folder: Path, words: list[str], *, dashboard: bool) -> None:
         super().__init__(folder.parent, folder.name, workers=WORKERS, dashboard=dashboard)
@@ -62,7 +62,7 @@ class Start(Job):
         self.command = [*ORCH, *words]
 
     def __enter__(self) -> Self:
-        return LiveJob.__enter__(self)  # its script keeps no diary
+        return LiveJob.__enter__(self)  # this script writes no step log
 
 
 class Night:
@@ -77,7 +77,7 @@ class Night:
             *("--checkpoint-every", f"{saved_s}s", *place, *(["--dashboard"] if self.has_page else []), "night.py"),
         ]
         self.curve: list[tuple[float, float]] = []  # when the job was at which step
-        self.told = Counter[str]()  # words with which `orch status` should explain them
+        self.told = Counter[str]()  # phrases that `orch status` should print for the failures
 
     def until_the_first_power_cut(self) -> None:
         with self._start() as job:
@@ -124,7 +124,7 @@ class Night:
         self.samples.write()
 
     def morning(self) -> None:
-        """Ask as somebody does who has slept."""
+        """Run `orch status` as a user would the next morning, and record claims about its output."""
         env = {key: value for key, value in os.environ.items() if not of_the_user(key)}
         ask = partial(subprocess.run, cwd=self.folder, env=env, stdout=subprocess.PIPE, text=True, check=False)
         shown = ask([*ORCH, "status"]).stdout

@@ -1,4 +1,5 @@
-"""A network is cut in two. One side goes on, the other says that it cannot, and later they unite."""
+"""The partition demo: the majority keeps training, the minority reports that it has no quorum, and later they rejoin.
+"""
 
 import time
 from typing import Any

@@ -1,4 +1,4 @@
-"""Workers come and go while a job trains. Their shards move, and nobody waits."""
+"""The scaling demo: workers join and leave a running job, and shards are reassigned without a restart."""
 
 import time
 from itertools import pairwise
@@ -52,7 +52,10 @@ def play(stage: Stage) -> None:
 
 
 def _ordered(job: Job, number: int) -> float:
-    """When the job got this order to scale. The command itself takes longer, to start and to end."""
+    """Return the monotonic time at which the job received the scale request with index `number`.
+
+    The `orch scale` command cannot be timed instead, because starting and ending it takes extra time.
+    """
     event = job.until("the order is known", lambda: job.events("scale")[number:])[0]
     return time.monotonic() - (time.time() - float(event["at"]))
 

@@ -1,4 +1,4 @@
-"""A process is killed every half second, the leading coordinator among them. The job trains on."""
+"""The storm demo: the job keeps training while a worker or the leader is killed every half second."""
 
 import os
 import signal
@@ -64,7 +64,7 @@ def play(stage: Stage) -> None:
 
 
 def _storm(job: Job, until: float) -> Counter[str]:
-    """How many of which kind have been killed."""
+    """Kill a process at regular intervals up to the time `until`, and return the number of kills by kind of process."""
     killed, dead = Counter[str](), set[int]()
     due = time.monotonic()
     while due < until:
@@ -75,17 +75,17 @@ def _storm(job: Job, until: float) -> Counter[str]:
 
 
 def _kill(job: Job, dead: set[int], *, coordinator: bool) -> str:
-    """What it was."""
+    """Kill the next victim and return which kind of process it was."""
     while True:
         kind, pid = _next(job, dead, coordinator=coordinator)
         dead.add(pid)
-        with suppress(ProcessLookupError):  # a joining worker may just have given up, and another one has its place
+        with suppress(ProcessLookupError):  # a joining worker may have just exited and been replaced
             os.kill(pid, signal.SIGKILL)
             return kind
 
 
 def _next(job: Job, dead: Collection[int], *, coordinator: bool) -> Victim:
-    """Waits until somebody can be spared. `coordinator`: if possible."""
+    """Wait for and return a process that the job can afford to lose. With `coordinator`, prefer the leader."""
 
     def look() -> Victim | None:
         status = job.status()
@@ -98,14 +98,14 @@ def _next(job: Job, dead: Collection[int], *, coordinator: bool) -> Victim:
 
 
 def _coordinator(status: dict[str, Any], dead: Collection[int]) -> Victim | None:
-    """The leader, while all of them are there: most of them must live."""
+    """Return the leader as a victim, but only while all coordinators are alive, so that a majority survives."""
     first = leader(status)
     there = all(row["pid"] and row["pid"] not in dead for row in status["coordinators"])
     return (LEADER, first["pid"]) if first is not None and there else None
 
 
 def _worker(status: dict[str, Any], dead: Collection[int]) -> Victim | None:
-    """The one that has been a member for longest, but never the last one that has the state."""
+    """Return the oldest member as a victim if another member has the state, or else a joining worker, or None."""
     order = [member["worker"] for member in status["view"]["members"]]
     present = sorted(members(status), key=lambda row: order.index(row["id"]))
     holders = [w for w in present if w["pid"] not in dead]

@@ -1,7 +1,7 @@
-"""What `orch demo night` trains: the network of `train.py`, on samples from a disk, with an evaluation per epoch.
+"""The training script of `orch demo night`: the network of `train.py` with on-disk samples and evaluation.
 
-It knows nothing of the demo. What goes wrong at night comes from the samples, which other programs may change, and from
-the disk, which may never answer: SIGUSR2 stands for that.
+The script does not depend on the demo. Failures come from the sample files, which other programs may change, and from
+SIGUSR2, which simulates a disk that never responds.
 """
 
 import signal
@@ -45,7 +45,7 @@ def main() -> None:
 
 
 def samples(folder: Path) -> tuple[TensorDataset, TensorDataset]:
-    """To train on, and to evaluate. They stay on the disk, so whatever is written there is seen."""
+    """Return the training and evaluation sets. Both are memory-mapped, so later changes to the files are visible."""
     count = (folder / "labels").stat().st_size // 8
     pixels = torch.from_file(str(folder / "pixels"), shared=True, size=count * PIXELS, dtype=torch.float32)
     labels = torch.from_file(str(folder / "labels"), shared=True, size=count, dtype=torch.int64)

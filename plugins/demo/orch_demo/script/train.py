@@ -1,11 +1,11 @@
-"""What the demos train: a small network that learns to tell ten patterns apart under noise.
+"""The training script of the demos: a small network that classifies ten noisy patterns.
 
-The data are made up from the seed, so nothing is downloaded. It is an ordinary script of orch::
+The data is generated from the seed, so nothing is downloaded. This is an ordinary orch script::
 
     orch run --workers 3 train.py --steps 500
     ORCH_SHARDS=3 python train.py --steps 500       # one process, and the same weights
 
-For the demos each worker can write down its steps, and it hangs in its next pass when it gets SIGUSR2.
+With `--diary` each worker logs its steps. After SIGUSR2 a worker hangs in its next pass.
 """
 
 import argparse
@@ -73,10 +73,10 @@ def patterns(seed: int) -> TensorDataset:
 
 
 class Diary:
-    """One line per step: its number, when it ended, the loss, the seconds that each part took, and the processor's
-    seconds in the first part and in all.
+    """A worker's step log, with one JSON line per step.
 
-    All processes of a host share the clock.
+    A line holds the step, its end time, the loss, the seconds of compute, exchange and update, and the CPU seconds of
+    the compute phase and of the whole step. All processes of a host share the clock.
     """
 
     def __init__(self, folder: Path | None) -> None:
@@ -108,7 +108,7 @@ class Diary:
 
 
 def wait_for_a_disk() -> None:
-    """One that never answers: what SIGUSR2 does to a worker."""
+    """Block forever, to simulate a disk that never responds."""
     while True:
         time.sleep(1)
 
