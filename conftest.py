@@ -1,4 +1,4 @@
-"""For every test of the tree, the plugins' too: what a test starts, it ends, and most of it starts fast."""
+"""Pytest setup for the core and the plugins: warm process starts, test selection, and leak checks."""
 
 import os
 import signal
@@ -18,7 +18,7 @@ FULL = os.environ.get("ORCH_CHAOS") == "full"
 
 
 def pytest_configure() -> None:
-    """A shell starts what is in its background with Ctrl-C ignored, and every child of ours would inherit that."""
+    """Set up Hypothesis and warm starts, and re-enable SIGINT, which children of a background job would ignore."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     hypothesis.settings.register_profile("orch", deadline=None)  # a busy machine is no failure
@@ -32,19 +32,19 @@ def pytest_unconfigure() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Before its fixtures, which may start something, too."""
+    """Choose between warm and cold starts before the test's fixtures run, because they may start processes."""
     warm.cold = FULL or item.get_closest_marker("cold") is not None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """`make test` has twenty minutes on two cores."""
+    """Deselect `thorough` tests unless ORCH_CHAOS=full, to keep `make test` within twenty minutes on two cores."""
     if not FULL and (left_out := [item for item in items if item.get_closest_marker("thorough")]):
         config.hook.pytest_deselected(items=left_out)
         items[:] = [item for item in items if item not in left_out]
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """`-m live` and `-m clock` import only the files in which such a mark stands: all files take ten seconds."""
+    """With `-m live` or `-m clock`, skip test files without that mark, because importing all takes ten seconds."""
     mark = str(config.getoption("markexpr")).partition(" ")[0]
     if mark in ("live", "clock") and collection_path.name.startswith("test_") and collection_path.suffix == ".py":
         return True if f"pytest.mark.{mark}" not in collection_path.read_text() else None
@@ -53,7 +53,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.fixture(autouse=True)
 def _nothing_is_left_behind(request: pytest.FixtureRequest) -> Iterator[None]:
-    """A child process or a non-daemon thread that outlives its test fails it, and is ended here."""
+    """Fail a test that leaks a child process or a non-daemon thread, and kill the leaked processes."""
     if request.node.get_closest_marker("leaks_processes"):
         yield
         return
@@ -80,7 +80,7 @@ def _children() -> list[psutil.Process]:
 
 
 def _is_started_by(child: psutil.Process, others: set[psutil.Process]) -> bool:
-    """By what was there before the test: a browser that serves many tests starts processes whenever it likes."""
+    """Return whether `child` descends from one of `others`, such as a browser that is shared between tests."""
     try:
         return any(parent in others for parent in child.parents())
     except psutil.Error:

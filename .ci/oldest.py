@@ -1,9 +1,8 @@
-"""Print the oldest version of each package that the distributions of this tree allow, one `name==version` a line, for
-`make oldest`.
+"""Print the oldest allowed version of each dependency as `name==version` lines, for `make oldest`.
 
     oldest.py [--but NAME]... PYPROJECT...
 
-What only development needs is not among them; what the examples need is.
+The examples' dependencies are included, and development dependencies are not.
 """
 
 import argparse
@@ -17,7 +16,7 @@ CONSTRAINTS = Path(__file__).parents[1] / "constraints.txt"
 
 
 def oldest(pyprojects: list[Path]) -> dict[str, Version]:
-    """Where several ask for a package, the one that asks for the newest decides."""
+    """Return the highest lower bound that the projects declare for each third-party dependency."""
     found: dict[str, Version] = {}
     for pyproject in pyprojects:
         project = tomllib.loads(pyproject.read_text())["project"]

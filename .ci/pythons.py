@@ -1,9 +1,9 @@
-"""Train with builds of Python that many people have, for `make platforms`: conda-forge's, with its PyTorch, and uv's.
+"""Test training with common Python builds, for `make platforms`: conda-forge's with its PyTorch, and uv's.
 
     pythons.py WHEEL...
 
-WHEEL: orch and the plugins that a run needs. Each Python gets an environment of its own, which is deleted at the end.
-One that cannot be had here is named, and left out. Needs micromamba and uv.
+The wheels are orch and the plugins that a run needs. Each Python gets a temporary environment. Builds that cannot be
+installed are reported and skipped. Needs micromamba and uv.
 """
 
 import json
@@ -31,7 +31,7 @@ def from_uv(version: str, folder: Path, wheels: Sequence[str]) -> None:
 
 
 def train(folder: Path) -> str:
-    """Why that was wrong; "" if one worker and two end with the same weights."""
+    """Train with one worker and with two, and return "" if the weights match, or else a description of the failure."""
     found = set()
     for workers in ("1", "2"):
         summary = folder / f"{workers}.json"
@@ -63,7 +63,7 @@ def main(wheels: Sequence[str]) -> int:
 
 
 def _run(*words: str | Path, cwd: Path | None = None) -> str:
-    """What it prints."""
+    """Run a command without PYTHON* variables and return its output. Raise CalledProcessError if it fails."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
     command, both = [str(word) for word in words], {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     return subprocess.run(command, cwd=cwd, env=env, text=True, check=True, **both).stdout.strip()

@@ -1,10 +1,10 @@
-"""Print what distributions of this tree need from elsewhere, one requirement a line, for `make`.
+"""Print the third-party requirements of this repository's distributions, one per line, for `make`.
 
     requirements.py [--to-run | --to-build] PYPROJECT...
 
-Extras and dependency groups are included, but for the extra `ray`, which only `make engines` wants. With --to-run it is
-only what the examples need, with --to-build what makes the wheels. The tree's own distributions are not included: they
-are installed as editables.
+Extras and dependency groups are included, except the extra `ray`, which only `make engines` needs. --to-run prints only
+what running the examples needs, and --to-build only what building the wheels needs. orch's own distributions are
+omitted, because they are installed as editables.
 """
 
 import re

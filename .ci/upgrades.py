@@ -1,10 +1,10 @@
-"""Write a checkpoint with each of some versions of torch, and resume it with the same and each newer one, for
-`make upgrades`. The weights must be those of an undisturbed run, but for how versions round.
+"""Check that checkpoints resume with the same and newer versions of torch, for `make upgrades`.
 
     upgrades.py [--keep FOLDER] WHEEL...
 
-WHEEL: orch and the plugins that a run needs. Each version has an environment of its own, which is deleted at the end.
-Those of older versions take 5 GB, unless pip knows an index with builds for CPUs. --keep stores the checkpoints.
+The weights must match an undisturbed run up to rounding. The wheels are orch and the plugins that a run needs. Each
+version gets a temporary environment. Older ones take 5 GB unless pip has an index with CPU builds. --keep saves the
+checkpoints.
 """
 
 import argparse
@@ -36,7 +36,7 @@ class Environment:
         subprocess.run([*pip, f"torch=={version}", *wheels], check=True)
 
     def train(self, checkpoints: Path, kinds: tuple[str, ...] = (), **more: str) -> dict[str, torch.Tensor]:
-        """The weights at the end."""
+        """Run the training script in this environment, and return the final weights by kind of optimizer."""
         weights = self._folder / "weights.pt"
         settings = {"ORCH_CHECKPOINT": str(checkpoints), "ORCH_CHECKPOINT_EVERY": "5", "ORCH_SHARDS": "2", **more}
         command = [self._python, SCRIPT, weights, *kinds]

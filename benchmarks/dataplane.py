@@ -1,12 +1,12 @@
-"""One all-reduce: orch's canonical round beside torch.distributed's, in the same processes and the same run.
+"""Benchmark of orch's all-reduce against that of torch.distributed, in the same processes and the same run.
 
     python benchmarks/dataplane.py [--members 2 3] [--hosts 1] [--sizes 4KiB 1MiB 16MiB 64MiB] [--gpus] [--json]
 
-`--hosts 2` puts the members into two network namespaces, for which it needs root, and counts the bytes between them:
-`crossing` is their share of what crosses if the members of a host do not add among themselves first. Nothing is
-encrypted. `--gpus` gives each member a GPU, and compares with NCCL instead of gloo.
+`--hosts 2` puts the members into two network namespaces, which needs root. `crossing` is then the traffic between the
+hosts, relative to the traffic without first reducing within each host. Nothing is encrypted. `--gpus` gives each member
+a GPU and compares with NCCL instead of gloo.
 
-Each member has one shard. Trust the ratio, not the times: each member times both in turn.
+Each member has one shard. The two implementations are timed alternately, so the ratio is more reliable than the times.
 """
 
 import argparse
@@ -64,7 +64,7 @@ def table(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def measure(members: int, options: argparse.Namespace) -> list[dict[str, Any]]:
-    """Rows of the first member."""
+    """Run the comparison in `members` processes, and return the first member's result rows."""
     print(f"{members} members", file=sys.stderr)
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -134,7 +134,7 @@ def _compare(transport: Transport, value: torch.Tensor, seconds: float) -> dict[
 
 
 def _timed(act: Callable[[], object]) -> float:
-    """From when the first member begins until the last one is through."""
+    """Run `act` on all members, and return the seconds from the earliest start to the latest end."""
     dist.barrier()
     began = time.perf_counter()
     _kept = act()  # peers may still read its memory
@@ -144,7 +144,7 @@ def _timed(act: Callable[[], object]) -> float:
 
 
 def _crossing(act: Callable[[], object]) -> int:
-    """Bytes into this host and out of it, as its kernel counts them."""
+    """Run `act`, and return the bytes that this host's eth0 sent and received meanwhile."""
 
     def so_far() -> int:
         dist.barrier()
@@ -157,7 +157,10 @@ def _crossing(act: Callable[[], object]) -> int:
 
 
 def _connect(me: int, host: str) -> tuple[Group, list[str]]:
-    """Dial everybody; the first byte on a connection says who dialled. Memory is read within a host only."""
+    """Connect to all other members, and return the group and the members' addresses.
+
+    The first byte on a connection identifies the caller. Direct memory reads are used only within a host.
+    """
     listener = socket.create_server((host, 0))
     addresses, windows = _of_all(listener.getsockname()), _of_all(Window.open())
     senders = {peer: socket.create_connection(address) for peer, address in enumerate(addresses) if peer != me}

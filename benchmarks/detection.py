@@ -1,11 +1,11 @@
-"""How soon a SIGKILL is noticed: of a worker with a lot of memory, which the kernel frees before it closes sockets.
+"""Benchmark of failure detection for a killed worker with much memory, which the kernel frees before closing sockets.
 
     python benchmarks/detection.py [--kills 20] [--mebibytes 2048] [--workers 3] [--json]
 
-One place of a running job holds that much memory. It is killed again and again, the next time when the replacement is a
-member and has touched all of it. Milliseconds from the kill: to the leader's evidence (the agent's word, since nothing
-else is there so soon), to the survivors' next step, and, for comparison, until the process is gone by its pidfd, which
-is when its sockets have closed, too.
+The worker in one slot holds `--mebibytes` of memory. It is killed repeatedly, each time after its replacement has
+joined and touched all of that memory. Reports the milliseconds from the kill to the leader's evidence (the agent's
+report, which arrives first), to the survivors' next step, and, for comparison, until the pidfd shows that the process
+is gone and its sockets are closed.
 """
 
 import argparse
@@ -31,10 +31,10 @@ CALM_S = 0.3  # between a replacement's membership and its end
 
 @dataclass(frozen=True, slots=True)
 class Noticed:
-    """Of one kill, in milliseconds from it."""
+    """The delays after one kill, in milliseconds."""
 
     evidence_ms: float  # to the leader's decision for a view without it
-    next_step_ms: float  # the survivors' first step that began after the kill is done
+    next_step_ms: float  # until all survivors have ended their first step after the kill
     gone_ms: float
 
 
@@ -67,7 +67,7 @@ def kill(job: LiveJob, row: dict[str, Any], survivors: list[int], folder: Path) 
 
 
 def _first_after(timeline: Path, at: float) -> float:
-    """Waits for it."""
+    """Wait for and return the time of the first step in `timeline` that ends after `at`."""
     deadline = time.monotonic() + HANG_S
     while time.monotonic() < deadline:
         times = [float(line.split()[1]) for line in timeline.read_text().splitlines() if len(line.split()) == 2]

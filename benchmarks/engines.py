@@ -1,15 +1,15 @@
-"""How soon `orch run --on ENGINE` trains on two hosts, and what it costs to lose one. Needs root, and `make engines`.
+"""Benchmark of how fast `orch run --on ENGINE` starts on two hosts and recovers from losing one.
 
     python benchmarks/engines.py [--only ssh slurm kubernetes ray] [--rounds 3] [--json]
 
-From the moment at which a command is typed, in seconds:
+Needs root and `make engines`. Reports median seconds from issuing the command:
 
-    engine_s   until the engine alone has started a program that does nothing on both hosts
-    plain_s    until it has had a plain PyTorch script make a step on both. Most of that is importing torch
+    engine_s   until the backend alone has started an empty program on both hosts
+    plain_s    until a plain PyTorch script has made a step on both, which is mostly importing torch
     orch_s     until the first step of the same model under `orch run --on ENGINE`
 
-The three take turns, and these are medians. In the last round a host is cut off: `pause_s` is the longest time between
-two steps of the other worker, and `replaced_s` the time until a new worker trains. The hosts share their cores.
+The three take turns. In the last round a host is isolated: `pause_s` is the other worker's longest pause between steps,
+and `replaced_s` is the time until a new worker trains. The hosts share their cores.
 """
 
 import argparse
@@ -37,7 +37,7 @@ NOT_HERE = 77
 
 
 class Notes:
-    """What the processes of one start write: by process when it has made its steps, and on which host."""
+    """The step logs of one launch, which hold the time and host of each process's steps."""
 
     def __init__(self, work: Path) -> None:
         self.folder = Path(tempfile.mkdtemp(dir=work))
@@ -55,7 +55,7 @@ class Notes:
             time.sleep(LOOK_S)
 
     def first_step(self, processes: int) -> float:
-        """When the last of so many has made it."""
+        """Wait until `processes` processes have made a step, and return the time of the last one's first step."""
         self.until(lambda: len(self.read()) >= processes)
         return self.read()[processes - 1][0][0]
 

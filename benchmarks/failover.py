@@ -1,9 +1,9 @@
-"""What the death of the leading coordinator costs: nothing in steps, and how long until another one leads.
+"""Benchmark of leader failover: the pause in training, and the time until a new coordinator leads.
 
     python benchmarks/failover.py [--kills 10] [--workers 2] [--json]
 
-Kills the leader again and again while a job trains, and compares the longest pause between two applied steps around
-each kill with the longest pause of a calm run in the same invocation.
+Kills the leader repeatedly while a job trains, and compares the longest pause between steps around each kill with the
+longest pause of an undisturbed run.
 """
 
 import argparse
@@ -24,7 +24,11 @@ BETWEEN_S = 1.0
 
 
 def disturbed(folder: Path, workers: int, kills: int, env: dict[str, str]) -> tuple[list[float], list[float], str]:
-    """Per kill: the longest pause in seconds, and the seconds until `status` knows another leader; the hash."""
+    """Run a job and kill its leader repeatedly.
+
+    Returns:
+        The longest pause around each kill, the seconds until the status showed each new leader, and the weights hash.
+    """
     (folder / "t").mkdir(parents=True)
     at, took = [], []
     with LiveJob(

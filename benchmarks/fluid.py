@@ -1,9 +1,9 @@
-"""What fluid shards gain when one worker is slow: throughput against equal shards, and equal weights.
+"""Benchmark of fluid against equal shard assignment when one worker is slow.
 
     python benchmarks/fluid.py [--rounds 3] [--workers 3] [--slower 4] [--json]
 
-The passes of one worker take `--slower` times as long as the others': it runs a busy loop in each, they sleep, so that
-two cores are enough. Jobs with `--deal fluid` and `--deal equal` take turns; both must end with one hash.
+One worker's passes take `--slower` times as long as the others'. It busy-waits while they sleep, so two cores are
+enough. Jobs alternate between `--deal fluid` and `--deal equal`, and all must end with the same weights.
 """
 
 import argparse
@@ -21,7 +21,7 @@ SCRIPT = Path(__file__).parent / "workloads" / "uneven.py"
 
 
 def run(folder: Path, workers: int, deal: str, env: dict[str, str]) -> tuple[float, str]:
-    """Steps per second, and the hash."""
+    """Run one job, and return its steps per second and its weights hash."""
     folder.mkdir(parents=True)
     with LiveJob(folder, SCRIPT, workers=workers, options=["--deal", deal], env=env) as job:
         ended = job.finish()

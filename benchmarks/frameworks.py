@@ -1,8 +1,8 @@
-"""How fast an unchanged script of a framework trains under `orch run`, beside the same script under torchrun.
+"""Benchmark of unchanged Trainer, Accelerate and Lightning scripts under `orch run` and under torchrun.
 
     python benchmarks/frameworks.py [--pairs 3] [--steps 40] [--workers 2] [--only NAME ...] [--json]
 
-Both have the same global batch, and take turns. A speed of 1.25 means 1.25 times as many steps per second under orch.
+Runs alternate and use the same global batch. A speed of 1.25 means 1.25 times as many steps per second under orch.
 """
 
 import argparse

@@ -1,8 +1,8 @@
-"""Programs that run at the same time take turns on the machine, a fraction of a second each.
+"""A gate that lets running programs take turns on the machine, a fraction of a second each.
 
-How fast a shared machine is changes from one second to the next, and a program needs several to start. So all of them
-start once, and each waits at its gate while another one makes steps. `Turns` in `workloads/side_by_side.py` is the
-other end: it is sent a number of steps, and answers with their times.
+A shared machine's speed changes from second to second, and a program takes several seconds to start. So all programs
+start once, and each waits at its gate while another trains. The client is `Turns` in `workloads/side_by_side.py`, which
+receives a number of steps and replies with their times.
 """
 
 import json
@@ -29,7 +29,7 @@ class Turn:
 
 
 class Gate:
-    """For one program. Its processes end when it is closed."""
+    """The controller that grants turns to one program's processes, which end when the gate is closed."""
 
     def __init__(self, folder: Path, processes: int, patience_s: float) -> None:
         self._processes, self._patience_s = processes, patience_s
@@ -40,7 +40,10 @@ class Gate:
         self._step_s = 0.0
 
     def await_warm(self, is_running: Callable[[], bool]) -> None:
-        """Raises EOFError if the program has ended."""
+        """Wait until all processes have connected and warmed up.
+
+        Raise EOFError if the program ends or never connects.
+        """
         until = time.monotonic() + self._patience_s
         while len(self._lines) < self._processes:
             if not is_running() or time.monotonic() > until:
@@ -51,7 +54,7 @@ class Gate:
         self._collect()
 
     def let_run(self, seconds: float) -> Turn:
-        """For about so long. Raises EOFError if the program has ended."""
+        """Let the program train for about `seconds`, and return its timings. Raise EOFError if it has ended."""
         for line in self._lines:
             print(max(FEWEST_STEPS, round(seconds / self._step_s)), file=line, flush=True)
         return self._collect()

@@ -1,13 +1,13 @@
-"""Tries orch on this machine's accelerator, and writes a short report: `make gpu`.
+"""The `make gpu` check, which tests orch on this machine's accelerator and writes a short report.
 
     python benchmarks/gpu.py [--fake] [--output gpu.md]
 
-First the tests of `tests/accelerator`. Then real jobs in float32, in bfloat16 and in float16 with a GradScaler, each
-with one, two and four workers, which share the accelerator if there is only one: the weights of a precision must have
-the same bits. Then `throughput.py`, beside DistributedDataParallel and a plain loop, and with several GPUs
-`dataplane.py` beside NCCL.
+First runs `tests/accelerator`. Then runs jobs in float32, bfloat16 and float16 with a GradScaler, each with one, two
+and four workers, which share the accelerator if there is only one. The weights of each precision must be bit-identical.
+Finally `throughput.py` compares with DistributedDataParallel and a plain loop, and with several GPUs `dataplane.py`
+compares with NCCL.
 
-`--fake`: on a device without hardware, to see whether this program works. Nothing is measured then.
+`--fake` uses a simulated device to check this program itself, and measures no speeds.
 """
 
 import argparse
@@ -58,7 +58,7 @@ def main() -> int:
 
 
 def test() -> tuple[bool, str]:
-    """Whether they pass, and what pytest says last."""
+    """Run the accelerator tests, and return whether they pass and the end of pytest's output."""
     code, output = run([sys.executable, "-m", "pytest", "-q", str(ROOT / "tests" / "accelerator")])
     lines = output.strip().splitlines()
     shown = lines[-1:] if code == 0 else lines[-40:]
@@ -66,7 +66,7 @@ def test() -> tuple[bool, str]:
 
 
 def compare_weights() -> tuple[bool, str]:
-    """Whether each precision gives one result for all numbers of workers, and a table."""
+    """Return whether each precision gives the same weights for all worker counts, and a Markdown table of hashes."""
     rows = [f"| workers: | {' | '.join(map(str, WORKERS))} | |", "|---" * 5 + "|"]
     all_equal = True
     for precision in PRECISIONS:
@@ -78,7 +78,7 @@ def compare_weights() -> tuple[bool, str]:
 
 
 def weights(precision: str, workers: int) -> str:
-    """The beginning of `weights_sha256`."""
+    """Run one job and return the first 12 characters of its weights hash, or "failed"."""
     print(f"{precision}, {workers} workers", file=sys.stderr)
     with tempfile.TemporaryDirectory() as name:
         with LiveJob(Path(name), SCRIPT, workers=workers, shards=4, env={"PRECISION": precision}) as job:
@@ -119,7 +119,7 @@ def versions() -> str:
 
 
 def run(command: Sequence[str]) -> tuple[int, str]:
-    """Exit status and output. It ends with this process."""
+    """Run a command that ends with this process, and return its exit status and output."""
     print(" ".join(command), file=sys.stderr)
     done = subprocess.run(
         command,

@@ -1,23 +1,23 @@
-"""What a replacement costs: from its exec to its first counted gradient, and what the others feel of it.
+"""Benchmark of a replacement worker's time to its first counted gradient, and of its effect on the other workers.
 
     python benchmarks/join.py [--rounds 5] [--kills 4] [--workers 3] [--starts warm] [--wide-joins 4] [--json]
 
-Trains the digits example and kills a random member once the job is calm, again and again. Jobs whose workers are forked
-from the nursery (warm) and jobs whose workers start as programs (cold) take turns. The copy of the example that is
-trained writes down when each life had the gradient of its first pass, and when it had applied each step. Times count
-from the start of the replacement's process, which the kernel keeps in steps of 10 ms: they are too long by up to that.
+Trains an instrumented copy of the digits example, which logs each pass and step, and repeatedly kills a random member
+once the job is stable. Jobs alternate between workers from the fork server (warm) and newly executed ones (cold). Times
+count from the start of the replacement's process, which the kernel records in ticks of 10 ms, so they can be that much
+too long.
 
-Others' steps are compared with their median in the calm second before the death, and with that of a job that has had
-one worker less all along: who is left carries the dead one's shards, too. With more workers than cores a newcomer also
-takes time from them that it would not take on a core of its own.
+The other workers' steps are compared with their median in the second before the kill, and with the median of a job with
+one worker fewer, because survivors also compute the dead worker's shards. With more workers than cores, a joiner also
+takes CPU time from them.
 
-Then a second worker joins one that trains 25 million parameters with AdamW (300 MB of state), again and again. For
-how long does the first one's script stand still for that, in copies of the state (measured in the same invocation)? It
-copies the state, and it waits for the newcomer in the first two steps that they share: that is the time in which its
-thread neither runs nor waits for a core. Before these it has nobody to wait for.
-Beside it: by how much the slowest step is longer than the median of calm ones, from the order to scale on, and in the
-calm time before it. The newcomer is on the same cores and the same memory; it takes the state in and applies every
-step, too.
+In the second part a worker repeatedly joins one that trains 25 million parameters with AdamW (300 MB of state). The
+result is how long the first worker's script is blocked, in units of the time to copy the state. That worker copies the
+state and waits for the joiner in their first two shared steps. Waiting is the time in which its thread neither runs nor
+is queued for a core.
+
+Also reported is how much the slowest step exceeds the undisturbed median, both after the scale request and before it.
+The joiner shares the cores and memory while it loads the state and applies every step.
 """
 
 import argparse
@@ -86,19 +86,19 @@ def marks(folder: Path, worker: str) -> list[tuple[str, int, float, int]]:
 
 
 def started_at(pid: int) -> float:
-    """Seconds since boot; the kernel's, not a Python's."""
+    """Return the start time of a process as recorded by the kernel, in seconds since boot."""
     stat = proc.fields(Path(f"/proc/{pid}/stat").read_bytes())
     return int(stat[19]) / os.sysconf("SC_CLK_TCK")
 
 
 def first_gradient(folder: Path, worker: str) -> tuple[float, float]:
-    """(start of the process, its first gradient that counted), once that one's step is applied."""
+    """Wait until a worker's first counted gradient is applied, and return its process's start time and the gradient's."""
     deadline = time.monotonic() + HANG_S
     while time.monotonic() < deadline:
         rows = marks(folder, worker)
         applied = {step for what, step, _, _ in rows if what == "step"}
         passes = Counter(step for what, step, _, _ in rows if what == "pass")
-        # One pass alone is the rehearsal of who is no member yet.
+        # A step with a single pass is the rehearsal of a worker that is not yet a member.
         counted = [row for row in rows if row[0] == "pass" and row[1] in applied and passes[row[1]] > 1]
         if counted:
             return started_at(counted[0][3]), counted[0][2]
@@ -107,7 +107,7 @@ def first_gradient(folder: Path, worker: str) -> tuple[float, float]:
 
 
 def recovered_at(rows: list[tuple[str, int, float, int]], killed: float) -> float:
-    """When the step was applied in which a death had others take its shards: the first one with more passes."""
+    """Return the time of the first step after a kill in which this worker ran more passes than before."""
     passes = Counter(step for what, step, _, _ in rows if what == "pass")
     applied = {step: at for what, step, at, _ in rows if what == "step"}
     usual = passes[max(step for step, at in applied.items() if at <= killed)]
@@ -156,7 +156,7 @@ def disturb(folder: Path, workers: int, kills: int, rng: random.Random, *, cold:
 
 
 def alone(job: LiveJob, folder: Path, workers: int) -> float:
-    """The median step of a job with one worker less, which then has all of them."""
+    """Scale the job down by one worker, measure and return the median step time, and scale back to `workers`."""
     job.orch("scale", str(workers - 1))
     rows = members(job.wait("one has left", lambda status: len(members(status)) == workers - 1))
     time.sleep(CALM_S / 2)
@@ -168,7 +168,7 @@ def alone(job: LiveJob, folder: Path, workers: int) -> float:
 
 
 def copy_s(state: np.ndarray[Any, Any], copy: np.ndarray[Any, Any]) -> float:
-    """By one thread; the median of some."""
+    """Return the median seconds that one thread needs to copy `state` into `copy`."""
     took = []
     for _ in range(5):
         began = time.perf_counter()
@@ -178,13 +178,13 @@ def copy_s(state: np.ndarray[Any, Any], copy: np.ndarray[Any, Any]) -> float:
 
 
 def widen(folder: Path, joins: int) -> dict[str, Any]:
-    """A job of one is scaled to two and back."""
+    """Scale a job with a large model from one worker to two and back `joins` times, and return the cost of joining."""
     folder.mkdir(parents=True)
     (folder / "marks").mkdir()
     script = Path(__file__).parent / "workloads" / "wide.py"
     calm, copies, waited, slowest = [], [], [], []
     state = np.ones(75_000_000, np.float32)
-    copy = np.full_like(state, 0)  # memory that is there
+    copy = np.full_like(state, 0)  # touch the pages before timing
     env = {"JOIN_MARKS": str(folder / "marks"), "ORCH_LOG": "INFO"}
     with LiveJob(folder, script, workers=1, shards=4, options=["--max-workers", "2"], env=env) as job:
         job.wait_step(WARM_STEPS)
@@ -233,8 +233,10 @@ def widen(folder: Path, joins: int) -> dict[str, Any]:
 
 
 def wait_for_view(log: Path, members: int, behind: int) -> int:
-    """The step with which the next one of so many members begins, once it is open. Asking coordinators would take time
-    from who trains."""
+    """Wait for a view with `members` members after the first `behind` such views, and return its first step.
+
+    The log is read instead of the status, because querying the coordinators would slow the workers.
+    """
     deadline = time.monotonic() + HANG_S
     while time.monotonic() < deadline:
         if len(steps := steps_of_views(log, members)) > behind:

@@ -1,10 +1,10 @@
-"""What an ordinary loop over `run.loader` costs beside the explicit loops, which do the same work.
+"""Benchmark of an ordinary loop over `run.loader` against explicit loops that do the same work.
 
     python benchmarks/loops.py [--workers 2] [--shards S] [--epochs 120] [--widths 24 490] [--json]
 
-One job trains with both in turn, an epoch each, so a machine that is busy for a while slows both. Small models show the
-most: there a step is nearly all orch's. `processor_` is the time that the script's thread has used, which depends less
-on what else the machine does.
+One job alternates between the two by epoch, so temporary load slows both. Small models show the difference best,
+because their steps are nearly all orch overhead. The `processor_` results use the CPU time of the script's thread,
+which depends less on the machine's load.
 """
 
 import argparse

@@ -1,14 +1,14 @@
-"""What owners of parameters cost and save, beside all-reduce: the two take turns, and neighbouring runs are compared.
+"""Benchmark of the parameter server against all-reduce, comparing adjacent runs.
 
     python benchmarks/paramserver.py [--pairs 5] [--seconds 2] [--workers CORES] [--kills 20] [--joins 3] [--json]
 
-1. Speed and memory of `--sync=paramserver` with one owner for each parameter, with two, and with a server beside the
-   workers, as ratios to `--sync=allreduce` with as many workers (`workloads/side_by_side.py`). A speed of 1.1 means 1.1
-   times as many steps per second. `state` is the optimizer state of a worker: the mean over the workers, servers not
-   counted.
-2. What a SIGKILL of a server costs the workers: the longest pause between two steps around it, and the longest one in
-   the time after it, in which its copies are made anew.
-3. How many bytes a joining worker receives, with a server and without (25 million parameters with AdamW).
+Part 1 measures the speed and memory of `--sync=paramserver` with one owner per parameter, with two, and with a
+dedicated server, relative to `--sync=allreduce` with as many workers (`workloads/side_by_side.py`). A speed of 1.1
+means 1.1 times as many steps per second. `state` is the mean optimizer state per worker, excluding servers.
+
+Part 2 kills a server, and measures the workers' longest pause around the kill and while its copies are rebuilt.
+
+Part 3 measures the bytes that a joining worker receives, with and without a server (25 million parameters with AdamW).
 """
 
 import argparse
@@ -101,7 +101,7 @@ def kill_servers(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def join(folder: Path, joins: int, chosen: list[str]) -> float:
-    """Megabytes of state that a worker receives to join: the median."""
+    """Let a worker join `joins` times, and return the median megabytes of state that it received."""
     (folder / "marks").mkdir(parents=True)
     env = {"JOIN_MARKS": str(folder / "marks"), "ORCH_LOG": "INFO"}
     with LiveJob(folder, HERE / "workloads" / "wide.py", workers=1, shards=4, options=chosen, env=env) as job:

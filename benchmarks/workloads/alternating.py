@@ -1,6 +1,6 @@
 """Workload of loops.py, which alternates epochs of ordinary and explicit loops and records their step times.
 
-    alternating.py WIDTH EPOCHS FILE
+alternating.py WIDTH EPOCHS FILE
 """
 
 import json

@@ -1,7 +1,7 @@
 """A small byte-level GPT, trained on the source code of Python's standard library.
 
-    Three workers:                       orch run --workers 3 examples/bytegpt/train.py
-    One process, and the same weights:   ORCH_SHARDS=3 python examples/bytegpt/train.py
+Three workers:                       orch run --workers 3 examples/bytegpt/train.py
+One process, and the same weights:   ORCH_SHARDS=3 python examples/bytegpt/train.py
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """A classifier for scikit-learn's handwritten digits: 1797 images of 8 x 8 pixels.
 
-    Three workers:                       orch run --workers 3 examples/digits/train.py
-    One process, and the same weights:   ORCH_SHARDS=3 python examples/digits/train.py
+Three workers:                       orch run --workers 3 examples/digits/train.py
+One process, and the same weights:   ORCH_SHARDS=3 python examples/digits/train.py
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""These tests run on the machine's accelerator, or else on one without hardware: `orch_core.testing.fake_device`."""
+"""The `device` fixture: this machine's accelerator, or else the simulated `orch_core.testing.fake_device`."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""Coordinators in the test's own loop: real gRPC on loopback, real `Leader`, consensus by decree.
+"""Coordinators in the test's event loop, with real gRPC on loopback, the real `Leader`, and fake consensus.
 
 ::
 
@@ -34,7 +34,7 @@ TOKEN = "a secret of 32 bytes, or nearly so"
 
 @dataclass(frozen=True, slots=True)
 class Coordinator:
-    """What a test may look into."""
+    """The parts of one running coordinator that a test may inspect."""
 
     board: Board
     leader: Leader
@@ -43,7 +43,7 @@ class Coordinator:
 
 
 class ControlPlane:
-    """Some coordinators of one job. Nobody leads until :meth:`elect`."""
+    """The coordinators of one test job, which have no leader until :meth:`elect` is called."""
 
     def __init__(
         self, replicas: int = 3, *, workers: int = 1, min_workers: int = 1, decide: Decide = decision.decide
@@ -97,7 +97,7 @@ class ControlPlane:
         self._tasks[name] = [asyncio.create_task(leader.run()), asyncio.create_task(service.follow())]
 
     async def stop(self, name: str) -> None:
-        """End one coordinator. Who leads is still up to the test."""
+        """Stop one coordinator without triggering an election."""
         coordinator = self.coordinators.pop(name)
         tasks = self._tasks.pop(name)
         for task in tasks:
@@ -109,7 +109,7 @@ class ControlPlane:
                 task.result()
 
     async def elect(self, name: str | None) -> None:
-        """Returns when the new leader's first commit is in, or, for None, when nobody leads."""
+        """Make `name` the leader and wait for its first commit. With None, wait until there is no leader."""
         await self.consensus.elect(None if name is None else CoordinatorId(name))
         term = self.consensus.term
         await until(
@@ -120,12 +120,12 @@ class ControlPlane:
 
 
 async def until(condition: Callable[[], bool], timeout_s: float = HANG_S) -> None:
-    """Let the loop run until `condition` holds; TimeoutError if it never does."""
+    """Wait until `condition` holds, or raise TimeoutError."""
     async with asyncio.timeout(timeout_s):
         while not condition():  # noqa: ASYNC110 - what tests look at has no event
             await asyncio.sleep(0.002)
 
 
 def worker_status(worker: str, sequence: int = 1, phase: Phase = Phase.STARTING, doing: str = "") -> WorkerStatus:
-    """A worker that has little to say."""
+    """Return a minimal worker status."""
     return WorkerStatus(WorkerId(worker), sequence, 4711, "here", "127.0.0.1:1", phase, doing)

@@ -1,11 +1,11 @@
-"""All hosts of a job are drained at once, at random moments, again and again: it trains what an undisturbed one does.
+"""A randomized check that repeatedly draining all hosts of a job does not change the training's result.
 
 ::
 
     def test_drained_hosts(tmp_path):
         survive_drained_hosts(tmp_path, SCRIPT, seed=1, rounds=5)
 
-The script is one for :mod:`tests.support.polite_ends`.
+The script must meet the requirements of :mod:`tests.support.polite_ends`.
 """
 
 import json
@@ -22,7 +22,7 @@ LOOPBACK = "127.0.0.1"
 
 
 def survive_drained_hosts(folder: Path, script: Path, *, seed: int, rounds: int) -> None:
-    """All agents of a job are told to end at once. Its coordinators are elsewhere, or are told so, too."""
+    """Send SIGTERM to all agents, and sometimes the coordinators, in each round, then check the resumed result."""
     with Training(folder, script, seed) as training, SeveralHosts(folder, script) as hosts:
         site = Site(training, hosts)
         for _ in range(rounds):
@@ -31,8 +31,10 @@ def survive_drained_hosts(folder: Path, script: Path, *, seed: int, rounds: int)
 
 
 class Site:
-    """Hosts with workers, and others with coordinators. All have disks of their own, so each host always has a worker:
-    only that one can read its checkpoints."""
+    """Worker hosts and separate coordinator hosts, each with its own disk.
+
+    Every worker host always gets a worker, because no other host can read its checkpoints.
+    """
 
     def __init__(self, training: Training, hosts: SeveralHosts) -> None:
         rng = training.rng
@@ -74,7 +76,7 @@ class Site:
         return Ended(max(codes), output, summary, 0.0, ())
 
     def _start(self, env: Mapping[str, str]) -> list[str]:
-        """Start what does not run. The names of the agents."""
+        """Start the agents, and the coordinators if they are not running, and return the agents' names."""
         training, hosts = self._training, self._hosts
         if not self._join:
             self._start_coordinators()
@@ -90,7 +92,7 @@ class Site:
         return [*agents]
 
     def _start_coordinators(self) -> None:
-        """With their logs, if they have any, or on new disks. Then the job may have another number of workers."""
+        """Start the coordinators with their existing logs, or on empty disks and possibly with a new worker count."""
         training, hosts, rng = self._training, self._hosts, self._training.rng
         options = ["--shards", str(training.shards), "--checkpoint-every", rng.choice(CHECKPOINTS)]
         if not self._workers or rng.random() < 0.5:

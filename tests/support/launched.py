@@ -1,6 +1,6 @@
-"""Jobs that `orch run --on ENGINE` starts, on hosts that are network namespaces: see :mod:`orch_core.testing.netns`.
+"""A test driver for `orch run --on ENGINE` on hosts that are network namespaces (:mod:`orch_core.testing.netns`).
 
-All hosts share the file system. The command is typed on the first of them, and the engine reaches the others.
+All hosts share the file system. The command runs on the first host, and the launcher backend reaches the others.
 """
 
 import json
@@ -59,7 +59,7 @@ Status = dict[str, Any]
 
 
 class Launched:
-    """A context manager: the command is ended with it. Its hosts have to be closed by who has made them."""
+    """A context manager for an `orch run --on` command, which is killed on exit. The caller closes the hosts."""
 
     def __init__(self, host: Host, folder: Path, environment: Mapping[str, str] = os.environ) -> None:
         self.folder, self._host = folder, host
@@ -78,11 +78,11 @@ class Launched:
                 process.communicate()
 
     def start(self, *options: str, steps: int = 100_000) -> None:
-        """`orch run --on ...`."""
+        """Start `orch run` with `options` and the built-in training script."""
         self.start_script(*options, "train.py", str(steps))
 
     def start_script(self, *words: str) -> None:
-        """The same with a script of the caller's. `words`: options, its path, and its arguments."""
+        """Start `orch run` with the caller's script. `words` are the options, the script's path and its arguments."""
         with (self.folder / "out").open("ab") as out:
             self._command = self._host.popen(
                 [*ORCH, "run", "--job", JOB, *words],
@@ -93,29 +93,29 @@ class Launched:
             )
 
     def signal(self, number: signal.Signals) -> int:
-        """To the command; returns its exit code."""
+        """Send a signal to `orch run`, wait for it to end, and return its exit code."""
         assert self._command is not None
         self._command.send_signal(number)
         return self.end()
 
     def end(self) -> int:
-        """Wait for it."""
+        """Wait for `orch run` to end, and return its exit code."""
         assert self._command is not None
         return self._command.wait(HANG_S)
 
     def orch(self, *words: str) -> str:
-        """What `orch WORDS --job` prints where the job was started."""
+        """Run an orch subcommand for this job on the first host, and return its output."""
         return self.run(*ORCH, *words, "--job", JOB)
 
     def run(self, *words: str) -> str:
-        """What any command prints there."""
+        """Run any command on the first host, and return its output."""
         command = self._host.popen(
             words, cwd=self.folder, env=self._env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
         return str(command.communicate(timeout=HANG_S)[0])
 
     def wait_for(self, truth: Callable[[Status], object]) -> Status:
-        """Until `orch status` says so."""
+        """Poll the job's status until it satisfies `truth`, and return that status."""
         deadline = time.monotonic() + HANG_S
         while time.monotonic() < deadline:
             if (status := self._ask()) and truth(status):
@@ -141,6 +141,6 @@ class Launched:
 
 
 def members(status: Status) -> Sequence[str]:
-    """Of the present view, if it is formed."""
+    """Return the worker ids of the current view, or an empty list if the view has not formed."""
     view = status["view"]
     return [one["worker"] for one in view["members"]] if view and status["formed"] == view["number"] else []

@@ -1,11 +1,11 @@
-"""Jobs that are told to end at random moments and are resumed, again and again, train what an undisturbed one does.
+"""A randomized check that repeatedly stopping a job gracefully and resuming it does not change the result.
 
-For scripts that can wait at a moment of their training, as `tests/scripts/epochs.py` does::
+The script must be able to pause at a named point of its training, as `tests/scripts/epochs.py` does::
 
     def test_polite_ends(tmp_path):
         survive_polite_ends(tmp_path, SCRIPT, seed=1, rounds=5)
 
-The seed chooses everything but how long things take. If something is wrong, the error has a note of each round.
+The seed determines everything except timing. On failure, the error has a note for each round.
 """
 
 import functools
@@ -39,7 +39,7 @@ Until = Callable[[str, Callable[[], Any]], Any]
 
 
 def survive_polite_ends(folder: Path, script: Path, *, seed: int, rounds: int) -> None:
-    """On one host, by everything that ends an `orch run`."""
+    """Stop and resume a single-host job `rounds` times, in varying ways, then compare it with an undisturbed run."""
     with Training(folder, script, seed) as training:
         ways = Deck(training.rng, [*WAYS])
         for _ in range(rounds):
@@ -53,7 +53,7 @@ def survive_polite_ends(folder: Path, script: Path, *, seed: int, rounds: int) -
 
 
 class Deck:
-    """Each card is drawn once before any comes again, so few rounds see all of them."""
+    """A shuffled deck that yields every option once before repeating any, so that few rounds cover all options."""
 
     def __init__(self, rng: random.Random, cards: Sequence[str]) -> None:
         self._rng, self._cards = rng, cards
@@ -66,7 +66,7 @@ class Deck:
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """When a job is told to end."""
+    """The point in a training at which the test stops the job."""
 
     name: str  # as the script knows it, which waits there; "": at any time
     folder: Path
@@ -84,14 +84,14 @@ class Moment:
             time.sleep(self.wait_s)
 
     def go_on(self) -> None:
-        """The job was told to end, and may have understood that or not."""
+        """Release the paused script after a random delay, so that the stop request may or may not have arrived."""
         if self.name:
             time.sleep(self.wait_s)
         (self.folder / "go").touch()
 
 
 class Training:
-    """What several jobs train, one after the other. A context manager, which adds to an error what has happened."""
+    """One training that spans several successive jobs. As a context manager it adds their history to any error."""
 
     def __init__(self, folder: Path, script: Path, seed: int) -> None:
         self.folder, self.script, self.seed = folder, script, seed
@@ -112,12 +112,12 @@ class Training:
 
     @property
     def steps(self) -> int:
-        """In an epoch."""
+        """The number of steps in an epoch."""
         return self.loops * BATCHES * self.trips
 
     @property
     def epochs(self) -> int:
-        """After the last round, which has one whole epoch at least."""
+        """The total number of epochs, chosen so that the last round trains at least one whole epoch."""
         return self.reached // self.steps + 2
 
     @property
@@ -129,11 +129,11 @@ class Training:
         return {"EPOCHS": str(self.epochs), "STEPS": str(self._steps), **self.shape}
 
     def note(self, *facts: str) -> None:
-        """Of the present round."""
+        """Add facts to the history of the current round."""
         self._diary[-1] = ", ".join([self._diary[-1], *facts])
 
     def begin(self, *facts: str) -> Moment:
-        """Another round, and when it ends."""
+        """Begin a round, and return the randomly chosen moment at which its job is stopped."""
         self._diary.append(f"from step {self.reached}")
         folder = self.folder / f"round{len(self._diary)}"
         folder.mkdir()
@@ -143,7 +143,7 @@ class Training:
         return moment
 
     def begin_last(self, *facts: str) -> None:
-        """The round that nobody disturbs."""
+        """Begin the final, undisturbed round."""
         (self.folder / RESULTS).unlink(missing_ok=True)
         self._diary.append(f"from step {self.reached} to the end")
         self.note(*facts)
@@ -164,7 +164,7 @@ class Training:
         return ""
 
     def disturb(self, until: Until, workers: Callable[[], list[int]]) -> None:
-        """Perhaps kill a worker, and perhaps wait for the next one. The only one is spared: its state would be lost."""
+        """Randomly kill a worker, and randomly wait for its replacement. A sole worker is spared to keep the state."""
         what = self.rng.choice(("", "", "a worker was killed", "a worker joins"))
         if what and len(there := workers()) > 1:
             self.note(what)
@@ -174,7 +174,7 @@ class Training:
                 until("the next worker", lambda: {*workers()} - {*there})
 
     def check(self, stores: Iterable[Path], output: str) -> None:
-        """The job has ended: no step is lost."""
+        """Assert that the newest checkpoint of an ended job includes every step that was made."""
         made = max(map(int, self._steps.read_text().split())) if self._steps.exists() else 0
         self.note(f"{made} steps")
         kept = max(newest(plugins.installed().make_checkpoint_store(str(path))) for path in stores)
@@ -187,7 +187,7 @@ class Training:
             assert ended.summary["resumed_at"] == self.reached, ended.output[-4000:]
 
     def check_end(self, ended: Ended) -> None:
-        """The last round is over."""
+        """Assert that the final round succeeded with the results of an undisturbed run."""
         assert ended.code == 0, ended.output[-4000:]
         there = undisturbed(self.script, self.shards, self.epochs, **self.shape)
         wrong = differences(what_came_out(self.folder, ended), there)
@@ -202,7 +202,7 @@ def _stop(job: LiveJob) -> None:
 
 
 def _press_ctrl_c(job: LiveJob) -> None:
-    """A terminal sends it to all processes of the group."""
+    """Send SIGINT to the job's process group, as a terminal does."""
     assert job.process is not None
     os.killpg(job.process.pid, signal.SIGINT)
 
@@ -213,7 +213,7 @@ def _terminate(job: LiveJob) -> None:
 
 
 def _terminate_all(job: LiveJob) -> None:
-    """As systemd and SLURM do."""
+    """Send SIGTERM to every process of the job, as systemd and SLURM do."""
     for pid in job.processes():
         job.kill(pid, signal.SIGTERM)
 
@@ -260,14 +260,14 @@ def _job(training: Training, workers: int, env: Mapping[str, str], *options: str
 
 
 def what_came_out(folder: Path, ended: Ended) -> dict[str, Any]:
-    """Weights, steps, and what the script has written: its learning rate and what it has kept."""
+    """Return a job's weights hash and step counts, merged with the results that its script wrote."""
     assert ended.summary is not None
     summed_up = {name: ended.summary[name] for name in ("steps", "lost_steps", "weights_sha256")}
     return {**summed_up, **json.loads((folder / RESULTS).read_text())}
 
 
 def differences(here: Mapping[str, Any], there: Mapping[str, Any]) -> list[str]:
-    """One line each. Of lists only the first element that differs: it shows when things went wrong."""
+    """Return one line for each result that differs. For lists, show only the first differing element."""
     found = []
     for name, one in here.items():
         other = there[name]
@@ -281,7 +281,7 @@ def differences(here: Mapping[str, Any], there: Mapping[str, Any]) -> list[str]:
 
 @functools.cache
 def undisturbed(script: Path, shards: int, epochs: int, **env: str) -> dict[str, Any]:
-    """What comes out under plain Python."""
+    """Run the script under plain Python and return its results (cached)."""
     with tempfile.TemporaryDirectory() as folder:
         ended = run_plain(Path(folder), script, shards=shards, env={"EPOCHS": str(epochs), **env})
         assert ended.code == 0, ended.output

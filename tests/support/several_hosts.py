@@ -1,4 +1,4 @@
-"""A job on several hosts: its coordinators and agents are started one by one, each with a folder of its own.
+"""A test driver for a multi-host job, whose coordinators and agents start separately with their own folders.
 
 ::
 
@@ -7,7 +7,7 @@
         job.start("a", "agent", *join, "--name", "a", "--workers", "2")
         job.wait_for("a", join[1], lambda status: status["step"] > 2)
 
-All run on loopback. :mod:`orch_core.testing.netns` has hosts with networks that can be cut.
+Everything runs on loopback. For network partitions, use :mod:`orch_core.testing.netns`.
 """
 
 import json
@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 class SeveralHosts:
-    """A context manager: what still runs at its end is ended. `env`: of the script."""
+    """A context manager for a multi-host job's processes, which all get `env` and are ended on exit."""
 
     def __init__(self, folder: Path, script: Path, env: Mapping[str, str] | None = None) -> None:
         self.folder, self.script = folder, script
@@ -63,7 +63,7 @@ class SeveralHosts:
     def start(
         self, name: str, *argv: str, home: str = "", env: Mapping[str, str] | None = None, wrapper: Sequence[str] = ()
     ) -> None:
-        """`orch ARGV` on the host `name`, or on the host `home` under that name. `wrapper`: a program that runs it."""
+        """Start `orch ARGV` as the process `name` on the host `home` (default: `name`), under the command `wrapper`."""
         folder = self.folder / (home or name)
         folder.mkdir(exist_ok=True)
         with (self.folder / f"{name}.out").open("ab") as out:
@@ -77,12 +77,15 @@ class SeveralHosts:
             )
 
     def reserve_ports(self, count: int, host: str) -> list[int]:
-        """Nobody else is given them, also while the coordinators that use them do not run."""
+        """Return `count` ports that stay reserved until exit, even while their coordinators are not running."""
         self._reserved += [links.reserve(joined(host, 0)) for _ in range(count)]
         return [int(port.getsockname()[1]) for port in self._reserved[-count:]]
 
     def start_coordinators(self, host: str, count: int, *options: str, ports: Sequence[int] = ()) -> list[str]:
-        """c0, c1 and so on; the options with which agents join them. `ports`: as :meth:`reserve_ports` returns them."""
+        """Start coordinators c0, c1, ... and return the options with which agents join them.
+
+        `ports` holds two ports per coordinator, from :meth:`reserve_ports`. By default new ones are reserved.
+        """
         ports = ports or self.reserve_ports(2 * count, host)
         addresses = [joined(host, port) for port in ports[::2]]
         named = [f"c{i}={address},{port}" for i, (address, port) in enumerate(zip(addresses, ports[1::2], strict=True))]
@@ -97,7 +100,10 @@ class SeveralHosts:
         return ["--join", ",".join(addresses), "--token-file", "token", "--host", host]
 
     def wait_for(self, name: str, addresses: str, truth: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
-        """Until `orch status` on the host `name` says so, which is started when the coordinators do."""
+        """Wait until `orch status` on the host `name` satisfies `truth`, and return that status.
+
+        The command is run only once the coordinators at `addresses` report such a status.
+        """
         token = (self.folder / "token").read_text().strip()
         deadline = time.monotonic() + HANG_S
         with client.Inspector(addresses.split(","), token) as inspector:
@@ -112,7 +118,7 @@ class SeveralHosts:
         return dict(json.loads(self.orch(name, "status", "--json")))
 
     def orch(self, name: str, *argv: str) -> str:
-        """`orch ARGV --job` on the host `name`: what it prints."""
+        """Run an orch subcommand for this job on the host `name`, and return its standard output."""
         command = [sys.executable, "-m", "orch_core.cli.main", *argv, "--job", JOB]
         env = {**os.environ, "ORCH_HOME": str(self.folder / name)}
         return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=True).stdout
@@ -121,7 +127,7 @@ class SeveralHosts:
         self.until(repr(words), lambda: words in self.output(name))
 
     def until(self, what: str, look: Callable[[], T | None]) -> T:
-        """Poll whatever `look` looks at until it returns something true, which is returned."""
+        """Poll `look` and return its first true result."""
         deadline = time.monotonic() + HANG_S
         while not (found := look()):
             assert time.monotonic() < deadline, "\n".join([f"{what}: it never came about", *self.outputs()])
@@ -129,16 +135,16 @@ class SeveralHosts:
         return found
 
     def workers(self) -> list[int]:
-        """Every living worker's process, on any host."""
+        """Return the process ids of all live workers on all hosts."""
         return workers_of(self.marker)
 
     def output(self, name: str) -> str:
         return (self.folder / f"{name}.out").read_text(errors="replace")
 
     def outputs(self) -> list[str]:
-        """The ends of all, each with its name."""
+        """Return the end of each process's output, prefixed with the process's name."""
         return [f"{path.stem}: {path.read_text(errors='replace')[-3000:]}" for path in self.folder.glob("*.out")]
 
     def end(self, name: str) -> int:
-        """Wait for the end of what runs under that name; its exit code."""
+        """Wait for the process `name` to end, and return its exit code."""
         return self.running.pop(name).wait(HANG_S)

@@ -1,7 +1,7 @@
-"""The process from which :mod:`tests.support.warm` forks others.
+"""The template process, from which :mod:`tests.support.warm` forks new processes.
 
-It has one thread and no connection, like the nursery of a job (:mod:`orch_core.worker.fork_server`), whose way to fork it
-shares: the new process is a child of the one that has asked.
+Like a job's fork server (:mod:`orch_core.worker.fork_server`), the template has one thread and no network connection.
+It forks in the same way, so that the new process is a child of the requester.
 """
 
 import atexit
@@ -43,7 +43,7 @@ UNFLUSHED = 120  # Python's exit code if its output cannot be written
 
 
 def enter() -> NoReturn:
-    """As a process of its own, and in each one that is forked."""
+    """Import the common modules and serve fork requests. Each forked process then runs its command."""
     control = socket.socket(fileno=int(sys.argv[1]))
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # Ctrl-C is for who is forked
     fork_server.import_optimizers()
@@ -56,7 +56,7 @@ def enter() -> NoReturn:
 
 
 def serve(control: socket.socket) -> Sequence[str]:
-    """Fork one process after the other until nobody can ask any more. Returns in each of them, with its command."""
+    """Fork a process for each request until `control` closes. Return only in the new processes, with their command."""
     while True:
         data, fds, _, _ = socket.recv_fds(control, 16, 64, socket.MSG_CMSG_CLOEXEC)
         if not data:
@@ -69,7 +69,7 @@ def serve(control: socket.socket) -> Sequence[str]:
 
 
 def run(command: Sequence[str]) -> NoReturn:
-    """Do and end as Python does with these arguments."""
+    """Run a Python command line in this process, and exit as the interpreter would."""
     safe = command[1] == "-P"
     _set_flags(safe_path=safe, utf8_mode=int(os.environ.get("PYTHONUTF8", sys.flags.utf8_mode)))
     sys.orig_argv = list(command)
@@ -90,8 +90,11 @@ def run(command: Sequence[str]) -> NoReturn:
 
 
 def _end(code: int) -> NoReturn:
-    """`code`: a signal's number if it is negative. Python's objects are not taken apart: that would copy the memory
-    that this process shares with the template, which costs more than all the rest."""
+    """Exit with `code`, or by the signal `-code` if it is negative.
+
+    Python's objects are not finalized: that would copy the memory shared with the template, which costs more than
+    everything else.
+    """
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
@@ -113,12 +116,12 @@ def _code_of(error: SystemExit) -> int:
 
 
 def _below(trace: TracebackType | None, frames: int) -> TracebackType | None:
-    """Without the outermost frames, which are ours."""
+    """Return the traceback without its outermost `frames` frames, which belong to the test harness."""
     return trace if trace is None or frames == 0 else _below(trace.tb_next, frames - 1)
 
 
 def _become(fds: Sequence[int]) -> Sequence[str]:
-    """In the new process: be what the order says. Returns the command."""
+    """Set up a newly forked process as its order specifies, and return the command to run."""
     written, folder, *others = fds
     os.fchdir(folder)
     os.close(folder)
@@ -154,7 +157,7 @@ def _become(fds: Sequence[int]) -> Sequence[str]:
 
 
 def _place(fds: Sequence[int], numbers: Sequence[int]) -> int:
-    """Give descriptors their numbers. Returns the first one, which has none."""
+    """Move all descriptors but the first to `numbers`, and return the new number of the first."""
     least = max(numbers) + 1
     told, *given = [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, least) for fd in fds]
     for fd in fds:
@@ -166,7 +169,7 @@ def _place(fds: Sequence[int], numbers: Sequence[int]) -> int:
 
 
 def _serve_parent(control: socket.socket, order: warm.Order) -> Sequence[str]:
-    """Be the template of the parent alone. Nothing shows that it belongs to a job."""
+    """Act as the parent's private template, detached from the job's session and descriptors."""
     os.setsid()
     nothing = os.open(os.devnull, os.O_RDWR)
     for number in order.numbers:
@@ -176,7 +179,7 @@ def _serve_parent(control: socket.socket, order: warm.Order) -> Sequence[str]:
 
 
 def _show(order: warm.Order) -> None:
-    """Write what /proc/PID/cmdline and environ show. The environment moves first: it has lain there until now."""
+    """Overwrite the memory behind /proc/PID/cmdline and environ, after moving the live environment out of it."""
     for name, value in os.environ.items():
         os.putenv(name, value)
     numbers = proc.fields(Path("/proc/self/stat").read_bytes())[proc.ARGUMENTS]
@@ -186,7 +189,7 @@ def _show(order: warm.Order) -> None:
 
 
 def _open_streams(environment: Mapping[str, str]) -> None:
-    """Standard input, output and errors, as a start of Python opens them."""
+    """Reopen stdin, stdout and stderr as the interpreter does at startup."""
     encoding, _, errors = environment.get("PYTHONIOENCODING", "").partition(":")
     unbuffered = bool(environment.get("PYTHONUNBUFFERED"))
     for number, name in enumerate(("stdin", "stdout", "stderr")):
@@ -208,7 +211,7 @@ def _open_streams(environment: Mapping[str, str]) -> None:
 
 
 def _set_flags(**flags: int) -> None:
-    """Python has no way to change them, but passes them on to the processes that it starts."""
+    """Patch the read-only `sys.flags`, which Python passes on to the processes that it starts."""
     names = type(sys.flags).__match_args__
     for name, value in flags.items():
         place = ctypes.c_ssize_t(names.index(name))

@@ -1,14 +1,12 @@
-"""orch's programs and training scripts start in milliseconds where tests start them, instead of seconds.
+"""Warm starts, which let tests start orch's programs and training scripts in milliseconds instead of seconds.
 
-Importing torch and making the first optimizer costs four seconds of CPU, and a run of all tests starts some hundred
-processes that need them. After :func:`install`, ``subprocess`` forks such a process from a *template* that has imported
-everything already (:mod:`tests.support.template`). Everything else starts as ever, and so does everything while
-`cold` is set.
+Importing torch and creating the first optimizer costs four seconds of CPU, and the suite starts hundreds of such
+processes. After :func:`install`, ``subprocess`` forks them from a *template* that has already imported everything
+(:mod:`tests.support.template`). Other programs start normally, as does everything while `cold` is set.
 
-The process is a child of the one that asks, with the arguments, environment, descriptors and working directory that it
-has asked for, and /proc shows the same of it, too: neither the tests nor the product can tell the difference.
-``tests/testing/test_warm.py`` compares the two ways to start. An `orch run` that is forked has a template of its own,
-from which it starts its coordinators and its nursery.
+The new process is a child of the requester, with the requested arguments, environment, descriptors and working
+directory, also as seen in /proc. ``tests/testing/test_warm.py`` checks that both ways to start look the same. A forked
+`orch run` gets its own template, from which it starts its coordinators and its fork server.
 """
 
 import json
@@ -29,7 +27,7 @@ NAME = "tests.support.template"
 ROOM = 16384  # bytes for the environment of any process, and a quarter of it for its arguments
 COMMAND = "orch_core.cli.main"
 MODULES = (COMMAND, "orch_core.coordinator.main", "orch_core.worker.main", "orch_core.worker.fork_server_start")
-STARTS_JOBS = ("run", "agent", "worker")  # verbs of the command
+STARTS_JOBS = ("run", "agent", "worker")  # subcommands
 
 #: What libraries and Python itself read only when a process begins, so that it is the template's for all.
 SETTLED = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", "GLIBC_TUNABLES": LARGE_MODELS}
@@ -41,7 +39,7 @@ cold = False  # whether everything starts as it does for users
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """One process. Its descriptors travel beside it."""
+    """A request to fork one process. The file descriptors are sent alongside."""
 
     command: Sequence[str]  # as it would be executed
     environment: Mapping[str, str]
@@ -53,22 +51,21 @@ class Order:
 
     @property
     def starts_jobs(self) -> bool:
-        """Whether it gets a template of its own."""
+        """Whether the command starts further orch processes and therefore gets its own template."""
         return COMMAND in self.command and any(verb in self.command for verb in STARTS_JOBS)
 
 
 class Template:
-    """The process that is forked. It starts when it is first needed, because most tests need none, and ends when nobody
-    can ask it any more."""
+    """A handle to the template process, which starts on first use and ends when its control socket closes."""
 
     def __init__(self, control: socket.socket | None = None) -> None:
-        """`control`: of one that runs already."""
+        """Create a handle. Pass `control` to use the socket of a template that is already running."""
         self._control = control
         self._process: subprocess.Popen[bytes] | None = None
         self._environment = {k: v for k, v in os.environ.items() if k != "PYTEST_CURRENT_TEST"} | SETTLED
 
     def fits(self, environment: Mapping[str, str]) -> bool:
-        """Whether a process with this environment can be forked."""
+        """Return whether a process with this environment can be forked from the template."""
         if sum(len(os.fsencode(k + v)) + 2 for k, v in environment.items()) > ROOM:
             return False
         if any(environment.get(name, value) != value for name, value in SETTLED.items()):
@@ -77,7 +74,7 @@ class Template:
         return all(environment.get(n) == self._environment.get(n) for n in names - SETTLED.keys() - set(ADAPTED))
 
     def fork(self, order: Order, folder: str, given: Sequence[int]) -> int:
-        """The pid of a new child of this process, which runs already. `given`: its descriptors."""
+        """Fork a child of this process with the working directory `folder` and descriptors `given`, and return its pid."""
         if self._control is None:
             self._start()
         assert self._control is not None
@@ -98,7 +95,7 @@ class Template:
         return int(said)
 
     def close(self) -> None:
-        """End it. Idempotent."""
+        """End the template process if this handle started it. Idempotent."""
         if self._process is not None and self._control is not None:
             self._control.close()
             self._process.wait()
@@ -119,12 +116,12 @@ class Template:
 
 
 class Popen(subprocess.Popen[Any]):
-    """As its base, but for how the process is made."""
+    """A `subprocess.Popen` that forks from the template where possible."""
 
     def _execute_child(
         self, args: Any, executable: Any, preexec_fn: Any, close_fds: Any, pass_fds: Any, cwd: Any, env: Any, *rest: Any
     ) -> None:
-        """Where :mod:`subprocess` makes the process. What leads to it and follows, pipes and waiting, is unchanged."""
+        """Create the process by forking the template if possible. Pipes and waiting work as in the base class."""
         _, _, shell, *pipes, _, gid, gids, uid, umask, leads_session, group = rest
         network, words = _on_host([os.fsdecode(word) for word in (args if isinstance(args, list | tuple) else [args])])
         command, is_launched = _unwrapped(words)
@@ -151,7 +148,7 @@ class Popen(subprocess.Popen[Any]):
 
 
 def is_ours(command: Sequence[str]) -> bool:
-    """A program of orch, or a script."""
+    """Return whether a command runs one of orch's programs or a Python script with this interpreter."""
     match command:
         case [sys.executable, "-m", module, *_] | [sys.executable, "-P", "-m", module, *_]:
             return module in MODULES
@@ -161,7 +158,7 @@ def is_ours(command: Sequence[str]) -> bool:
 
 
 def _on_host(command: list[str]) -> tuple[str, list[str]]:
-    """The network namespace in which :class:`~orch_core.testing.netns.Host` starts a program, and that program."""
+    """Split an `nsenter` command into its network namespace ("" for other commands) and the program that it runs."""
     match command:
         case ["nsenter", network, "--", *program] if network.startswith("--net="):
             return network.removeprefix("--net="), program
@@ -169,8 +166,10 @@ def _on_host(command: list[str]) -> tuple[str, list[str]]:
 
 
 def _unwrapped(command: list[str]) -> tuple[list[str], bool]:
-    """The program that is to run, and whether :mod:`orch_core.agent.spawn.exec_child` is to execute it. That only prepares the
-    process, as the template does, too."""
+    """Return the command without an `exec_child` wrapper, and whether it had one.
+
+    The wrapper only prepares the process, which the template does too.
+    """
     match command:
         case [sys.executable, "-I", "-S", exec_child.__file__, _, _, _, *program]:
             return program, True
@@ -178,7 +177,7 @@ def _unwrapped(command: list[str]) -> tuple[list[str], bool]:
 
 
 def install(template: Template | None = None) -> None:
-    """From now on this process starts what it can in this way."""
+    """Replace `subprocess.Popen` in this process with the version that forks from a template."""
     global _template
     _template = template or Template()
     subprocess.Popen = Popen  # type: ignore[misc]

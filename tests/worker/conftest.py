@@ -17,7 +17,7 @@ from orch_core.worker.standalone import standalone_bridge
 
 @pytest.fixture
 def alone(tmp_path):
-    """Make a job of one, as ``init()`` does in plain Python, but without hooks into this process's end."""
+    """Provide a factory for standalone runs, like ``init()`` under plain Python but without exit hooks."""
     threads = torch.get_num_threads()
 
     def make(*, seed=7, shards=4, summary=None, **spec):
@@ -32,7 +32,7 @@ def alone(tmp_path):
 
 @pytest.fixture
 def start(tmp_path):
-    """Start a worker on a script (or a module) and return its Popen."""
+    """Provide a function that starts a worker on a script or module and returns its Popen."""
     folder = tmp_path / "job"
     folder.mkdir()
     dead = CoordinatorAddress(CoordinatorId("c0"), "127.0.0.1:9")

@@ -1,4 +1,4 @@
-"""Servers on loopback that speak the language of S3, good ones and bad ones, and the variables that lead to them."""
+"""Fixtures for S3-compatible servers on loopback, and the environment variables that point clients at them."""
 
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -15,8 +15,10 @@ Serve = Callable[[type[BaseHTTPRequestHandler]], str]
 
 
 class Bucket(localbucket.S3Handler):
-    """One bucket in a folder, with the metadata of its objects, which localbucket itself forgets. Google's servers
-    speak the same language but for the name of the condition."""
+    """An S3 handler for one bucket in a folder, which keeps the object metadata that localbucket drops.
+
+    The handler also serves Google Cloud Storage clients, whose precondition header has another name.
+    """
 
     disable_nagle_algorithm = True  # it answers in two packets, and the second one would wait for 40 ms
     metadata: dict[str, str]
@@ -42,7 +44,7 @@ class Bucket(localbucket.S3Handler):
                 self.send_header("x-goog-meta-orchnonce", self.metadata[path])
 
     def heard(self, code: int) -> int:
-        """What the client is told. A bad server says something else than it has done."""
+        """Return the status code to send. Faulty test servers override this to misreport the outcome."""
         return code
 
     def log_message(self, format: str, *args: object) -> None:
@@ -51,7 +53,7 @@ class Bucket(localbucket.S3Handler):
 
 @pytest.fixture
 def serve() -> Iterator[Serve]:
-    """Answers requests on a free port until the test ends; gives the address."""
+    """Provide a function that serves a handler on a free port until the test ends, and returns the URL."""
     servers = []
 
     def start(handler: type[BaseHTTPRequestHandler]) -> str:
@@ -71,13 +73,13 @@ def serve() -> Iterator[Serve]:
 
 @pytest.fixture
 def bucket(tmp_path: Path) -> type[Bucket]:
-    """The handler of an empty bucket called `bucket`."""
+    """Provide the handler class of an empty bucket named `bucket`."""
     (tmp_path / "server" / "bucket").mkdir(parents=True)
     return type("EmptyBucket", (Bucket,), {"data_root": tmp_path / "server", "metadata": {}})
 
 
 def variables(endpoint: str) -> Mapping[str, str]:
-    """Of a user of this server. They are complete: the library must not look for anything elsewhere."""
+    """Return a complete client environment for `endpoint`, so that the library looks for nothing elsewhere."""
     return {
         "AWS_ENDPOINT_URL": endpoint,
         "AWS_REGION": "us-east-1",
@@ -91,7 +93,7 @@ def variables(endpoint: str) -> Mapping[str, str]:
 
 @pytest.fixture(autouse=True)
 def _clean(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Nobody's own credentials and endpoints are used here."""
+    """Hide the developer's own cloud credentials and endpoints from the tests."""
     monkeypatch.setenv("HOME", str(tmp_path))
     for scheme, cloud in CLOUDS.items():
         for name in (*VARIABLES[scheme], *cloud.endpoints):
@@ -100,7 +102,7 @@ def _clean(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.fixture
 def use(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
-    """Makes this server the one that `s3://` and `gs://` lead to."""
+    """Provide a function that points `s3://` and `gs://` URLs at a given server."""
 
     def lead(endpoint: str) -> None:
         for name, value in variables(endpoint).items():

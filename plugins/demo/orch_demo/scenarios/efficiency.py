@@ -1,8 +1,8 @@
-"""More and more workers, up to one per core: how fast they are, where the time goes, and what more would bring.
+"""The efficiency demo: speed-up with up to one worker per core, a breakdown of step time, and a forecast for more.
 
-A busy machine shows no speed-up: two workers get no more of its processors than one. How much they got is known from
-the processor's time in the passes, which do nothing but compute. Where that is too little, steps are judged by the
-processor's time that a worker needs for each, which is about what they would take on free cores.
+A busy machine shows no speed-up, because two workers get no more CPU than one. The workers' share of a core is measured
+during the passes, which only compute. If that share is too low, steps are judged by a worker's CPU time per step, which
+approximates the step time on idle cores.
 """
 
 import os
@@ -31,7 +31,7 @@ PARTS = ("computing", "exchanging gradients, and waiting", "updating the weights
 
 @dataclass(frozen=True, slots=True)
 class Visit:
-    """Some seconds with one number of workers."""
+    """A few seconds of measurements with a fixed number of workers."""
 
     workers: int
     step_s: float
@@ -39,12 +39,12 @@ class Visit:
 
     @property
     def cpu_s(self) -> float:
-        """The processor's time that one worker needs for a step."""
+        """The mean CPU seconds that one worker needs for a step."""
         return fmean(entry.cpu_s for entry in self.entries)
 
     @property
     def share(self) -> float:
-        """How much of a core a worker got while it computed."""
+        """The fraction of a core that a worker received while computing."""
         return sum(e.compute_cpu_s for e in self.entries) / sum(e.compute_s for e in self.entries)
 
 
@@ -79,7 +79,10 @@ def play(stage: Stage) -> None:
 
 
 def sizes(cores: int) -> Sequence[int]:
-    """Every number up to four, then powers of two. On one core two workers, too: a fit needs two sizes."""
+    """Return the worker counts to measure: 1 to 4, then powers of two, up to and including `cores` (at most 16).
+
+    Two workers are included even on one core, because a fit needs two sizes.
+    """
     most = min(max(cores, 2), MOST)
     return [n for n in range(1, most + 1) if n <= 4 or n == most or n & (n - 1) == 0]
 
@@ -92,7 +95,7 @@ def _installed(stage: Stage) -> list[str]:
 
 
 def _measure(stage: Stage, sync: str, every: Sequence[int]) -> list[Visit]:
-    """Each size several times, on the way up and on the way down, so that a busy minute hits all."""
+    """Measure each worker count several times, scaling up and down, so that temporary load affects all counts."""
     ways = max(2, round((VISITS / 2 if stage.short else VISITS) / len(every)))
     order = list(chain.from_iterable(every if way % 2 == 0 else reversed(every) for way in range(ways)))
     visits, size = list[Visit](), order[0]
@@ -118,14 +121,14 @@ def _measure(stage: Stage, sync: str, every: Sequence[int]) -> list[Visit]:
 
 
 def _parts(visits: Sequence[Visit]) -> list[float]:
-    """Milliseconds."""
+    """Return the mean milliseconds that a step spends in each of PARTS."""
     entries, step_s = [e for visit in visits for e in visit.entries], fmean(visit.step_s for visit in visits)
     known = [fmean(getattr(e, part) for e in entries) for part in ("compute_s", "exchange_s", "update_s")]
     return [1000 * part for part in (*known, max(0.0, step_s - sum(known)))]
 
 
 def _judge(stage: Stage, sync: str, samples: Sequence[fit.Sample], colour: int) -> list[Series]:
-    """Says what was found and what is expected of more workers; the curves of it."""
+    """Report the measured and predicted speed-up of one sync strategy, record its claim, and return its curves."""
     found, means = fit.fit(samples), fit.means(samples)
     largest = max(means)
     gained = means[1] / means[largest]
