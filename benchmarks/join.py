@@ -92,7 +92,7 @@ def started_at(pid: int) -> float:
 
 
 def first_gradient(folder: Path, worker: str) -> tuple[float, float]:
-    """Wait until a worker's first counted gradient is applied, and return its process's start time and the gradient's."""
+    """Wait until a worker's first counted gradient is applied, and return (process start, gradient time)."""
     deadline = time.monotonic() + HANG_S
     while time.monotonic() < deadline:
         rows = marks(folder, worker)

@@ -1,4 +1,4 @@
-"""Reader of the step logs that workers of `script/train.py` write: when each step ended and how long its phases took."""
+"""Reader of the step logs that workers of `script/train.py` write: when each step ended and its phase times."""
 
 import json
 from collections.abc import Iterator, Sequence

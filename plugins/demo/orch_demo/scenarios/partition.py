@@ -1,4 +1,4 @@
-"""The partition demo: the majority keeps training, the minority reports that it has no quorum, and later they rejoin."""
+"""The partition demo: the majority keeps training, the minority reports that it has no quorum, then both rejoin."""
 
 import time
 from typing import Any
