@@ -13,7 +13,7 @@ from typing import Any
 
 from orch_core.testing.live import Hung, LiveJob, kill_marked, members
 from orch_core.testing.parent import end_with_parent
-from orch_demo import diary
+from orch_demo import step_log
 
 SCRIPT = Path(__file__).parent / "script" / "train.py"
 SEED = 7
@@ -78,13 +78,13 @@ class Job(LiveJob):
         """Wait for and return the URL of the job's dashboard."""
         return self.until("the dashboard's address", lambda: ADDRESS.search(self.output()))[1]
 
-    def steps(self) -> list[diary.Entry]:
+    def steps(self) -> list[step_log.Entry]:
         """Return the steps that the job has completed so far."""
-        return diary.progress(self.diary)
+        return step_log.progress(self.diary)
 
-    def diaries(self) -> dict[str, list[diary.Entry]]:
+    def diaries(self) -> dict[str, list[step_log.Entry]]:
         """Return the step logs, by worker id."""
-        return diary.read(self.diary)
+        return step_log.read(self.diary)
 
     def wait_full(self, workers: int) -> Status:
         """Wait until exactly `workers` members train in a formed view and no other worker is alive."""
@@ -122,7 +122,7 @@ def is_full(status: Status, workers: int) -> bool:
     return len(members(status)) == len(living) == workers and status["formed"] == status["view"]["number"]
 
 
-def alone(folder: Path, summary: Mapping[str, Any], *args: str) -> tuple[dict[str, Any], list[diary.Entry]]:
+def alone(folder: Path, summary: Mapping[str, Any], *args: str) -> tuple[dict[str, Any], list[step_log.Entry]]:
     """Repeat a finished job's training in a single process, and return that run's summary and steps.
 
     Raises:
@@ -153,7 +153,7 @@ def alone(folder: Path, summary: Mapping[str, Any], *args: str) -> tuple[dict[st
         raise Hung(
             f"the training in one process ended with exit code {code}\n{(folder / 'output').read_text()[-4000:]}"
         )
-    return json.loads((folder / "summary.json").read_text()), diary.progress(folder / "diary")
+    return json.loads((folder / "summary.json").read_text()), step_log.progress(folder / "diary")
 
 
 def of_the_user(variable: str) -> bool:

@@ -17,8 +17,8 @@ from orch_core import __version__
 from orch_core.local.atomic import write_atomically
 from orch_demo.charts import Chart
 from orch_demo.claims import Claim
+from orch_demo.narration import width
 from orch_demo.stage import Scenario, Stage
-from orch_demo.story import width
 
 PAGE = Path(__file__).with_name("page.html")
 

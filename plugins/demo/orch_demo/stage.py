@@ -8,9 +8,9 @@ from typing import Any
 
 from orch_demo.charts import Chart, Mark
 from orch_demo.claims import Claim
-from orch_demo.diary import Entry
 from orch_demo.job import SCRIPT, Job, alone
-from orch_demo.story import Story
+from orch_demo.narration import Story
+from orch_demo.step_log import Entry
 
 SHORT = 0.25  # of the usual time
 

@@ -4,8 +4,8 @@ import time
 
 from orch_demo.charts import Lines, Series
 from orch_demo.claims import Claim
-from orch_demo.diary import Entry, speed
 from orch_demo.stage import Scenario, Stage
+from orch_demo.step_log import Entry, speed
 
 WORKERS = 3
 TRAINS_S = 15.0

@@ -12,11 +12,11 @@ from itertools import chain
 from statistics import fmean
 
 from orch_core import plugins
-from orch_demo import fit
+from orch_demo import amdahl
 from orch_demo.charts import Bar, Bars, Lines, Series
 from orch_demo.claims import Claim
-from orch_demo.diary import Entry, speed
 from orch_demo.stage import Scenario, Stage
+from orch_demo.step_log import Entry, speed
 
 SYNCS = {"allreduce": "all-reduce", "paramserver": "parameter server"}
 HEAVY = ("--batch", "960", "--width", "768")  # steps that are worth sharing out
@@ -127,9 +127,9 @@ def _parts(visits: Sequence[Visit]) -> list[float]:
     return [1000 * part for part in (*known, max(0.0, step_s - sum(known)))]
 
 
-def _judge(stage: Stage, sync: str, samples: Sequence[fit.Sample], colour: int) -> list[Series]:
+def _judge(stage: Stage, sync: str, samples: Sequence[amdahl.Sample], colour: int) -> list[Series]:
     """Report the measured and predicted speed-up of one sync strategy, record its claim, and return its curves."""
-    found, means = fit.fit(samples), fit.means(samples)
+    found, means = amdahl.fit(samples), amdahl.means(samples)
     largest = max(means)
     gained = means[1] / means[largest]
     stage.say(f"{_name(sync)}: {largest} workers are {gained:.2f} times as fast as one.")
@@ -144,7 +144,7 @@ def _judge(stage: Stage, sync: str, samples: Sequence[fit.Sample], colour: int) 
         "step_s": means,
         "fixed_s": found.fixed_s,
         "shared_s": found.shared_s,
-        "fit_error": fit.error(samples, found),
+        "fit_error": amdahl.error(samples, found),
         "expected_speed_up": expected,
     }
     measured = [(float(n), means[1] / mean) for n, mean in means.items()]
@@ -152,8 +152,8 @@ def _judge(stage: Stage, sync: str, samples: Sequence[fit.Sample], colour: int) 
     return [Series(SYNCS[sync], measured, dots=True, colour=colour), Series("", line, dashed=True, colour=colour)]
 
 
-def _expected(found: fit.Fit, samples: Sequence[fit.Sample], workers: int) -> Mapping[str, float]:
-    low, high = fit.speed_up_range(samples, workers)
+def _expected(found: amdahl.Fit, samples: Sequence[amdahl.Sample], workers: int) -> Mapping[str, float]:
+    low, high = amdahl.speed_up_range(samples, workers)
     return {"fit": found.speed_up(workers), "low": low, "high": high}
 
 

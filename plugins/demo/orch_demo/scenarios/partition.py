@@ -5,10 +5,10 @@ from typing import Any
 
 from orch_demo.charts import Lanes, Lines, Series
 from orch_demo.claims import Claim
-from orch_demo.diary import speeds
-from orch_demo.lanes import lives
-from orch_demo.site import HOSTS, Site, network
+from orch_demo.multi_host_job import HOSTS, Site, network
 from orch_demo.stage import Scenario, Stage
+from orch_demo.step_log import speeds
+from orch_demo.worker_timelines import lives
 
 CALM_S, APART_S, AFTER_S = 5.0, 8.0, 4.0
 SETTLED_S = 1.0  # a step that was open when the network was cut may still end

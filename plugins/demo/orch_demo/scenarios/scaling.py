@@ -5,10 +5,10 @@ from itertools import pairwise
 
 from orch_demo.charts import Lanes, Lines, Series
 from orch_demo.claims import Claim
-from orch_demo.diary import longest_pause, speeds
 from orch_demo.job import Job
-from orch_demo.lanes import shares
 from orch_demo.stage import Scenario, Stage
+from orch_demo.step_log import longest_pause, speeds
+from orch_demo.worker_timelines import shares
 
 SIZES = (2, 4, 1, 3)
 SHARDS = 12

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from orch_demo.fit import Fit, error, fit, speed_up_range
+from orch_demo.amdahl import Fit, error, fit, speed_up_range
 from orch_demo.scenarios.efficiency import sizes
 
 

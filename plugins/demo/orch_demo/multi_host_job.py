@@ -14,7 +14,7 @@ from typing import Any, Protocol, Self, TypeVar
 from orch_core.network import PROXY, links
 from orch_core.testing import netns
 from orch_core.testing.live import Hung
-from orch_demo import diary
+from orch_demo import step_log
 from orch_demo.job import ENDLESS, SCRIPT, SEED, START_S, Status, events_of, of_the_user
 from orch_demo.relays import Relays
 
@@ -106,12 +106,12 @@ class Site:
             time.sleep(POLL_S)
         raise Hung(f"{what}: not within {timeout_s:.0f} s\n{''.join(map(self._said, self._running))}")
 
-    def steps(self) -> list[diary.Entry]:
-        return diary.progress(self.diary)
+    def steps(self) -> list[step_log.Entry]:
+        return step_log.progress(self.diary)
 
-    def diaries(self) -> dict[str, list[diary.Entry]]:
+    def diaries(self) -> dict[str, list[step_log.Entry]]:
         """Return the step logs, by worker id."""
-        return diary.read(self.diary)
+        return step_log.read(self.diary)
 
     def _serve_dashboard(self, *join: str) -> None:
         """Start a dashboard that reaches all hosts regardless of partitions.

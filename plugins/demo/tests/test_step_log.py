@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from orch_demo import diary
-from orch_demo.lanes import lives, shares
+from orch_demo import step_log
+from orch_demo.worker_timelines import lives, shares
 
 
 def write(folder: Path, worker: str, *steps: tuple[int, float]) -> None:
@@ -17,30 +17,32 @@ def write(folder: Path, worker: str, *steps: tuple[int, float]) -> None:
 def test_a_step_counts_once_when_the_first_worker_has_it(tmp_path: Path):
     write(tmp_path, "w0.1", (1, 10.0), (2, 11.0), (3, 14.0))
     write(tmp_path, "w1.1", (1, 10.1), (2, 10.9))
-    steps = diary.progress(tmp_path)
+    steps = step_log.progress(tmp_path)
     assert [(step.step, step.at) for step in steps] == [(1, 10.0), (2, 10.9), (3, 14.0)]
-    assert diary.longest_pause(steps) == pytest.approx(3.1)
-    assert diary.longest_pause(steps, until=10.5) == pytest.approx(0.9)
-    assert diary.speed(steps, 10.0, 14.0) == 0.5
+    assert step_log.longest_pause(steps) == pytest.approx(3.1)
+    assert step_log.longest_pause(steps, until=10.5) == pytest.approx(0.9)
+    assert step_log.speed(steps, 10.0, 14.0) == 0.5
 
 
 def test_a_line_that_a_kill_has_cut_short_is_left_out(tmp_path: Path):
     write(tmp_path, "w0.1", (1, 10.0))
     for cut in ("[2, 11", "[2", "[2, 11.0]", "2"):
         (tmp_path / "w1.1").write_text(cut)
-        assert [step.step for step in diary.progress(tmp_path)] == [1], cut
+        assert [step.step for step in step_log.progress(tmp_path)] == [1], cut
 
 
 def test_a_second_without_steps_shows(tmp_path: Path):
     write(tmp_path, "w0.1", (1, 0.0), (2, 0.5), (3, 2.5), (4, 3.5))
-    assert diary.speeds(diary.progress(tmp_path), 1.0) == [(0.5, 2.0), (1.5, 0.0), (2.5, 1.0)]
+    assert step_log.speeds(step_log.progress(tmp_path), 1.0) == [(0.5, 2.0), (1.5, 0.0), (2.5, 1.0)]
 
 
 def test_each_life_of_a_place_is_a_box_in_its_lane(tmp_path: Path):
     write(tmp_path, "w0.2", (3, 7.0), (4, 9.0))
     write(tmp_path, "w0.1", (1, 1.0), (2, 4.0))
     write(tmp_path, "w1.1", (1, 1.0), (4, 9.0))
-    lanes = [(name, [(s.since, s.until, s.text) for s in spans]) for name, spans in lives(diary.read(tmp_path), float)]
+    lanes = [
+        (name, [(s.since, s.until, s.text) for s in spans]) for name, spans in lives(step_log.read(tmp_path), float)
+    ]
     assert lanes == [("w0", [(1, 4, "w0.1"), (7, 9, "w0.2")]), ("w1", [(1, 9, "w1.1")])]
 
 

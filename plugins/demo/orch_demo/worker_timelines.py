@@ -6,7 +6,7 @@ from typing import Any
 
 from orch_core.testing.live import members
 from orch_demo.charts import Span
-from orch_demo.diary import Entry
+from orch_demo.step_log import Entry
 
 Lane = tuple[str, Sequence[Span]]
 
