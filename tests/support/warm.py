@@ -56,7 +56,7 @@ class Order:
 
 
 class Template:
-    """A handle to the template process, which starts on first use and ends when its control socket closes."""
+    """A handle to the template process, which starts on first use and ends when its socket closes."""
 
     def __init__(self, control: socket.socket | None = None) -> None:
         """Create a handle. Pass `control` to use the socket of a template that is already running."""
@@ -74,7 +74,7 @@ class Template:
         return all(environment.get(n) == self._environment.get(n) for n in names - SETTLED.keys() - set(ADAPTED))
 
     def fork(self, order: Order, folder: str, given: Sequence[int]) -> int:
-        """Fork a child of this process with the working directory `folder` and descriptors `given`, and return its pid."""
+        """Fork a child of this process in `folder`, with the descriptors `given`, and return its pid."""
         if self._control is None:
             self._start()
         assert self._control is not None
