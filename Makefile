@@ -6,12 +6,14 @@ BIN     := $(VENV)/bin
 PY      := $(BIN)/python
 MADE    := $(VENV)/.made
 RUNS    := $(VENV)/.runs
+PAGES   := $(VENV)/.dashboard
 BUILDS  := $(VENV)/.builds
 K8S     := $(VENV)/kubernetes
 STAMP   := $(VENV)/.installed
 PLUGINS := $(patsubst %/pyproject.toml,%,$(sort $(wildcard plugins/*/pyproject.toml)))
 DISTS   := . $(PLUGINS)
 DEFAULT := . plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/demo plugins/sync_allreduce
+WATCH   := plugins/dashboard_panel plugins/telemetry_otlp
 CHAOS   := $(addprefix tests/,chaos protocol integration ordinary examples) plugins/check plugins/checkpoint_obstore plugins/demo
 PIP     := $(PY) -m pip --disable-pip-version-check --no-input
 HAS_PIP := $(PY) -m pip --version >/dev/null 2>&1
@@ -26,22 +28,26 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv run test check oldest frameworks transformers lightning upgrades platforms sim chaos daemons engines judge bench gpu protos wheels format clean
+.PHONY: help venv run test test-system check oldest frameworks transformers lightning upgrades platforms sim chaos daemons engines judge bench gpu protos wheels format clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 venv: $(STAMP) ## Make .venv with everything installed (the other commands install what they need)
 
-run: $(RUNS) ## Train EXAMPLE=digits (bytegpt, diloco) on WORKERS=3 workers of this host
-	$(BIN)/orch run --workers $(WORKERS) --seed 7 --summary summary.json examples/$(EXAMPLE)/train.py $(ARGS)
+# 60 epochs take about 25 s, which leaves time to kill a worker. A later --epochs in ARGS wins.
+run: $(if $(DASHBOARD),$(PAGES),$(RUNS)) ## Train EXAMPLE=digits (bytegpt, diloco) on WORKERS=3 workers; DASHBOARD=1 adds the dashboard
+	$(BIN)/orch run --workers $(WORKERS) --seed 7 --summary summary.json $(if $(DASHBOARD),--dashboard) \
+		examples/$(EXAMPLE)/train.py $(if $(filter digits,$(EXAMPLE)),--epochs 60) $(ARGS)
 
-# Four at a time, of which some wait; three jobs of real processes at a time; then two of those that judge by the clock.
-# Exit code 5: none chosen.
-test: $(STAMP) daemons ## Run the tests, the longest ones left out (ARGS="-k name" for some)
+# More processes than cores, because many tests wait. Exit code 5 means that ARGS has selected no test.
+test: $(STAMP) ## Run the quick tests, among them real jobs with kills (ARGS="-k name" for some)
+	$(PY) -m pytest -m "not live and not clock and not slow or smoke" -n 4 --dist worksteal $(ARGS)
+
+test-system: $(STAMP) daemons ## Run the other tests: long jobs, a browser, sshd and Slurm, which root gets from apt
 	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
-	$(PY) -m pytest -m "not live and not clock" -n 4 --dist worksteal $(ARGS) || [ $$? = 5 ]
-	$(PY) -m pytest -m "live and not clock" -n 3 --dist worksteal --durations 25 $(ARGS) || [ $$? = 5 ]
+	$(PY) -m pytest -m "slow and not live and not clock" -n 3 --dist worksteal $(ARGS) || [ $$? = 5 ]
+	$(PY) -m pytest -m "live and not clock and not smoke" -n 3 --dist worksteal --durations 25 $(ARGS) || [ $$? = 5 ]
 	$(PY) -m pytest -m clock -n 2 --dist worksteal --durations 5 $(ARGS) || [ $$? = 5 ]
 
 # deptry: a plugin may name torch and pluggy although it sees them through orch_core's face only.
@@ -111,7 +117,7 @@ platforms: $(STAMP) ## Train under other Pythons, in containers and on old kerne
 sim: $(STAMP) ## Simulate SEEDS=10000 jobs with faults and print seeds/s
 	$(PY) -m tests.simulator --seeds $(SEEDS) $(ARGS)
 
-chaos: $(STAMP) ## Test real jobs with cold starts, and with more kills, power cuts, ends and schedules than `make test`
+chaos: $(STAMP) ## Test real jobs with cold starts, and with more kills, power cuts, ends and schedules than CI
 	ORCH_CHAOS=full $(PY) -m pytest $(CHAOS) -m "not clock" -n 2 --dist worksteal $(ARGS) || [ $$? = 5 ]
 	ORCH_CHAOS=full $(PY) -m pytest $(CHAOS) -m clock $(ARGS) || [ $$? = 5 ]
 
@@ -193,6 +199,14 @@ $(RUNS): constraints.txt .ci/requirements.py $(addsuffix /pyproject.toml,$(DEFAU
 	@$(PY) .ci/requirements.py --to-run $(filter %.toml,$^) > $(VENV)/.requirements
 	$(PIP) install --quiet --no-compile --constraint constraints.txt --requirement $(VENV)/.requirements hatchling editables
 	$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(DEFAULT))
+	@touch $@
+
+# What `make run DASHBOARD=1` needs in addition.
+$(PAGES): $(RUNS) $(addsuffix /pyproject.toml,$(WATCH))
+	@$(PY) .ci/requirements.py --to-run $(filter %.toml,$^) > $(VENV)/.requirements
+	$(PIP) install --quiet --constraint constraints.txt --requirement $(VENV)/.requirements
+	$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(WATCH))
+	$(PY) -m orch_dashboard_panel.pages --keep
 	@touch $@
 
 # What makes the wheels: neither PyTorch nor orch itself.

@@ -46,7 +46,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """With `-m live` or `-m clock`, skip test files without that mark, because importing all takes ten seconds."""
     mark = str(config.getoption("markexpr")).partition(" ")[0]
-    if mark in ("live", "clock") and collection_path.name.startswith("test_") and collection_path.suffix == ".py":
+    if (
+        mark in ("live", "clock", "slow")
+        and collection_path.name.startswith("test_")
+        and collection_path.suffix == ".py"
+    ):
         return True if f"pytest.mark.{mark}" not in collection_path.read_text() else None
     return None
 

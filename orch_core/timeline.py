@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from statistics import median_low
 
 from orch_core import telemetry
-from orch_core.local.journal import BACKWARD, DATA, FORWARD, OPTIMIZER, SYNC, Interval, StepTold
+from orch_core.local.journal import BACKWARD, DATA, FORWARD, OPTIMIZER, SYNC, Interval, StepRecord
 from orch_core.telemetry import PastSpan, Sender, Trace
 
 Piece = tuple[str, int, int]  # phase, begin, end
@@ -27,7 +27,7 @@ NAMES = {
 }
 
 
-def cut(record: StepTold) -> list[Piece]:
+def cut(record: StepRecord) -> list[Piece]:
     """Split a step record into (phase, begin, end) intervals, with waiting time as separate intervals."""
     ends = [*(at for _, at in record.marks[1:]), record.ended]
     pieces = [(NAMES[kind], begin, end) for (kind, begin), end in zip(record.marks, ends, strict=True) if end > begin]
@@ -53,12 +53,12 @@ def _split_at_waits(pieces: Iterable[Piece], waits: Iterable[Interval]) -> Itera
             yield phase, begin, end
 
 
-def lasted(record: StepTold) -> int:
+def lasted(record: StepRecord) -> int:
     """Return the duration of a recorded step in nanoseconds."""
     return record.ended - record.marks[0][1]
 
 
-def traced(steps: Sequence[StepTold], workers: int) -> set[int]:
+def traced(steps: Sequence[StepRecord], workers: int) -> set[int]:
     """Return the numbers of the steps to export with spans for their phases.
 
     These are the slow steps, the interrupted steps and every n-th step. n is a power of two, so that the samples of
@@ -73,7 +73,7 @@ def traced(steps: Sequence[StepTold], workers: int) -> set[int]:
     return {one.step for one in steps if one.step % every == 0 or one.cut_off or lasted(one) > slow}
 
 
-def alone(steps: Sequence[StepTold]) -> set[int]:
+def alone(steps: Sequence[StepRecord]) -> set[int]:
     """Return the numbers of the steps to export as a span even if their phases are not exported.
 
     They are a rate-limited sample of the lowest member's steps, whose spans carry the logged values.
@@ -92,7 +92,7 @@ def clock_offset_ns() -> int:
 
 
 def spans_of(
-    record: StepTold, pieces: Sequence[Piece], its_trace: Trace, offset_ns: int, sender: Sender
+    record: StepRecord, pieces: Sequence[Piece], its_trace: Trace, offset_ns: int, sender: Sender
 ) -> Iterator[PastSpan]:
     """Yield the span of one step of the worker `sender`, followed by child spans for its phases.
 

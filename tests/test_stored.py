@@ -63,7 +63,7 @@ def test_a_coordinator_goes_on_with_its_log(folder: Path) -> None:
     log = WriteAheadLog(folder / "coordinator-c0", CoordinatorId("c0"))
     saved = log.open()
     log.close()
-    newest = codec.decode(ClusterState, saved.entries[-1].cluster_state)
+    newest = codec.decode(ClusterState, saved.entries[-1].document)
     assert newest.finished is not None
     assert (newest.finished.steps, newest.finished.weights_sha256) == (15, SHA256)
 

@@ -174,7 +174,7 @@ class Snapshot:
                 continue
             if path in self._saved:
                 self._saved[path].restore()
-            table.bind(path, entry.value)
+            table.rebind(path, entry.value)
             table.entries[path] = entry
 
 
@@ -225,9 +225,9 @@ def _apply(table: Table, path: Path, operation: str, value: Any) -> bool:
     if operation == DICTIONARY:
         if entry is not None and entry.kind is Kind.DICTIONARY:
             return True
-        return (made := new_dictionary(value)) is not None and table.bind(path, made)
+        return (made := new_dictionary(value)) is not None and table.rebind(path, made)
     if operation == ALIAS:
-        return value in table.entries and table.bind(path, table.entries[value].value)
+        return value in table.entries and table.rebind(path, table.entries[value].value)
     value = copied(value)
     if operation == APPEND and isinstance(present, list | deque):
         present.extend(value)
@@ -236,7 +236,7 @@ def _apply(table: Table, path: Path, operation: str, value: Any) -> bool:
         return True
     if isinstance(value, Tensor) and isinstance(present, Tensor):
         value = value.to(present.device)
-    return table.bind(path, value.copy() if isinstance(value, np.ndarray) else value)
+    return table.rebind(path, value.copy() if isinstance(value, np.ndarray) else value)
 
 
 def overwrite(target: Any, source: Any) -> bool:

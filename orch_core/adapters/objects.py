@@ -81,7 +81,7 @@ class Table:
         holder = self.holders.get(path[:-1])
         return path in self.entries or (hasattr(holder, "items") and key_of(path) in dict(holder.items()))  # type: ignore[union-attr]
 
-    def bind(self, path: Path, value: Any) -> bool:
+    def rebind(self, path: Path, value: Any) -> bool:
         """Make `path` refer to `value`. Return False if the object that should hold it does not exist here."""
         holder = self.holders.get(path[:-1])
         if holder is None or isinstance(holder, tuple) or (isinstance(holder, list) and key_of(path) >= len(holder)):

@@ -49,8 +49,8 @@ from orch_core.protocol.agent.children import Intent, inherited, reconcile
 from orch_core.protocol.agent.shutdown import Closing
 from orch_core.protocol.job_summary import exit_code, summarize
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
-from orch_core.rpc.misfits import check_fit
 from orch_core.rpc.stream import LeaderStream
+from orch_core.rpc.tls_mismatch import check_tls_mode
 
 FIT_S = 5.0  # while there is no leader, how often to check for a configuration mismatch
 COORDINATORS_S = 2.0  # from SIGTERM to SIGKILL
@@ -249,7 +249,7 @@ class Agent:
             await asyncio.sleep(FIT_S)
             if not self._leader_connection.is_led:
                 try:
-                    await check_fit(addresses, self._job.token, self._job.tls_token, who)
+                    await check_tls_mode(addresses, self._job.token, self._job.tls_token, who)
                 except ConfigurationError as error:
                     self.announce(str(error))
                     return

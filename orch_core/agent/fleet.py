@@ -19,7 +19,7 @@ from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
 from orch_core.protocol.agent.children import Process
-from orch_core.protocol.agent.fleet import Hired, observe, pause_s, reconcile
+from orch_core.protocol.agent.fleet import AgentRecord, observe, pause_s, reconcile
 
 READ_S = 0.2
 LOOK_S = 1.0
@@ -60,7 +60,7 @@ class Fleet:
         self._announce, self._fail = announce, fail
         self._cluster_state: ClusterState | None = None
         self._connected: Mapping[str, AgentProgress] = {}
-        self._agents: Mapping[str, Hired] = {}
+        self._agents: Mapping[str, AgentRecord] = {}
         self._has_met = False  # whether any agent has ever connected
         self._failures = 0  # consecutive failed starts
         self._start_at = 0.0

@@ -16,8 +16,8 @@ from orch_core.contracts.ids import GlobalStep, Term
 from orch_core.contracts.status import AgentStatus, Progress
 from orch_core.protocol.agent.children import Process
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
-from orch_core.rpc import absence
-from orch_core.rpc.absence import Absence, Back, Missed
+from orch_core.rpc import leader_outage
+from orch_core.rpc.leader_outage import Absence, Back, Missed
 from orch_core.rpc.wire import Update
 
 logger = logging.getLogger(__name__)
@@ -97,16 +97,16 @@ class LeaderConnection:
             return
         match self._absence.look(self.line.leader is not None, now):
             case Missed():
-                on_event("partition", absence.WITHOUT, None)
+                on_event("partition", leader_outage.WITHOUT, None)
             case Back(took_s):
-                on_event("healed", f"{absence.AGAIN} after {took_s:.1f} s", took_s)
+                on_event("healed", f"{leader_outage.AGAIN} after {took_s:.1f} s", took_s)
         if not self.line.has_forgotten:
             self._forgotten_at = None
         elif self._forgotten_at is None:
             self._forgotten_at = now
-        elif now - self._forgotten_at >= absence.FORGOTTEN_S:
+        elif now - self._forgotten_at >= leader_outage.FORGOTTEN_S:
             self._forgotten_at = math.inf  # report it only once
-            on_event("refused", absence.FORGOTTEN, None)
+            on_event("refused", leader_outage.FORGOTTEN, None)
 
     def report(self, processes: Iterable[Process], failure: Failure | None, stop: str, now: float) -> None:
         """Send the agent's status to the leader if it has changed or a heartbeat is due."""

@@ -120,11 +120,11 @@ class Resharding:
     shards: int = 0
 
 
-NO_CUT = Resharding()
+NO_RESHARDING = Resharding()
 Reshardings = tuple[tuple[int, int], ...]  # (step, shards): from that step on, each batch has that many shards
 
 
-def read_cuts(text: str) -> Reshardings:
+def parse_reshardings(text: str) -> Reshardings:
     """Parse a value of ``--shards``, such as ``3,5@120``, into (step, shards) pairs. Raises ValueError."""
     found = []
     for index, part in enumerate(text.split(",")):

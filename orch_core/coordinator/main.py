@@ -32,7 +32,7 @@ from orch_core.coordinator.service import Service
 from orch_core.local.priority import raise_priority
 from orch_core.network import calls, links
 from orch_core.network.hosts import leaves_host, to_listen_on
-from orch_core.rpc.misfits import check_fit
+from orch_core.rpc.tls_mismatch import check_tls_mode
 from orch_core.rpc.v1 import control_pb2_grpc
 
 PARENT_CHECK_S = 0.25
@@ -179,7 +179,7 @@ async def _check_others(job: JobFile, me: CoordinatorId) -> None:
     """
     if not job.agent_pid:
         others = [row.address for row in job.coordinators if row.id != me]
-        await check_fit(others, job.token, job.tls_token, me)
+        await check_tls_mode(others, job.token, job.tls_token, me)
 
 
 def _replica(job: JobFile, me: CoordinatorId, folder: Path, listener: socket.socket) -> ReplicaSpec:

@@ -26,7 +26,7 @@ from orch_core.coordinator.obstacles import say
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.report import status_json
 from orch_core.rpc import wire
-from orch_core.rpc.misfits import difference
+from orch_core.rpc.tls_mismatch import difference
 from orch_core.rpc.v1 import control_pb2 as pb
 from orch_core.rpc.v1 import control_pb2_grpc
 

@@ -43,7 +43,7 @@ _Record = tuple[int, bool, bool, int, int, int, int, float, float, int]
 Interval = tuple[int, int]
 
 
-class StepTold(NamedTuple):
+class StepRecord(NamedTuple):
     """The timings and results of one step, as measured by a worker. Times are from time.perf_counter_ns()."""
 
     step: int
@@ -106,7 +106,7 @@ class Journal:
     def end(
         self, at: int, step: int, leads: bool, loss: float | None, samples: int, bytes_sent: int, pass_s: float
     ) -> None:
-        """Record the end of the current step at time `at`. The other arguments are fields of :class:`StepTold`."""
+        """Record the end of the current step at time `at`. The other arguments are fields of :class:`StepRecord`."""
         this = self._written + 1
         logged, loss = loss is not None, loss or 0.0
         _pack(self._memory, this % SLOTS * _SLOT, END, leads, logged, at, step, samples, bytes_sent, loss, pass_s, this)  # type: ignore[arg-type]
@@ -129,7 +129,7 @@ class Reader:
         _, _, view = _HEAD.unpack_from(self._memory, _BEHIND)
         return view >> _VIEW_SHIFT, view % (1 << _VIEW_SHIFT)
 
-    def take(self) -> list[StepTold]:
+    def take(self) -> list[StepRecord]:
         """Return the steps that have ended since the last call, in order, except those that were partly overwritten."""
         newest, steps, _ = _HEAD.unpack_from(self._memory, _BEHIND)
         told = list(_steps(self._records(newest)))
@@ -137,7 +137,7 @@ class Reader:
         self._read, self._steps = newest, steps
         return told
 
-    def take_rest(self, died: int) -> list[StepTold]:
+    def take_rest(self, died: int) -> list[StepRecord]:
         """Return the unread steps of a dead worker, including the step in which it died.
 
         `died` is the time of death, from time.perf_counter_ns().
@@ -164,7 +164,7 @@ def _unwrapped(begin: int, end: int) -> Iterator[Interval]:
         begin = until
 
 
-def _steps(records: Iterable[_Record], died: int | None = None) -> Iterator[StepTold]:
+def _steps(records: Iterable[_Record], died: int | None = None) -> Iterator[StepRecord]:
     """Yield the steps whose records are all present and, if `died` is given, the unfinished last step."""
     step, marks, waits = -1, list[tuple[int, int]](), list[Interval]()
     name, values = b"", list[tuple[str, float]]()
@@ -185,10 +185,12 @@ def _steps(records: Iterable[_Record], died: int | None = None) -> Iterator[Step
                 name = b""
         elif kind == END:
             facts = (samples, bytes_sent, pass_s)
-            yield StepTold(
+            yield StepRecord(
                 step, leads, loss if logged else None, *facts, tuple(marks), tuple(waits), at, False, tuple(values)
             )
             marks = []
         expected = number + 1
     if died is not None and marks:
-        yield StepTold(step, False, None, 0, 0, 0.0, tuple(marks), tuple(waits), max(died, marks[-1][1]), cut_off=True)
+        yield StepRecord(
+            step, False, None, 0, 0, 0.0, tuple(marks), tuple(waits), max(died, marks[-1][1]), cut_off=True
+        )

@@ -57,7 +57,7 @@ def add_hints(error: BaseException, session: "Session | None") -> None:
         )
     if isinstance(error, KeyError) and error.args and (instead := _OF_TORCHRUN.get(str(error.args[0]))):
         _note(error, f"orch: there is no {error.args[0]} here: {instead}")
-    if isinstance(error, ValueError | TypeError | AttributeError) and session and session.loops.learnt_nothing:
+    if isinstance(error, ValueError | TypeError | AttributeError) and session and session.loops.had_no_gradient:
         _note(
             error,
             "orch: no backward ran in this batch: write `for x, y in run.loader(...):` in place of a DataLoader's; "

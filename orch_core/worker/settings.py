@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from orch_core.contracts import codec
-from orch_core.contracts.cursor import Reshardings, read_cuts
+from orch_core.contracts.cursor import Reshardings, parse_reshardings
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, slot_and_incarnation, worker_id
 from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
@@ -120,7 +120,7 @@ def _interval(text: str) -> tuple[int, float]:
 def _reshardings(environment: Mapping[str, str]) -> Reshardings:
     text = environment.get("ORCH_SHARDS") or "1"
     try:
-        return read_cuts(text)
+        return parse_reshardings(text)
     except ValueError as error:
         raise ConfigurationError(f"ORCH_SHARDS is {text!r}: {error}; give a number of shards") from error
 

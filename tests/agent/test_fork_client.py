@@ -28,17 +28,19 @@ from orch_core.contracts import codec
 from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 
+pytestmark = pytest.mark.slow
+
 HANG_S = 60.0
 
 
 class Bench:
     """A fork server with the agent components that it needs. There is no leader, which workers tolerate."""
 
-    def __init__(self, folder, script, env=None):
+    def __init__(self, folder, script, env=None, **spec):
         self.folder, self.script = folder, folder / "train.py"
         self.script.write_text(textwrap.dedent(script))
         (folder / "logs").mkdir()
-        self.spec = JobSpec(JobName("test"), seed=7, script=str(self.script), args=("--x", "a b", "\udcff"))
+        self.spec = JobSpec(JobName("test"), seed=7, script=str(self.script), args=("--x", "a b", "\udcff"), **spec)
         dead = CoordinatorAddress(CoordinatorId("c0"), "127.0.0.1:9")
         job = JobFile(JobName("test"), os.getpid(), (dead,), "secret", self.spec, 0.0)
         (folder / "job.json").write_bytes(codec.encode(job))
@@ -271,7 +273,8 @@ def test_an_error_of_the_script_looks_the_same(bench):
     assert "orch_core" not in warm[1]
 
 
-def test_siblings_share_no_random_state(bench):
+def test_siblings_share_no_random_state(tmp_path):
+    """With integrations, orch seeds all workers alike on purpose before the script starts."""
     code = """
 import multiprocessing, random, tempfile, uuid
 import numpy as np, torch
@@ -279,7 +282,8 @@ print(random.random(), torch.initial_seed(), torch.rand(1).item())
 print(np.random.rand(), uuid.uuid4(), next(tempfile._get_candidate_names()),
       bytes(multiprocessing.current_process().authkey).hex())
 """
-    ended = [bench.ended(f"w{place}.1", code) for place in range(3)]
+    with Bench(tmp_path, SCRIPT, integrations=False) as bench:
+        ended = [bench.ended(f"w{slot}.1", code) for slot in range(3)]
     rows = [told.split() for _, told in ended]
     assert [(exit_code, len(row)) for (exit_code, _), row in zip(ended, rows, strict=True)] == [(0, 7)] * 3, ended
     assert all(len(set(column)) == 3 for column in zip(*rows, strict=True))

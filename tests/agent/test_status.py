@@ -10,8 +10,8 @@ from orch_core.agent.report.status import (
     ExitRecord,
     Reporter,
     first_failure,
+    processes_to_report,
     read_failure,
-    unburied,
     write_summary,
 )
 from orch_core.contracts import codec
@@ -37,15 +37,15 @@ def dead(worker):
 
 def test_a_death_is_repeated_until_the_cluster_state_shows_it():
     lives = (dead("w0.1"), Process("w0.2", 11, 2.0))
-    assert unburied(lives, None) == lives
-    assert unburied(lives, cluster_state(("w0.1", IncarnationState.MEMBER))) == lives
-    assert unburied(lives, cluster_state(("w0.1", IncarnationState.GONE))) == lives[1:]
-    assert unburied(lives, cluster_state(("w0.2", IncarnationState.STARTING))) == lives[1:]
+    assert processes_to_report(lives, None) == lives
+    assert processes_to_report(lives, cluster_state(("w0.1", IncarnationState.MEMBER))) == lives
+    assert processes_to_report(lives, cluster_state(("w0.1", IncarnationState.GONE))) == lives[1:]
+    assert processes_to_report(lives, cluster_state(("w0.2", IncarnationState.STARTING))) == lives[1:]
 
 
 def test_the_newest_incarnation_of_a_slot_is_always_told():
     """The leader needs that report to detect the end of the job."""
-    assert unburied((dead("w0.1"),), cluster_state(("w0.1", IncarnationState.GONE))) == (dead("w0.1"),)
+    assert processes_to_report((dead("w0.1"),), cluster_state(("w0.1", IncarnationState.GONE))) == (dead("w0.1"),)
 
 
 def test_a_status_says_what_the_dead_have_left_behind():

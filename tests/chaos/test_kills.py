@@ -66,6 +66,7 @@ def test_what_the_main_worker_does_after_the_loops_is_done_although_it_dies_in_t
     assert "THE END 15" in ended.output
 
 
+@pytest.mark.smoke
 def test_killed_workers_cost_no_step_and_no_bit(tmp_path: Path) -> None:
     rng = random.Random(1)
     kills = 5 if FULL else 3
@@ -127,6 +128,7 @@ def check_fired(job: LiveJob, armed: str) -> None:
 
 
 @pytest.mark.parametrize("point", some(ONE_WORKER))
+@pytest.mark.smoke
 def test_a_worker_killed_at(point: str, tmp_path: Path) -> None:
     armed = f"{point}:{ONE_WORKER[point]}:kill@w1.1"
     with small(tmp_path, workers=3, env={**CALM, "ORCH_FAILPOINTS": armed}) as job:
@@ -192,6 +194,7 @@ def test_a_coordinator_killed_at(point: str, tmp_path: Path) -> None:
         check_fired(job, armed)
 
 
+@pytest.mark.smoke
 def test_a_worker_and_the_leader_die_together(tmp_path: Path) -> None:
     with disturbed(tmp_path, LONG, workers=3) as job:
         job.wait_step(5)
@@ -214,6 +217,7 @@ def test_a_stopped_worker_is_replaced_and_does_no_harm_when_it_thaws(tmp_path: P
         check(hurry(job, 3), LONG)
 
 
+@pytest.mark.smoke
 def test_the_leader_dies_and_training_does_not_notice(tmp_path: Path) -> None:
     with disturbed(tmp_path, LONG, workers=2) as job:
         before = job.wait_step(5)
@@ -241,6 +245,7 @@ def test_without_a_majority_training_goes_on_and_views_wait(tmp_path: Path) -> N
         check(hurry(job, 2), LONG)
 
 
+@pytest.mark.smoke
 def test_all_coordinators_die_at_once_and_come_back_from_disk(tmp_path: Path) -> None:
     with disturbed(tmp_path, LONG, workers=2) as job:
         job.wait_step(5)

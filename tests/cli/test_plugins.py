@@ -12,6 +12,8 @@ import pytest
 
 from orch_core.cli.commands import plugins_template
 
+pytestmark = pytest.mark.slow
+
 TREE = Path(__file__).parents[2]
 LONG = "a_name_that_has_40_characters_and_digits"
 Run = Callable[..., tuple[object, str, str]]

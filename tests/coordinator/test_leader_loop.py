@@ -23,7 +23,7 @@ from orch_core.coordinator.leader_loop import Leader
 from orch_core.coordinator.publish import Board
 from orch_core.protocol.leader import decision as cluster
 from orch_core.protocol.leader import leader_state
-from orch_core.protocol.leader.decision import NextDocument, Observed
+from orch_core.protocol.leader.decision import NextClusterState, Observed
 from orch_core.testing.consensus_fake import FakeCluster
 from tests.support.control import until, worker_status
 
@@ -60,10 +60,10 @@ class Stage:
             decide=self._decide,
         )
 
-    def _decide(self, cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextDocument:
+    def _decide(self, cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextClusterState:
         self.seen.append(replace(observed, workers=dict(observed.workers), agents=dict(observed.agents)))
         self.judged.append(now)
-        decision: NextDocument = self.rule(cluster_state, observed, now, wall)
+        decision: NextClusterState = self.rule(cluster_state, observed, now, wall)
         return decision
 
     @property
@@ -268,9 +268,9 @@ def test_a_resumed_leader_accuses_nobody() -> None:
 def test_the_leader_looks_again_when_decide_wants_it_even_if_nobody_speaks() -> None:
     looked: list[float] = []
 
-    def rule(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextDocument:
+    def rule(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextClusterState:
         looked.append(now)
-        return NextDocument(None, look_again_at=now + 5.0)
+        return NextClusterState(None, look_again_at=now + 5.0)
 
     async def scenario() -> None:
         async with on(Stage(rule=rule)) as stage:
@@ -287,9 +287,9 @@ def test_the_leader_looks_again_when_decide_wants_it_even_if_nobody_speaks() -> 
 def test_a_deadline_in_the_past_does_not_make_the_loop_spin() -> None:
     looked: list[float] = []
 
-    def rule(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextDocument:
+    def rule(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextClusterState:
         looked.append(now)
-        return NextDocument(None, look_again_at=now - 1.0)
+        return NextClusterState(None, look_again_at=now - 1.0)
 
     async def scenario() -> None:
         async with on(Stage(rule=rule)) as stage:

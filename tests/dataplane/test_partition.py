@@ -16,6 +16,8 @@ from orch_core.dataplane.wire.tcp import SILENCE_MS, Header, Key, Kind, is_quiet
 from orch_core.network.links import configure
 from orch_core.testing.sync import side_by_side
 
+pytestmark = pytest.mark.slow
+
 CUT = """
 import fcntl, socket, struct, sys
 from orch_core.dataplane.wire.group import Group, Link, LinkLost

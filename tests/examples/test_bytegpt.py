@@ -8,6 +8,8 @@ import torch
 
 from orch_core.testing.live import Ended, LiveJob, run_plain
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = Path(__file__).parents[2] / "examples" / "bytegpt" / "train.py"
 SHORT = ("--size", "nano", "--megabytes", "0.12", "--sample", "40")
 

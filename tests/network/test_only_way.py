@@ -12,6 +12,9 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     "plugins/dashboard_panel/orch_dashboard_panel/notify.py": {"build_opener"},  # the web hooks that a user names
     "plugins/launch_ray/orch_launch_ray/driver.py": {"create_connection"},  # probes the user's Ray cluster
     "orch_core/testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
+    "plugins/check/orch_check/sandbox/overlay.py": {"socket"},  # brings up the loopback interface of a sandbox
+    "orch_core/worker/internals/rank_patches.py": {"bind"},  # inspect.Signature.bind
+    "plugins/integration_lightning/orch_integration_lightning/logged.py": {"bind"},  # inspect.Signature.bind
     "orch_core/testing/netns.py": {"socket"},  # asks the kernel for its interfaces
 }
 OPENS = {

@@ -9,8 +9,8 @@ from orch_core.protocol.agent.fleet import (
     IDLE_S,
     LONGEST_PAUSE_S,
     SILENT_S,
+    AgentRecord,
     FleetRequest,
-    Hired,
     observe,
     pause_s,
     reconcile,
@@ -19,16 +19,16 @@ from orch_core.protocol.agent.fleet import (
 NOW = 1000.0
 
 
-def heard(name: str, *, idle_s: float | None = None, is_ours: bool = True) -> Hired:
+def heard(name: str, *, idle_s: float | None = None, is_ours: bool = True) -> AgentRecord:
     idle_since = None if idle_s is None else NOW - idle_s
-    return Hired(name, 0.0, is_ours=is_ours, heard_at=NOW, idle_since=idle_since)
+    return AgentRecord(name, 0.0, is_ours=is_ours, heard_at=NOW, idle_since=idle_since)
 
 
-def coming(name: str, *, for_s: float = 1.0, is_pending: bool = False) -> Hired:
-    return Hired(name, NOW - for_s, is_pending)
+def coming(name: str, *, for_s: float = 1.0, is_pending: bool = False) -> AgentRecord:
+    return AgentRecord(name, NOW - for_s, is_pending)
 
 
-LOST = Hired("lost", 0.0, heard_at=NOW - SILENT_S)  # the backend still lists it as running
+LOST = AgentRecord("lost", 0.0, heard_at=NOW - SILENT_S)  # the backend still lists it as running
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ LOST = Hired("lost", 0.0, heard_at=NOW - SILENT_S)  # the backend still lists it
         ("a queue may be long", 1, 1, [coming("a", for_s=1e5, is_pending=True)], FleetRequest()),
         ("one was started, and never heard", 2, 1, [heard("a"), coming("b", for_s=ARRIVE_S)], FleetRequest(start=1)),
         ("a host is lost", 2, 1, [heard("a"), LOST], FleetRequest(start=1)),
-        ("there is a new leader", 1, 1, [Hired("a", 0.0, heard_at=NOW - SILENT_S / 2)], FleetRequest()),
+        ("there is a new leader", 1, 1, [AgentRecord("a", 0.0, heard_at=NOW - SILENT_S / 2)], FleetRequest()),
         ("a lost host comes back", 2, 1, [heard("a"), heard("b"), heard("lost", idle_s=1)], FleetRequest()),
         (
             "it is not needed any more",
@@ -74,21 +74,21 @@ LOST = Hired("lost", 0.0, heard_at=NOW - SILENT_S)  # the backend still lists it
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_the_wish(why: str, wanted: int, room: int, agents: list[Hired], wish: FleetRequest) -> None:
+def test_the_wish(why: str, wanted: int, room: int, agents: list[AgentRecord], wish: FleetRequest) -> None:
     assert reconcile(wanted, room, agents, NOW) == wish
 
 
 def test_an_agent_is_idle_since_its_last_worker_has_left() -> None:
     running = {"a": AgentState.RUNNING}
     waiting = observe({}, {"a": AgentState.PENDING}, {}, 1.0)
-    assert waiting["a"] == Hired("a", 1.0, is_pending=True)
+    assert waiting["a"] == AgentRecord("a", 1.0, is_pending=True)
     begun = observe(waiting, running, {}, 2.0)
-    assert begun["a"] == Hired("a", 2.0)
+    assert begun["a"] == AgentRecord("a", 2.0)
     busy = observe(begun, running, {"a": AgentProgress("a", 1, 1)}, 3.0)
-    assert busy["a"] == Hired("a", 2.0, heard_at=3.0)
+    assert busy["a"] == AgentRecord("a", 2.0, heard_at=3.0)
     idle = observe(busy, running, {"a": AgentProgress("a", 1, 0)}, 4.0)
     still = observe(idle, {}, {"a": AgentProgress("a", 1, 0)}, 5.0)
-    assert still["a"] == Hired("a", 2.0, is_ours=False, heard_at=5.0, idle_since=4.0)
+    assert still["a"] == AgentRecord("a", 2.0, is_ours=False, heard_at=5.0, idle_since=4.0)
     assert observe(still, {}, {}, 6.0) == {}
 
 

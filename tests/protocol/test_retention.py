@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from orch_core.contracts.checkpoint import Checkpoint
 from orch_core.contracts.metric import Metric
-from orch_core.protocol.checkpoint.retention import Rule, best, keep, to_go_on_from
+from orch_core.protocol.checkpoint.retention import Rule, best, keep, resume_candidates
 
 LOSS = Metric("loss", highest=False)
 DAY = 24 * 60  # checkpoints, one a minute
@@ -32,7 +32,7 @@ written = st.lists(
 
 def goal(found):
     """Return the checkpoint from which a job would resume, or None."""
-    return next(to_go_on_from(reversed(found)), None)
+    return next(resume_candidates(reversed(found)), None)
 
 
 def lived_through(found, rule, free=None):

@@ -4,7 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orch_core.contracts.ids import WorkerId
-from orch_core.protocol.sharding import routes
+from orch_core.protocol.sharding import reduction_routes
 from orch_core.protocol.sharding.shard_assignment import among, carriers, even_assignment
 from orch_core.protocol.sharding.summation_tree import maximal, root
 
@@ -16,7 +16,7 @@ def views(draw):
     names = draw(st.lists(st.sampled_from("abc"), min_size=1, max_size=7))
     carried_by = draw(st.lists(st.integers(0, len(names) - 1), min_size=1, max_size=11))
     shards = [[shard for shard, its in enumerate(carried_by) if its == member] for member in range(len(names))]
-    return routes.together(names), shards, len(carried_by)
+    return reduction_routes.together(names), shards, len(carried_by)
 
 
 def check(ways, own, shards):
@@ -38,7 +38,9 @@ def check(ways, own, shards):
 def test_by_hosts(view):
     hosts, dealt, shards = view
     held = tuple(maximal(carried, shards) for carried in dealt)
-    for chunks in zip(*(routes.by_hosts(65, 10, held, hosts, me, shards) for me in range(len(held))), strict=True):
+    for chunks in zip(
+        *(reduction_routes.by_hosts(65, 10, held, hosts, me, shards) for me in range(len(held))), strict=True
+    ):
         check({me: chunk.route for me, chunk in enumerate(chunks)}, held, shards)
         for host in hosts:
             assert sum(chunks[member].route.up not in host for member in host) == 1
@@ -50,10 +52,10 @@ def test_by_islands(view, size):
     islands, dealt, shards = view
     held, own, ways = tuple(maximal(carried, shards) for carried in dealt), {}, {}
     for island in islands:
-        edges = routes.slices(size, len(island))
+        edges = reduction_routes.slices(size, len(island))
         for me, first in zip(island, edges, strict=False):
             own[me] = maximal([shard for member in island for shard in dealt[member]], shards)
-            for number, start, stop, route in routes.by_islands(size, 50, held, islands, me, shards):
+            for number, start, stop, route in reduction_routes.by_islands(size, 50, held, islands, me, shards):
                 ways.setdefault((number, first + start, first + stop), {})[me] = route
     assert [at for _, start, stop in sorted(ways) for at in range(start, stop)] == list(range(size))
     for one in ways.values():

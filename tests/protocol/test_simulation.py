@@ -28,6 +28,7 @@ def test_random_jobs_keep_every_promise(part):
         Simulation(seed).run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_schedule_that_broke_a_draft_does_no_harm(name):
     met = 0
@@ -40,6 +41,7 @@ def test_a_schedule_that_broke_a_draft_does_no_harm(name):
     pytest.fail("the schedule that this is about hardly comes about any more")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS if os.environ.get("ORCH_CHAOS") == "full" else [*MUTANTS][::2])
 def test_a_broken_rule_is_noticed(name):
     assert noticed_by(name) is not None
@@ -83,7 +85,7 @@ def test_a_mutant_is_gone_afterwards():
 
 
 def test_a_mutant_whose_rule_is_written_differently_now_is_an_error():
-    stale = Mutant("a rule", [Edit("views.form", "what is not there", "")])
+    stale = Mutant("a rule", [Edit("leader.views.form", "what is not there", "")])
     with pytest.raises(LookupError, match="form"), stale.planted():
         pass
 

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from orch_core.contracts.cursor import NO_CUT, ExchangeKind, Resharding
+from orch_core.contracts.cursor import NO_RESHARDING, ExchangeKind, Resharding
 from orch_core.contracts.ids import Shard, Step, ViewNumber
 from tests.simulator.course import STEP, Course
 from tests.simulator.weights import Digest, Weights
@@ -39,7 +39,7 @@ class Results:
     stop: bool
     costs: tuple[int, ...] = ()  # by member
     anew: frozenset[Shard] = frozenset()
-    cut: Resharding = NO_CUT  # the newest order to cut batches anew that all members have heard
+    cut: Resharding = NO_RESHARDING  # the newest order to cut batches anew that all members have heard
     ended_in: ViewNumber = ViewNumber(0)
     saves: int = 0  # the newest order to write a checkpoint that all members follow
     logged: tuple[Contribution, ...] = ()  # of an exchange without rounds: everything comes with the barrier

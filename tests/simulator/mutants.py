@@ -195,7 +195,7 @@ stalled-judge-accuses: the judge's clock advances by at most 100 ms per wake-up
 busy-is-silent: while its agent reports a process as running, it may be silent for longer
     leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
 death-said-once: an agent reports a death until the cluster state shows the worker as gone
-    agent.children.unburied: return process.alive or incarnation == newest[slot] or not gone(process.worker)
+    agent.children.processes_to_report: return process.alive or incarnation == newest[slot] or not gone(process.worker)
         => return process.alive
 broken-view-stays: a broken view with no member at fault is followed by one with the same members
     leader.views._blameless: if not since: => if True:

@@ -12,7 +12,7 @@ from orch_core.protocol.checkpoint.parts import News
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.protocol.worker import member as machine
 from orch_core.protocol.worker.member import EVICTED, Effect, Event, Hello, Member, Plan
-from orch_core.protocol.worker.save_before_exit import LastHours, has_successor
+from orch_core.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
 from orch_core.protocol.worker.stepper import Instructions
 from tests.simulator.coordinator import Client
@@ -56,7 +56,7 @@ class Worker(Client):
         self._armed: float | None = None
         self._sequence = 0
         self._announced = False
-        self._last_hours = LastHours(simulation.spec.grace_s)
+        self._last_hours = ExitTimers(simulation.spec.grace_s)
         self._goes_with = ""  # a checkpoint that has its state
 
     def start(self) -> None:

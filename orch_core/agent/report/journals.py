@@ -17,7 +17,7 @@ from opentelemetry import context, trace
 
 from orch_core import telemetry
 from orch_core.contracts.ids import WorkerId
-from orch_core.local.journal import SIZE, Reader, StepTold
+from orch_core.local.journal import SIZE, Reader, StepRecord
 from orch_core.local.shared_memory import Shared
 from orch_core.telemetry import PastSpan, Sender, WorkerInstruments
 from orch_core.timeline import Piece, alone, clock_offset_ns, cut, lasted, spans_of, traced
@@ -77,7 +77,7 @@ class Journals:
 
     def drain(self) -> list[PastSpan]:
         """Record metrics for the steps journaled since the last call, return their spans, and free ended journals."""
-        records: list[tuple[_Journal, Sender, list[StepTold]]] = []
+        records: list[tuple[_Journal, Sender, list[StepRecord]]] = []
         over: list[_Journal] = []
         for worker, journal in list(self._journals.items()):
             died = journal.died  # read once, because the agent's loop may set it
@@ -94,13 +94,13 @@ class Journals:
                 if journal.sender is not None:
                     telemetry.speakers().forget(journal.sender)
 
-    def _take(self, journal: _Journal, died: int | None) -> list[StepTold]:
+    def _take(self, journal: _Journal, died: int | None) -> list[StepRecord]:
         lost = journal.reader.lost
         steps = journal.reader.take() if died is None else journal.reader.take_rest(died)
         telemetry.lose_steps(journal.reader.lost - lost)
         return steps
 
-    def _export(self, records: Sequence[tuple[_Journal, Sender, list[StepTold]]]) -> list[PastSpan]:
+    def _export(self, records: Sequence[tuple[_Journal, Sender, list[StepRecord]]]) -> list[PastSpan]:
         """Record metrics for all completed steps, and return spans for the sampled ones.
 
         The same step numbers are sampled for every worker.
@@ -111,7 +111,7 @@ class Journals:
         for journal, sender, steps in records:
             if journal.instruments is None:
                 journal.instruments = WorkerInstruments(telemetry.speakers().meter_for(sender))
-            whole: list[tuple[StepTold, list[Piece]]] = []
+            whole: list[tuple[StepRecord, list[Piece]]] = []
             logging = alone(steps)
             for one in steps:
                 pieces = cut(one)
@@ -125,7 +125,7 @@ class Journals:
         return spans
 
     def _count(
-        self, records: Sequence[tuple[StepTold, Sequence[Piece]]], numbers: set[int], instruments: WorkerInstruments
+        self, records: Sequence[tuple[StepRecord, Sequence[Piece]]], numbers: set[int], instruments: WorkerInstruments
     ) -> None:
         """Record one worker's step metrics. The slowest traced step becomes an exemplar that links to its trace."""
         if not records:
@@ -145,7 +145,7 @@ class Journals:
             instruments.phase_time.add(passed / 1e9, {PHASE: phase})
         _count_all([one for one, _ in records], instruments)
 
-    def _trace_of(self, records: StepTold) -> telemetry.Trace:
+    def _trace_of(self, records: StepRecord) -> telemetry.Trace:
         return telemetry.trace_of(telemetry.STEP, self._job, self._started_at, records.step)
 
 
@@ -154,7 +154,7 @@ def _carrier(its: telemetry.Trace) -> context.Context:
     return trace.set_span_in_context(trace.NonRecordingSpan(at), context.Context())
 
 
-def _count_all(records: Sequence[StepTold], instruments: WorkerInstruments) -> None:
+def _count_all(records: Sequence[StepRecord], instruments: WorkerInstruments) -> None:
     """Update the counters and gauges for a batch of steps, once per export instead of once per step."""
     newest = records[-1]
     instruments.step_number.set(newest.step + 1)

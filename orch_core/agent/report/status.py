@@ -17,7 +17,7 @@ from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
 from orch_core.contracts.status import AgentStatus, Note, Offer, ProcessReport, ProcessState, Stacks
 from orch_core.contracts.summary import Summary
 from orch_core.local.atomic import write_atomically
-from orch_core.protocol.agent.children import Process, unburied
+from orch_core.protocol.agent.children import Process, processes_to_report
 from orch_core.protocol.job_summary import summary_json
 
 logger = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ class Reporter:
         self, processes: Iterable[Process], cluster_state: ClusterState | None, failure: Failure | None, stop: str
     ) -> AgentStatus:
         self._sequence += 1
-        reported = unburied(tuple(processes), cluster_state)
+        reported = processes_to_report(tuple(processes), cluster_state)
         self._last_words = {p.worker: self._last_words[p.worker] for p in reported if p.worker in self._last_words}
         self._stacks = {p.worker: self._stacks[p.worker] for p in reported if p.worker in self._stacks}
         return AgentStatus(

@@ -209,13 +209,13 @@ async def _register(wanted: Joining, agent: AgentId) -> "ClusterState":
 
 
 async def _first(states: AsyncIterator["ClusterState"], wanted: Joining) -> "ClusterState":
-    from orch_core.rpc.misfits import check_fit
+    from orch_core.rpc.tls_mismatch import check_tls_mode
 
     first = asyncio.ensure_future(anext(states))
     try:
         async with asyncio.timeout(ANSWER_S):
             while not (await asyncio.wait([first], timeout=LOOK_S))[0]:
-                await check_fit(wanted.addresses, wanted.secret, wanted.tls_token, wanted.name)
+                await check_tls_mode(wanted.addresses, wanted.secret, wanted.tls_token, wanted.name)
             return first.result()
     except TimeoutError as error:
         raise ConfigurationError(

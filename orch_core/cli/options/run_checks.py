@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from orch_core.contracts.cursor import Reshardings, read_cuts
+from orch_core.contracts.cursor import Reshardings, parse_reshardings
 from orch_core.contracts.job import read_interval
 from orch_core.contracts.metric import Metric
 from orch_core.local import cgroups, proc
@@ -50,7 +50,7 @@ def worker_numbers(workers: int | None, low: int | None, high: int | None) -> tu
 def reshardings(option: str, text: str) -> Reshardings:
     """Parse `--shards`: a shard count, optionally followed by later counts with their first steps, as in `3,5@120`."""
     try:
-        found = read_cuts(text)
+        found = parse_reshardings(text)
     except ValueError as error:
         refuse(f"{option} {text}: {error}; give a number, or 3,5@120 for 5 shards instead of 3 from step 120 on")
     if most := next((shards for _, shards in found if shards > MOST_SHARDS), None):

@@ -30,7 +30,7 @@ from orch_core.dataplane.reduce.rounds import Call, CursorMismatch, Operation, R
 from orch_core.dataplane.tensors.scattered import whole
 from orch_core.dataplane.tensors.side_stream import moment, pinned
 from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind
-from orch_core.protocol.sharding import routes
+from orch_core.protocol.sharding import reduction_routes
 from orch_core.protocol.sharding.summation_tree import Subtree, joined
 
 OUT, BACK = 0, 1
@@ -45,7 +45,11 @@ class Island:
     """
 
     def __init__(
-        self, islands: routes.Sets, members: tuple[int, ...], collective: Collective | None, wait_thread: WaitThread
+        self,
+        islands: reduction_routes.Sets,
+        members: tuple[int, ...],
+        collective: Collective | None,
+        wait_thread: WaitThread,
     ) -> None:
         self.islands, self.members, self.collective, self._wait_thread = islands, members, collective, wait_thread
         self._absent = 0
@@ -98,8 +102,10 @@ class DeviceRound:
         )
         self._stays = isinstance(by, Island) and len(by.islands) == 1
         size, count, rank = call.operation.size, len(self._members), self._members.index(context.me)
-        self._sizes = [stop - start for start, stop in pairwise(routes.slices(size, count))]
-        self._sum = torch.empty(count * routes.width(size, count), dtype=call.operation.added_in, device=device)
+        self._sizes = [stop - start for start, stop in pairwise(reduction_routes.slices(size, count))]
+        self._sum = torch.empty(
+            count * reduction_routes.width(size, count), dtype=call.operation.added_in, device=device
+        )
         self._padded = self._sum.view(count, -1)[rank]
         self._slice = self._padded[: self._sizes[rank]]
         self._made = moment(device)
@@ -121,7 +127,7 @@ class DeviceRound:
         call, context, chunks = replace(self._call, partials=self._leaving), self._context, None
         if isinstance(self._by, Island):
             sizes = call.operation.size, rounds.CHUNK_BYTES // self._sum.itemsize
-            chunks = routes.by_islands(*sizes, context.subtrees, self._by.islands, context.me, context.shards)
+            chunks = reduction_routes.by_islands(*sizes, context.subtrees, self._by.islands, context.me, context.shards)
         Round(call, context, self._come_back, self._arriving, chunks).start()
 
     def _come_back(self, *_: Tensor) -> None:

@@ -25,7 +25,7 @@ from orch_core.dataplane.device.wait_thread import WaitThread
 from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_core.dataplane.tensors.side_stream import SideStream
 from orch_core.dataplane.wire.group import Group
-from orch_core.protocol.sharding import routes
+from orch_core.protocol.sharding import reduction_routes
 
 READY, FORMING = "ready", "forming"  # any other state is the reason why a member has no collective
 FAILURES = 3  # after this many failed collectives, the same members use only their links
@@ -60,7 +60,7 @@ class Transport:
     ) -> None:
         self.group, self._device, self._options, self._addresses = group, device, options, tuple(addresses)
         self._names = [host_of(address) for address in addresses] or [""] * (1 if group is None else group.members)
-        self.hosts = routes.together(self._names)
+        self.hosts = reduction_routes.together(self._names)
         self.barriers = 0
         self._islands = (tuple(range(len(self._names))),) if options.insecure else self.hosts
         self._island_members = next(island for island in self._islands if (0 if group is None else group.me) in island)

@@ -1,6 +1,6 @@
 """All-reduce rounds over a group's links, which turn the members' partial sums into the canonical sum.
 
-A large value is split into chunks, each of which follows a route from :mod:`orch_core.protocol.sharding.routes`. The
+A large value is split into chunks, each of which follows a route from :mod:`orch_core.protocol.sharding.reduction_routes`. The
 result is an overlapping reduce-scatter and all-gather: one chunk's sum is sent while the next chunk arrives, and a
 chunk fits in the processor's cache. Members without shards contribute nothing, but receive the sums.
 """
@@ -20,8 +20,8 @@ from orch_core.dataplane.tensors.buffer_pool import empty
 from orch_core.dataplane.tensors.scattered import Value, add, cut_out, within
 from orch_core.dataplane.wire.group import Group
 from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind, bytes_of
-from orch_core.protocol.sharding import routes
-from orch_core.protocol.sharding.routes import Chunk
+from orch_core.protocol.sharding import reduction_routes
+from orch_core.protocol.sharding.reduction_routes import Chunk
 from orch_core.protocol.sharding.summation_tree import Subtree, maximal
 
 SMALL_BYTES = 1024 * 1024  # bytes to all peers together, up to which one network hop is faster than two
@@ -99,7 +99,7 @@ class RoundContext:
         shards: int,
         mark: int = 0,
         made: int | None = None,
-        hosts: routes.Sets = (),
+        hosts: reduction_routes.Sets = (),
     ) -> None:
         """Create the context for protocol step `step`, with the shard assignment `deal`.
 
@@ -117,7 +117,9 @@ class RoundContext:
 
 
 @functools.lru_cache(maxsize=64)
-def _held(deal: tuple[tuple[Shard, ...], ...], shards: int) -> tuple[tuple[tuple[Shard, ...], ...], routes.Held]:
+def _held(
+    deal: tuple[tuple[Shard, ...], ...], shards: int
+) -> tuple[tuple[tuple[Shard, ...], ...], reduction_routes.Held]:
     return tuple(tuple(sorted(carried)) for carried in deal), tuple(maximal(carried, shards) for carried in deal)
 
 
@@ -163,8 +165,10 @@ class Round:
     def _all_chunks(self) -> Sequence[Chunk]:
         size, width, where = self._sum.numel(), self._dtype.itemsize, self._context
         if size * width * (len(where.subtrees) - 1) <= SMALL_BYTES:
-            return routes.at_once(size, where.subtrees, where.me, where.shards)
-        return routes.by_hosts(size, CHUNK_BYTES // width, where.subtrees, where.hosts, where.me, where.shards)
+            return reduction_routes.at_once(size, where.subtrees, where.me, where.shards)
+        return reduction_routes.by_hosts(
+            size, CHUNK_BYTES // width, where.subtrees, where.hosts, where.me, where.shards
+        )
 
     def start(self) -> None:
         """Queue this member's frames, and register the frames that it expects."""

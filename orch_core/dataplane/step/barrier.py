@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec import field
 
-from orch_core.contracts.cursor import NO_CUT, Cursor, Resharding
+from orch_core.contracts.cursor import NO_RESHARDING, Cursor, Resharding
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
 from orch_core.protocol.sharding.summation_tree import combine, leaf
@@ -31,7 +31,7 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     stop: bool = False
     digests: tuple[int, ...] | None = None
     cursor: Cursor | None = None
-    resharding: Resharding = NO_CUT  # cut
+    resharding: Resharding = NO_RESHARDING  # cut
     pass_us: int = 0  # cost
     data_checksum: int = 0  # taste
     gradient_checksum: int = 0  # learnt
@@ -59,7 +59,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     reset: tuple[Shard, ...] = ()  # shards whose strategy state was lost
     cost: int = 0  # the duration of one of its passes, in microseconds; 0 if unknown
     cursor: Cursor | None = None  # where its script is
-    cut: Resharding = NO_CUT  # the newest resharding request that it has received
+    cut: Resharding = NO_RESHARDING  # the newest resharding request that it has received
     saves: int = 0  # the number of the newest checkpoint request that it can follow now
     taste: int = 0  # a checksum of part of the data that it has read for shard 0; 0 if unknown
     learnt: int = 0  # a checksum of part of shard 0's gradient, while a joiner is expected; else 0

@@ -409,7 +409,7 @@ def _kill_if_gone(process: Process, now: float) -> Reconciliation:
     return Reconciliation((Kill(process.pid),), next_look=now + DOOMED_S)
 
 
-def unburied(processes: tuple[Process, ...], cluster_state: ClusterState | None) -> tuple[Process, ...]:
+def processes_to_report(processes: tuple[Process, ...], cluster_state: ClusterState | None) -> tuple[Process, ...]:
     """Return the processes to report to the leader: live ones, each slot's newest, and deaths not yet recorded.
 
     A death is reported until the cluster state shows it, even across leader changes. Each slot's newest process stays

@@ -22,7 +22,7 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 2.0, 30.0  # the backoff after failed starts
 
 
 @dataclass(frozen=True, slots=True)
-class Hired:
+class AgentRecord:
     """A record of an agent that the launcher backend lists or that reports to the leader. Times are seconds."""
 
     name: str
@@ -48,8 +48,8 @@ class FleetRequest:
 
 
 def observe(
-    before: Mapping[str, Hired], named: Mapping[str, AgentState], heard: Mapping[str, AgentProgress], now: float
-) -> Mapping[str, Hired]:
+    before: Mapping[str, AgentRecord], named: Mapping[str, AgentState], heard: Mapping[str, AgentProgress], now: float
+) -> Mapping[str, AgentRecord]:
     """Return updated records of all agents that the backend lists (`named`) or the leader sees (`heard`)."""
     return {
         name: _updated_record(name, before.get(name), named.get(name), heard.get(name), now)
@@ -57,7 +57,7 @@ def observe(
     }
 
 
-def reconcile(wanted: int, room: int, agents: Sequence[Hired], now: float) -> FleetRequest:
+def reconcile(wanted: int, room: int, agents: Sequence[AgentRecord], now: float) -> FleetRequest:
     """Decide which agents to start or release so that `wanted` workers fit, with `room` workers per agent."""
     coming = [agent for agent in agents if agent.is_coming(now)]
     spare = len(coming) + sum(agent.is_here(now) for agent in agents) - -(-wanted // room)
@@ -74,11 +74,11 @@ def pause_s(failures: int) -> float:
 
 
 def _updated_record(
-    name: str, before: Hired | None, state: AgentState | None, heard: AgentProgress | None, now: float
-) -> Hired:
+    name: str, before: AgentRecord | None, state: AgentState | None, heard: AgentProgress | None, now: float
+) -> AgentRecord:
     is_pending = state is AgentState.PENDING
     if before is None or before.is_pending != is_pending:
-        before = Hired(name, now, is_pending)
+        before = AgentRecord(name, now, is_pending)
     if heard is None:
         return replace(before, is_ours=state is not None, idle_since=None)
     idle_since = None if heard.workers else now if before.idle_since is None else before.idle_since

@@ -50,11 +50,13 @@ def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None) -> Ke
     older = _spread(before, newest, rule.older)
     while older and free is not None and free < sum(one.size for one in (*older, *newest)):
         free += older.pop(0).size
-    needed = [one for one in (next(to_go_on_from(reversed(found)), None), best(found, rule.best)) if one is not None]
+    needed = [
+        one for one in (next(resume_candidates(reversed(found)), None), best(found, rule.best)) if one is not None
+    ]
     return Kept(_unique(needed), _unique(one for one in (*non_finite, *older, *newest) if one not in needed))
 
 
-def to_go_on_from(newest_first: Iterable[Checkpoint]) -> Iterator[Checkpoint]:
+def resume_candidates(newest_first: Iterable[Checkpoint]) -> Iterator[Checkpoint]:
     """Lazily yield resumable checkpoints in the order to try them: newest first, with non-finite ones last."""
     non_finite = []
     for one in newest_first:

@@ -34,7 +34,7 @@ from orch_core.protocol.leader.views import form, next_view
 
 __all__ = [
     "Heard",
-    "NextDocument",
+    "NextClusterState",
     "Observed",
     "command",
     "decide",
@@ -52,7 +52,7 @@ STARTS_KEPT = 100  # coordinator starts kept in `lineage`; clients know the last
 
 
 @dataclass(frozen=True, slots=True)
-class NextDocument:
+class NextClusterState:
     """The result of `decide`: a cluster state to commit, if any, and when to decide again without new statuses."""
 
     cluster_state: ClusterState | None
@@ -125,13 +125,13 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
     return _next_revision(cluster_state, new.told(wall, name, text))
 
 
-def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextDocument:
+def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextClusterState:
     """Compute the next cluster state, if anything has to change, from the current one and the received statuses.
 
     `now` is the time on the judge's clock and `wall` is Unix time, both in seconds.
     """
     if cluster_state.status.final:
-        return NextDocument(None)
+        return NextClusterState(None)
     new = checkpoint_schedule.take_in(
         take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, wall), observed, wall
     )
@@ -159,7 +159,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     new = amended(new, draining=tuple(w for w in new.draining if w not in gone))
     new, loss_at = assign(new, observed, now, wall, trained=_all_done(new, observed))
     check_times = [at for at in (again, loss_at) if at is not None]
-    return NextDocument(
+    return NextClusterState(
         _next_revision(cluster_state, new) if new != cluster_state else None, min(check_times, default=None)
     )
 

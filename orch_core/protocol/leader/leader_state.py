@@ -17,7 +17,7 @@ from typing import TypeAlias
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
-from orch_core.protocol.leader.decision import NextDocument
+from orch_core.protocol.leader.decision import NextClusterState
 from orch_core.protocol.leader.failure_detector import Heard, Observed, hear
 from orch_core.protocol.leader.log_recovery import Memory
 from orch_core.protocol.leader.slot_assignment import forgotten
@@ -29,7 +29,7 @@ SHORTEST_S = 0.001
 HEARD_LIMIT = 1024  # processes
 
 Clock: TypeAlias = Callable[[], float]
-Decide: TypeAlias = Callable[[ClusterState, Observed, float, float], NextDocument]
+Decide: TypeAlias = Callable[[ClusterState, Observed, float, float], NextClusterState]
 
 
 class JudgeClock:

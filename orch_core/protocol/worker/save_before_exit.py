@@ -67,7 +67,7 @@ def saves_alone_at(
 
 
 @dataclass(slots=True)
-class LastHours:
+class ExitTimers:
     """The timers that decide when a worker that has received SIGTERM saves the state by itself and exits.
 
     The driver of the worker's :class:`Member` polls this object, and sets `told_at` when SIGTERM arrives. All times are

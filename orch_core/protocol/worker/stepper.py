@@ -37,7 +37,7 @@ from enum import Enum
 from typing import Any, TypeAlias
 
 from orch_core.contracts.cluster_state import ClusterState
-from orch_core.contracts.cursor import NO_CUT, Resharding
+from orch_core.contracts.cursor import NO_RESHARDING, Resharding
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
 from orch_core.protocol.sharding.optimizer_holdings import nothing
 from orch_core.protocol.sharding.shard_assignment import Move, Position, ShardAssignment, ShardAssignments
@@ -289,7 +289,7 @@ class Stepper:
     level: bool = False  # as a joiner, it has caught up with the members at least once
     held_back: bool = False  # as a joiner, it must not join yet
     stop_asked: bool = False  # the members are to end at one step
-    ordered: Resharding = NO_CUT  # the newest resharding request received
+    ordered: Resharding = NO_RESHARDING  # the newest resharding request received
     save: int = 0  # the newest checkpoint request received
     restore: tuple[str, ...] = ()  # checkpoints to resume from
     looked: str = ""  # the newest checkpoint at the time it tried to restore one

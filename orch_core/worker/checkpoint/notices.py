@@ -8,7 +8,7 @@ from orch_core.checkpoints import manifests
 from orch_core.contracts.checkpoint import Checkpoint
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.metric import Metric
-from orch_core.protocol.checkpoint.retention import best, to_go_on_from
+from orch_core.protocol.checkpoint.retention import best, resume_candidates
 
 ALIKE = 0.85  # the similarity cutoff for typos: val_loss may be logged later than loss, and is no typo of it
 
@@ -34,7 +34,7 @@ def _describe_non_finite(manifest: Mapping[str, Any]) -> str:
 
 
 def _rollback_advice(there: Sequence[Checkpoint]) -> str:
-    good = next(to_go_on_from(reversed(there)), None)
+    good = next(resume_candidates(reversed(there)), None)
     if good is None or not good.is_finite:
         return "no checkpoint is from before that, so write them more often (--checkpoint-every)"
     return (

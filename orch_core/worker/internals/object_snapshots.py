@@ -358,8 +358,8 @@ def _version(tensor: Tensor) -> int | None:
 
 def _is_in_buffer(tensor: Tensor) -> bool:
     buffers = (buffer.tensor for buffer in prepared_buffers())
-    memory = tensor.untyped_storage().data_ptr()
-    return any(one.layout == torch.strided and one.untyped_storage().data_ptr() == memory for one in buffers)
+    storage = tensor.untyped_storage()  # compared by identity, because that of a wrapper subclass has no address
+    return any(one.layout == torch.strided and one.untyped_storage() is storage for one in buffers)
 
 
 class _Array:

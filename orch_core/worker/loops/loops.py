@@ -91,7 +91,7 @@ class Loops:
         return (step, None, ()) if report is None else (step, report.shard, tuple(report.samples))
 
     @property
-    def learnt_nothing(self) -> bool:
+    def had_no_gradient(self) -> bool:
         """Whether passes have begun but no step has had a gradient here, as when the batch itself is used as data."""
         return self.batch_loop.newest is not None and self.steps.work.passes > 0 and not self.batch_loop.had_gradient
 

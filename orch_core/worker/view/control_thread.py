@@ -54,7 +54,7 @@ from orch_core.protocol.worker.member import (
     StateHeld,
     Tick,
 )
-from orch_core.protocol.worker.save_before_exit import LastHours, has_successor
+from orch_core.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
 from orch_core.protocol.worker.stepper import Instructions
 from orch_core.rpc.stream import LeaderStream
@@ -103,7 +103,7 @@ class ControlThread:
         self._sent_news: object = None
         self._sent_progress: object = None
         self._leave_due: float | None = None
-        self._last_hours = LastHours(setting.spec.grace_s)
+        self._last_hours = ExitTimers(setting.spec.grace_s)
         self._checkpoints: tuple[str, ...] = ()  # that the leader knows
         self._group: tuple[Plan, Group | None] | None = None
         self._receiver: Following | None = None

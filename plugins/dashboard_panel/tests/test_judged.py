@@ -11,6 +11,8 @@ from orch_dashboard_panel.rules import default_rules
 from recordings.judge import wrong
 from recordings.judged import JOBS, Judged
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("job", JOBS, ids=lambda job: job.name)
 def test_what_is_said_about_a_job_is_right(job: Judged) -> None:

@@ -17,6 +17,8 @@ from orch_dashboard_panel.board import Board
 from orch_dashboard_panel.job import Job, JobError
 from orch_dashboard_panel.metric_names import Kind, Metric
 
+pytestmark = pytest.mark.slow
+
 NOW = 1_800_000_000.0
 TOKEN = "0123456789abcdef"
 EXAMPLES = 25  # per operation

@@ -7,14 +7,14 @@ from hypothesis import strategies as st
 
 from orch_core import telemetry
 from orch_core.contracts.ids import Step
-from orch_core.local.journal import SYNC, Journal, Reader, StepTold
+from orch_core.local.journal import SYNC, Journal, Reader, StepRecord
 from orch_core.timeline import NAMES, cut
 from orch_core.worker.step.stopwatch import Stopwatch
 
 
 def told(marks, waits=(), ended=100):
     kinds = {name: kind for kind, name in NAMES.items()}
-    return StepTold(3, True, 0.5, 8, 0, 0.0, tuple((kinds[name], at) for name, at in marks), tuple(waits), ended)
+    return StepRecord(3, True, 0.5, 8, 0, 0.0, tuple((kinds[name], at) for name, at in marks), tuple(waits), ended)
 
 
 def test_each_mark_ends_the_phase_before():

@@ -23,7 +23,7 @@ NOTIFY_S = 1.0
 logger = logging.getLogger(__name__)
 
 
-async def check_fit(addresses: Sequence[str], token: str, tls_token: str, who: str) -> None:
+async def check_tls_mode(addresses: Sequence[str], token: str, tls_token: str, who: str) -> None:
     """Raise ConfigurationError if a coordinator at one of `addresses` disagrees with this process about encryption.
 
     Coordinators that do not answer are ignored. `who` names this process in the coordinator's warning.

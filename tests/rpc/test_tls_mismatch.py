@@ -13,7 +13,7 @@ import pytest
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network.calls import serve
 from orch_core.rpc import wire
-from orch_core.rpc.misfits import check_fit
+from orch_core.rpc.tls_mismatch import check_tls_mode
 from orch_core.rpc.v1 import control_pb2_grpc
 
 TOKEN = "0123456789abcdef" * 2
@@ -29,13 +29,13 @@ class Coordinator(control_pb2_grpc.CoordinatorServicer):
 
 
 def checked(theirs: str, ours: str) -> tuple[str, list[dict[str, str]]]:
-    """Run `check_fit` with TLS token `ours` against a coordinator with `theirs`, and return what each side receives."""
+    """Run `check_tls_mode` with TLS token `ours` against a coordinator with `theirs`, and return what each side receives."""
 
     async def scenario() -> None:
         add = partial(control_pb2_grpc.add_CoordinatorServicer_to_server, coordinator)
         server, port = await serve("0.0.0.0:0", add, theirs)
         try:
-            await check_fit([f"0.0.0.0:{port}", "0.0.0.0:1"], TOKEN, ours, "b")
+            await check_tls_mode([f"0.0.0.0:{port}", "0.0.0.0:1"], TOKEN, ours, "b")
         finally:
             await server.stop(0)
 
