@@ -37,14 +37,14 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect `thorough` tests unless ORCH_CHAOS=full, to keep `make test` within twenty minutes on two cores."""
+    """Deselect `thorough` tests unless ORCH_CHAOS=full, to keep CI within its time on two cores."""
     if not FULL and (left_out := [item for item in items if item.get_closest_marker("thorough")]):
         config.hook.pytest_deselected(items=left_out)
         items[:] = [item for item in items if item not in left_out]
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """With `-m live` or `-m clock`, skip test files without that mark, because importing all takes ten seconds."""
+    """With `-m live`, `clock` or `slow`, skip test files without that mark: importing all takes ten seconds."""
     mark = str(config.getoption("markexpr")).partition(" ")[0]
     if (
         mark in ("live", "clock", "slow")

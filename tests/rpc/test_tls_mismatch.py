@@ -29,7 +29,7 @@ class Coordinator(control_pb2_grpc.CoordinatorServicer):
 
 
 def checked(theirs: str, ours: str) -> tuple[str, list[dict[str, str]]]:
-    """Run `check_tls_mode` with TLS token `ours` against a coordinator with `theirs`, and return what each side receives."""
+    """Run `check_tls_mode` with token `ours` against a coordinator with `theirs`; return what each side gets."""
 
     async def scenario() -> None:
         add = partial(control_pb2_grpc.add_CoordinatorServicer_to_server, coordinator)

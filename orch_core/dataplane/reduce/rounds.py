@@ -1,8 +1,9 @@
 """All-reduce rounds over a group's links, which turn the members' partial sums into the canonical sum.
 
-A large value is split into chunks, each of which follows a route from :mod:`orch_core.protocol.sharding.reduction_routes`. The
-result is an overlapping reduce-scatter and all-gather: one chunk's sum is sent while the next chunk arrives, and a
-chunk fits in the processor's cache. Members without shards contribute nothing, but receive the sums.
+A large value is split into chunks, each of which follows a route from
+:mod:`orch_core.protocol.sharding.reduction_routes`. The result is an overlapping reduce-scatter and all-gather: one
+chunk's sum is sent while the next chunk arrives, and a chunk fits in the processor's cache. Members without
+shards contribute nothing, but receive the sums.
 """
 
 import functools
