@@ -29,7 +29,10 @@ class Turn:
 
 
 class Gate:
-    """The controller that grants turns to one program's processes, which end when the gate is closed."""
+    """The controller that tells one benchmarked program when to train, so that programs alternate on the machine.
+
+    The program's processes wait between their turns, and end when the gate is closed.
+    """
 
     def __init__(self, folder: Path, processes: int, patience_s: float) -> None:
         self._processes, self._patience_s = processes, patience_s

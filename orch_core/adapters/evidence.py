@@ -100,7 +100,10 @@ class Evidence:
         return "" if earlier.count(division) in counts else "the gradient"
 
     def count(self, division: Division) -> str:
-        """Return the count by which the shards' gradients are weighted."""
+        """Return the name of the quantity, such as "samples" or "tokens", that weights each shard's gradient.
+
+        It is the first entry of `COUNTS` that the trials have not ruled out for `division`.
+        """
         return (self.split if division is Division.SPLIT else self.whole)[0]
 
 

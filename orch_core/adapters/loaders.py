@@ -141,7 +141,10 @@ class IndexedMicroBatches(MicroBatches, Loader):
             generators.put_back()
 
     def tastes(self, start: int, shards: int, shard: Shard) -> set[int]:
-        """The division that the step had is not known any more, so each one counts."""
+        """Load a shard of an earlier batch again, and return the checksums that it may have had then.
+
+        How that batch was divided among the shards is no longer known, so every possible division is tried.
+        """
         sizes, found = self.sizes(start), set()
         divisions = [Division.NONE, Division.WHOLE, *([Division.SPLIT] if len(sizes) < shards else [])]
         for division in divisions:

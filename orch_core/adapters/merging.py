@@ -104,7 +104,10 @@ def _candidates(rules: Sequence[str], parts: Parts) -> Iterator[Any]:
 
 
 def _combine(rule: str, parts: Parts) -> Any:
-    """Apply one rule. Raises one of _MISMATCH if it does not fit the values."""
+    """Merge the parts' values into one by `rule`, such as a sum, a weighted mean or a concatenation.
+
+    Raises one of the exceptions in `_MISMATCH` if the rule cannot be applied to these values.
+    """
     values, first = parts.values, parts.values[0]
     if rule == LAST:
         return values[-1]

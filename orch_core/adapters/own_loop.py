@@ -192,7 +192,10 @@ class OwnLoop(Iterations):
         self._samples, self._data, self._loss, self._stage = (), None, None, IterationStage.OUTER
 
     def _compute_whole(self, trip: _Iteration, run: Callable[[], None]) -> None:
-        """Run the backward pass of the script's own forward pass, if the only shard with samples is dealt here."""
+        """Compute a step whose batch is not divided, reusing the forward pass that the script has already run.
+
+        One shard holds all samples, and only the worker that is assigned that shard calls `run`, the backward pass.
+        """
         passes, training, has_run = trip.passes, self._training, False
         if self._loss is not None:
             training.run.log(loss=self._shown * float(self._loss.detach()))

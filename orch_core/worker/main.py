@@ -135,7 +135,7 @@ def _show_stacks_on_signal(setting: WorkerSettings) -> None:
 def leave(setting: WorkerSettings, code: int, reason: str, flush: Callable[[], None]) -> None:
     """Flush telemetry and exit the process from the control thread, without unwinding the script.
 
-    If `code` is a failure, `reason` is first printed and recorded in the job folder.
+    If `code` is a failure and the worker has a job folder, `reason` is first recorded there and printed.
     """
     if is_failure(code) and setting.folder is not None:
         failure = Failure(

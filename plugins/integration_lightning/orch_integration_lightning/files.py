@@ -9,7 +9,13 @@ from orch_core import Run
 
 
 class Files:
-    """`callbacks`: those that write checkpoints. `is_shared`: the workers wait for each other."""
+    """The coordinator of the Trainer's checkpoint files: one worker writes them, and all agree on their paths.
+
+    Args:
+        run: The orch run.
+        callbacks: The callbacks that write checkpoints.
+        is_shared: Returns whether the workers can currently wait for each other in a collective call.
+    """
 
     def __init__(self, run: Run, callbacks: list[Any], is_shared: Callable[[], bool]) -> None:
         self._run, self._is_shared = run, is_shared
@@ -21,7 +27,10 @@ class Files:
             )  # its own one asks the main worker, which may be dead
 
     def save(self, write: Callable[[Any], None], path: Any) -> None:
-        """A file has its name when it is whole. `write` gets the path to write to."""
+        """Write a checkpoint on one worker, by calling `write` with the path to write to.
+
+        A local file is written under a temporary name and then renamed. A URL or a folder is written directly.
+        """
 
         def act() -> None:
             if "://" in str(path) or os.path.isdir(path):
@@ -46,8 +55,10 @@ class Files:
         return bool(self._run.once(look)) if self._is_shared() else look()
 
     def agree(self) -> None:
-        """After the first step: each worker has looked for a free number, as in `lightning_logs/version_3`. That of the
-        main one counts."""
+        """Make all workers use the main worker's checkpoint folders. Call this after the first step.
+
+        Each worker has picked a free version number by itself, as in `lightning_logs/version_3`, so they may differ.
+        """
         if self._agreed:
             return
         mine = [str(callback.dirpath) for callback in self._callbacks] if self._run.is_main else []

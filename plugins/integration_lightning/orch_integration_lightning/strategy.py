@@ -102,7 +102,10 @@ class OnOrch:
 
     @property
     def is_shared(self) -> bool:
-        """The workers wait for each other: not before the first step, and not after training."""
+        """Whether all workers are in the training loop, so that they can wait for each other in a collective call.
+
+        This is false before the first batch, after training, and while an exception is being handled.
+        """
         return self._is_training and self.batches is not None and self.batches.given > 0 and sys.exc_info()[1] is None
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
@@ -207,7 +210,10 @@ class OnOrch:
         log(metrics, step)
 
     def _begin_batch(self, begin: Callable[..., None], batch: Any, *args: Any) -> None:
-        """The Trainer weighs what hooks log by the number of samples, for which it looks into the batch."""
+        """Call Lightning's `begin` for a batch, then set the batch size if `batch` is only a stand-in for the data.
+
+        The Trainer weights logged values by the number of samples, which it cannot infer from a stand-in.
+        """
         begin(batch, *args)
         if isinstance(batch, Placeholder | Row):
             self._trainer._results.batch_size = batch.size

@@ -25,7 +25,10 @@ SHARES_OUT = {
 
 
 def check_accelerator(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
-    """`options`: the script's. Raises ConfigurationError."""
+    """Raise ConfigurationError if Accelerate is set up to split the model across workers, as with DeepSpeed or FSDP.
+
+    Both `options`, the script's arguments to `Accelerator`, and the `ACCELERATE_USE_*` variables are checked.
+    """
     for name, variable in SHARES_OUT.items():
         is_set = environment.get(f"ACCELERATE_USE_{variable}", "false").lower() in ("1", "true", "yes")
         if is_set or any(value for key, value in options.items() if key.startswith(name)):
