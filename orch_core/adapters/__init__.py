@@ -1,4 +1,4 @@
-"""What framework adapters build on, so that a script computes on orch what it computes without it.
+"""Building blocks for framework adapters, which make a script compute the same results with and without orch.
 
 The adapters do not infer from a script's settings what its batches, losses and totals mean. They observe:
 

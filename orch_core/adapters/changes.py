@@ -1,4 +1,4 @@
-"""What a piece of the script has changed in its objects: found by comparing, undone, and applied on other workers."""
+"""Detection of changes to the script's objects, so that they can be undone or applied on other workers."""
 
 import copy
 import math
@@ -70,7 +70,7 @@ class Saved:
 
     @property
     def before(self) -> Any:
-        """The value as it was, as far as that is known."""
+        """The value as it was when it was saved. In-place changes to a value too large to copy may show through."""
         if self.is_intact:
             return self.value
         if self._copy is None:
@@ -179,7 +179,7 @@ class Snapshot:
 
 
 def change_to(entry: Entry) -> tuple[str, Any]:
-    """Return the change that gives a path this entry."""
+    """Return the operation and value that would recreate a table entry on another worker."""
     match entry.kind:
         case Kind.VALUE:
             return BIND, entry.value
@@ -191,7 +191,7 @@ def change_to(entry: Entry) -> tuple[str, Any]:
 
 
 def sendable(changes: Changes, limit_bytes: float) -> Changes:
-    """Return the changes with those marked UNSENDABLE whose values are not plain data, or are too large."""
+    """Return `changes`, with each value that is not plain data or exceeds `limit_bytes` marked as UNSENDABLE."""
     return {
         path: change if can_send(change[1], limit_bytes) else (UNSENDABLE, None) for path, change in changes.items()
     }

@@ -49,7 +49,7 @@ class ConstantRandomness(TorchDispatchMode):
 
 
 def _constant(name: str, arguments: Mapping[str, Any]) -> Any:
-    """Return what a random operation gives in place of its numbers, or None if it is not known."""
+    """Return the constant that replaces the output of the random operation `name`, or None if there is none."""
     if name in _NORMAL:
         return arguments.get("mean", 0.0) + 0.5 * arguments.get("std", 1.0)
     if name in _UNIFORM:

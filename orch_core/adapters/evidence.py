@@ -1,4 +1,4 @@
-"""What trials have shown about a training loop, and the division of a batch that follows from it."""
+"""The accumulated results of trials (see :mod:`.trial`), and the division of a batch among shards that they allow."""
 
 import zlib
 from collections.abc import Collection, Sequence
@@ -14,7 +14,7 @@ from orch_core.protocol.sharding.sample_order import cut
 
 FIRST_TRIALS = 3  # conclusive trials before a batch is divided. One is not enough: totals begin at zero
 MAX_ATTEMPTS = 30  # trials without a usable gradient, after which the batch stays whole
-MAX_GRAPHS = 16  # that cause a trial. A model that skips layers at random has many
+MAX_GRAPHS = 16  # distinct loss graphs that trigger a trial. A model that skips layers at random has many
 GRAPH_NODES = 64  # of the autograd graph, nearest to the loss, that identify it
 
 
@@ -28,7 +28,10 @@ class Division(Enum):
 
 
 class Span(NamedTuple):
-    """The samples of one piece: its positions in the batch, and the number and size of its micro-batch."""
+    """The location of a piece (a micro-batch or a part of one) in a step's batch.
+
+    It has the positions of the piece's samples in the batch, and the index and size of its micro-batch.
+    """
 
     positions: range
     micro_batch: int
@@ -60,7 +63,10 @@ class Evidence:
     is_due: bool = False
 
     def add_graphs(self, graphs: Collection[int]) -> None:
-        """Record the graphs of a step's losses. A new one, such as a term after a warm-up, calls for a trial."""
+        """Record the autograd graph checksums of a step's losses, and request a trial if one of them is new.
+
+        A new graph appears, for example, when the loss gains a term after a warm-up.
+        """
         if (new := sorted(set(graphs).difference(self.graphs))) and len(self.graphs) < MAX_GRAPHS:
             self.graphs, self.is_due = [*self.graphs, *new], True
 
@@ -87,7 +93,11 @@ class Evidence:
         return bool(self.whole and (self.split or micro_batches >= shards))
 
     def refutes(self, earlier: "Evidence", division: Division) -> str:
-        """Return the name of something that `division` has computed wrongly by the `earlier` evidence, or ""."""
+        """Return the name of a value that was merged wrongly under `division`, or "" if there is none.
+
+        A value was merged wrongly if newer trials have ruled out the rule or weighting that the `earlier` evidence
+        chose.
+        """
         if division is Division.NONE:
             return ""
         pairs = [(earlier.sequence_rules, self.sequence_rules)]
@@ -117,7 +127,7 @@ def graph_checksum(loss: Tensor) -> int:
 
 
 def divide(sizes: Sequence[int], shards: int, division: Division) -> list[list[Span]]:
-    """Return the pieces of each shard, for a step whose micro-batches have these sizes."""
+    """Return, for each shard, the sample ranges that it computes in a step whose micro-batches have `sizes`."""
     edges = [0, *accumulate(sizes)]
     spans = [Span(range(*edge), number, sizes[number]) for number, edge in enumerate(pairwise(edges))]
     if division is Division.NONE:

@@ -1,4 +1,4 @@
-"""Which of a function's variables its code may still read after the call that it is in."""
+"""Liveness analysis: finds the variables that a function may still read after its current call returns."""
 
 import ast
 import functools
@@ -13,9 +13,9 @@ Position = tuple[int, int]  # line and column
 
 
 def read_later(frame: FrameType, function: CodeType | None = None) -> frozenset[Access]:
-    """Return what the code after the present call of `frame` reads before it assigns it.
+    """Return the variables, attributes and items that `frame` may read after its current call, before assigning them.
 
-    `function` is the code whose source counts, if `frame` runs a copy of a part of it.
+    If `frame` runs a copy of a part of a function, pass the original as `function`: its source is analysed instead.
     """
     return _read_later(function or frame.f_code, frame.f_code, frame.f_lasti)
 
@@ -47,7 +47,10 @@ def parsed(path: str) -> ast.Module | None:
 
 
 def _reads(statements: Iterable[ast.AST], after: Position, assigned: set[str]) -> Iterator[Access]:
-    """Yield what is read after a position while it is not in `assigned`, to which certain assignments are added."""
+    """Yield the accesses that `statements` read after the source position `after`, except of names in `assigned`.
+
+    Names that the statements are certain to assign are added to `assigned` along the way.
+    """
     for statement in statements:
         if _end(statement) < after:
             continue

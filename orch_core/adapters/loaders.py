@@ -50,14 +50,14 @@ class MicroBatches:
         raise NotImplementedError
 
     def samples(self, start: int, count: int) -> list[Any]:
-        """Return the first `count` samples of that step, uncollated."""
+        """Return the first `count` samples, uncollated, of the step that begins at sample position `start`."""
         raise NotImplementedError
 
     def division(self, start: int, shards: int) -> Division:
         return Division.RANKS if self.ranks else self.decide(len(self.sizes(start)), shards)
 
     def spans(self, start: int, shards: int) -> list[list[Span]]:
-        """Return the pieces of each shard."""
+        """Return, for each shard, the sample ranges that it computes in the step that begins at `start`."""
         return divide(self.sizes(start), shards, self.division(start, shards))
 
     def cuts(self, start: int, shards: int) -> tuple[int, ...]:
@@ -190,7 +190,11 @@ class StreamMicroBatches(MicroBatches, StreamLoader):
         return [len(span.positions) for own in self.spans(start, self.ranks) for span in own]
 
     def spans(self, start: int, shards: int) -> list[list[Span]]:
-        """Shards that share one micro-batch, or have their own, each take the samples of their own lanes."""
+        """Return, for each shard, the sample ranges that it computes in the step that begins at `start`.
+
+        If all shards share one micro-batch, or each stands for a torchrun rank, a shard takes the samples of its own
+        lanes (partitions of the stream).
+        """
         own = [range(*pair) for pair in pairwise(StreamLoader.cuts(self, start, shards))]
         if self.ranks:
             pieces = [[part[at : at + self.size] for at in range(0, len(part), self.size)] for part in own]
@@ -207,7 +211,11 @@ class StreamMicroBatches(MicroBatches, StreamLoader):
         return self._in_pieces(super().load(task), task)
 
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
-        """A worker that repeats the first shard's computation needs its samples. Otherwise any will do."""
+        """Load data for a forward pass whose gradient is not needed.
+
+        If every worker runs the script's loop body on the undivided batch, the task's real samples are loaded.
+        Otherwise any samples will do.
+        """
         if self.is_single and self.division(task.start, self._steps.cursor.shards) is Division.NONE:
             return self.load(task)
         return self._in_pieces(super().load_spare(task, other=other), task)

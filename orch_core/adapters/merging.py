@@ -45,7 +45,7 @@ class Parts:
     counts: Sequence[Mapping[str, float]]
 
     def keys(self) -> Sequence[Any] | None:
-        """Return the indices or keys of the values if all are collections with the same ones, otherwise None."""
+        """Return the indices or keys that all `values` share, or None unless all are collections with equal keys."""
         found = [_keys(value) for value in self.values]
         return found[0] if all(keys == found[0] for keys in found) else None
 
@@ -55,7 +55,7 @@ class Parts:
 
 
 def matching(parts: Parts, whole: Any, rules: Sequence[str], tolerance: float) -> Iterator[tuple[str, list[str]]]:
-    """Yield the name of each value inside `whole`, with the rules that make it out of the parts."""
+    """Yield the name of each value nested in `whole`, with those of `rules` that reproduce it from `parts`."""
     if (keys := parts.keys()) is not None and keys == _keys(whole):
         for key in keys or ():
             yield from matching(parts.item(key), whole[key], rules, tolerance)
@@ -74,13 +74,13 @@ def _gives(rule: str, parts: Parts, whole: Any, allowed: float) -> bool:
 def merge(
     parts: Parts, known: Mapping[str, Sequence[str]], fallback: Sequence[str], doubt: Callable[[str], None]
 ) -> Any:
-    """Return the value for the whole.
+    """Merge the values that the parts of a batch have produced into the value for the whole batch.
 
     Args:
-        known: The rules that trials have found, by name.
+        known: The rules that trials have found, by the value's name.
         fallback: The rules to try if none is known.
-        doubt: Is called with the name if no rule is known, or if the known ones give different values. Trials cannot
-            tell a sum from a mean while a value is zero.
+        doubt: Called with the name if no rule is known, or if the known ones give different values. Trials cannot
+            distinguish a sum from a mean while a value is zero.
     """
     if len(parts.values) == 1:
         return parts.values[0]
@@ -94,7 +94,7 @@ def merge(
 
 
 def _candidates(rules: Sequence[str], parts: Parts) -> Iterator[Any]:
-    """Yield the value by each rule that fits. Of the means only the first one counts."""
+    """Yield the merged value under each applicable rule. Only the first applicable weighted mean is used."""
     has_mean = False
     for rule in rules:
         if not (has_mean and rule in MEANS):
@@ -140,7 +140,7 @@ def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
 
 
 def is_close(one: Any, other: Any, allowed: float) -> bool:
-    """Return whether two plain values are equal, apart from `allowed` and from rounding in their real numbers."""
+    """Return whether two plain values are equal, with floats compared within `allowed` plus rounding error."""
     if (keys := _keys(one)) is not None:
         return keys == _keys(other) and all(is_close(one[key], other[key], allowed) for key in keys)
     if not (_is_real(one) and _is_real(other)):

@@ -40,7 +40,7 @@ _CODE = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType, functo
 _DATA = (Dataset, DataLoader, Sampler)
 _RESTORED_ELSEWHERE = (torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)
 _FRAMEWORKS = {"accelerate", "datasets", "evaluate_modules", "lightning", "pytorch_lightning", "torch", "transformers"}
-_WITHOUT_STATE = {"_io", "logging", "rich", "tqdm", "threading", "_thread"}  # nobody misses a progress bar or a file
+_WITHOUT_STATE = {"_io", "logging", "rich", "tqdm", "threading", "_thread"}  # progress bars and files need no restoring
 _MODULE_INTERNALS = frozenset({*vars(nn.Module()), "_defaults", "_persistent", "_reductions"})
 _DICTIONARIES: dict[str, Any] = {
     "dict": dict,
@@ -70,14 +70,17 @@ class Entry(NamedTuple):
 
 @dataclass(slots=True)
 class Table:
-    """All entries at one moment. `holders` has the mappings through which the entries below a path are written."""
+    """A flat listing of the script's variables, attributes and items at one moment, by path.
+
+    `holders` has, for each path, the container through which the entries below that path are written.
+    """
 
     entries: dict[Path, Entry] = field(default_factory=dict)
     holders: dict[Path, Any] = field(default_factory=dict)
     metrics: dict[Path, Any] = field(default_factory=dict)  # torchmetrics objects
 
     def has(self, path: Path) -> bool:
-        """Return whether `path` has a value, also one of a type that gets no entry."""
+        """Return whether `path` has a value, even one of a type that the table skips, such as a function."""
         holder = self.holders.get(path[:-1])
         return path in self.entries or (hasattr(holder, "items") and key_of(path) in dict(holder.items()))  # type: ignore[union-attr]
 
@@ -115,7 +118,10 @@ class Variables:
 
 
 class ScriptObjects:
-    """The scopes from which tables are made: mappings from names to objects. See :func:`scopes_of`."""
+    """The root namespaces (scopes) of a script, from which a :class:`Table` of its state is built.
+
+    See :func:`scopes_of`.
+    """
 
     def __init__(self, scopes: Mapping[str, Any]) -> None:
         self.scopes = dict(scopes)
@@ -129,7 +135,7 @@ class ScriptObjects:
     def extend(
         self, scopes: Mapping[str, Any], ignored: Iterable[Path], owners: Iterable[Any], prepared: Iterable[Any]
     ) -> None:
-        """Add what an adapter knows.
+        """Register an adapter's additional scopes, and the objects to follow or to skip when a table is built.
 
         Args:
             scopes: More scopes. They are read first, so an object that is in several has its path in these.
@@ -148,7 +154,7 @@ class ScriptObjects:
         self.scopes |= {name: vars(sys.modules[name]) for name in sorted(names) if name not in self.scopes}
 
     def table(self, *, complete: bool = False, scopes: Mapping[str, Any] | None = None) -> Table:
-        """Read all entries.
+        """Walk the scopes, and return a table of the variables, attributes and items that are reachable from them.
 
         Args:
             complete: Include temporaries, and the weights of modules that are not prepared.
@@ -163,7 +169,7 @@ class ScriptObjects:
         return walk.table
 
     def follows(self, value: Any) -> bool:
-        """Return whether the attributes of an object get entries."""
+        """Return whether the table lists the attributes of `value`, instead of treating the object as opaque."""
         attributes, kind = getattr(value, "__dict__", None), type(value)
         if not isinstance(attributes, dict) or isinstance(value, Enum):
             return False
@@ -181,7 +187,10 @@ class ScriptObjects:
         return bool(module._buffers) and id(module) not in self._prepared
 
     def parts_of(self, model: nn.Module) -> Iterable[tuple[Path, nn.Module]]:
-        """Return the model and its submodules that are watched or have their own buffers, with their paths in it."""
+        """Return the model and those of its submodules that may hold script state, each with its path in the model.
+
+        These are the script's own modules, metrics, and modules with buffers that orch does not restore by itself.
+        """
         known = self._parts.get(id(model))
         if known is None or known[0]() is not model:
             parts = [
@@ -372,7 +381,7 @@ def _dictionary_type(value: dict[Any, Any]) -> str:
 
 
 def new_dictionary(name: str) -> dict[Any, Any] | None:
-    """Return an empty dictionary of the type that an entry names, or None if that type is not known."""
+    """Return an empty dictionary of the named type, such as "defaultdict(list)", or None for an unknown name."""
     return _DICTIONARIES[name]() if name in _DICTIONARIES else None
 
 

@@ -49,10 +49,10 @@ class EpochOrder:
         return len(self.batch_sampler)
 
     def set_epoch(self, epoch: int) -> None:
-        """Do nothing. This method shows a loader that the order follows from the epoch."""
+        """Do nothing. The method's presence signals to the loader that the order is determined by the epoch."""
 
     def of(self, epoch: int) -> list[Any]:
-        """Return the micro-batches of an epoch that is not earlier than the one of the last call."""
+        """Return the micro-batches of `epoch`, which must not be earlier than the epoch of the previous call."""
         with self._own_generators():
             while self._epoch < epoch:
                 self._begin_next_epoch()

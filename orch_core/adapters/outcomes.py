@@ -1,4 +1,4 @@
-"""What a pass produces for one piece of a batch, and how the pieces' outcomes become those of a single process."""
+"""The outcome (loss, results and side effects) of computing a part of a batch, and the merging of such outcomes."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -57,15 +57,17 @@ class Outcome:
 
 
 def result_parts(outcomes: Sequence[Outcome]) -> Iterator[Parts]:
-    """Yield the outcomes' results, name by name."""
+    """Yield, for each result name, the values that the outcomes have under that name."""
     for name in dict.fromkeys(name for outcome in outcomes for name in outcome.results):
         having = [outcome for outcome in outcomes if name in outcome.results]
         yield Parts(name, [outcome.results[name] for outcome in having], None, [outcome.counts for outcome in having])
 
 
 def changed_parts(outcomes: Sequence[Outcome], start: Snapshot) -> Iterator[tuple[Path, str, Parts]]:
-    """Yield each changed path with its operation and the outcomes' values. An outcome without a change there counts
-    with the value at `start`."""
+    """Yield each path that any outcome has changed, with the operation and the outcomes' values for that path.
+
+    An outcome that has not changed the path contributes the value in the snapshot `start`, if there is one.
+    """
     for path in dict.fromkeys(path for outcome in outcomes for path in outcome.changes):
         operations = {outcome.changes[path][0] for outcome in outcomes if path in outcome.changes}
         operation = min(operations) if operations != {BIND, OVERWRITE} else OVERWRITE
@@ -78,7 +80,10 @@ def changed_parts(outcomes: Sequence[Outcome], start: Snapshot) -> Iterator[tupl
 
 
 def value_in(outcome: Outcome, path: Path, operation: str, before: Any) -> Any:
-    """Return an outcome's value for `path`, in the form that `operation` takes."""
+    """Return the value that `outcome` gives `path`: the appended items if `operation` is APPEND, else the whole value.
+
+    `before` is the value that the path had before the outcome was computed.
+    """
     if path not in outcome.changes:
         return [] if operation == APPEND else changes.detached(before)
     own, value = outcome.changes[path]
@@ -106,7 +111,11 @@ def summed(parts: Sequence[Outcome]) -> Outcome:
 
 
 def in_sequence(outcomes: Sequence[Outcome], start: Snapshot, merge: Merge) -> list[Outcome]:
-    """Turn the outcomes of micro-batches that all began at `start` into those of one after the other."""
+    """Return the outcomes as if their micro-batches had run one after the other.
+
+    Each was computed from the same snapshot, `start`. Values that several of them set, such as a running total, are
+    accumulated with `merge`.
+    """
     latest: dict[Path, Any] = {}
     found = []
     for outcome in outcomes:
@@ -137,7 +146,10 @@ def count_tokens(inputs: Any) -> dict[str, float]:
 
 
 def declared_rules(table: Table) -> tuple[dict[str, list[str]], dict[str, list[str]]]:
-    """Return the rules that torchmetrics objects declare for their states: for parts, and for sequences."""
+    """Return the merge rules that torchmetrics objects declare for their states, by the state's name.
+
+    The first mapping is for the parts of one micro-batch, the second for consecutive micro-batches.
+    """
     parts: dict[str, list[str]] = {}
     sequences: dict[str, list[str]] = {}
     for path, metric in table.metrics.items():

@@ -33,10 +33,10 @@ Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
 
 
 class OwnLoop(Iterations):
-    """The iterator of one loop over `loader`.
+    """The iterator that drives a training loop that the script has written itself, over `loader`.
 
     Args:
-        name: Tells this loader from the script's other ones.
+        name: Distinguishes this loader from the script's other ones.
         joins_within: Whether a new worker can start in the middle of a loop whose body cannot be repeated.
         loss_factor: Turns the loss that is differentiated into the one that orch shows.
     """
@@ -104,7 +104,9 @@ class OwnLoop(Iterations):
 
     @property
     def is_repeated(self) -> bool:
-        """Whether the script gets the present batch a second time, because it skipped its part and others did not."""
+        """Whether the script is getting the current batch again, because it skipped its shard and other workers did
+        not.
+        """
         return self._stage is IterationStage.LATE
 
     def defer(self, name: str, value: Any, call: Callable[[Any], None]) -> None:
@@ -136,7 +138,10 @@ class OwnLoop(Iterations):
             self._set_variables()
 
     def _observe(self, frame: FrameType | None, *, is_replay: bool) -> None:
-        """Note what the present run of the body has produced. `frame` is that of its backward pass, if it has one."""
+        """Record the loss, variables and state changes that the current run of the loop body has produced.
+
+        `frame` is the frame that called the backward pass, or None if the body did not call it.
+        """
         assert self._body is not None
         assert self._before is not None
         places, scopes = {}, {}
@@ -178,7 +183,11 @@ class OwnLoop(Iterations):
             )
 
     def _undo(self, *, completely: bool = False) -> None:
-        """Undo what the present run of the body has changed, once."""
+        """Undo the changes that the current run of the loop body has made to the script's objects.
+
+        A second call does nothing. Objects that cannot be sent to other workers stay changed, unless `completely` is
+        set.
+        """
         before, self._before = self._before, None
         if before is not None:
             before.restore(self._observed.changes if completely else undoable(self._observed.changes))
@@ -227,7 +236,11 @@ class OwnLoop(Iterations):
             after.restore(after.changes())
 
     def _compute_parts(self, trip: _Iteration, run: Callable[[], None]) -> None:
-        """Compute the shard of the script's own run of the body, then this worker's other ones, and merge them all."""
+        """Compute this worker's shards of a divided batch, then apply the merged outcome of all shards.
+
+        The forward pass that the script has already run is reused if its shard is the one that this worker is to
+        compute first. The loop body is replayed for every other shard.
+        """
         passes, training, has_loss = (
             trip.passes,
             self._training,
@@ -277,7 +290,7 @@ class OwnLoop(Iterations):
         return [self._replay(piece, is_trial=True) for piece in pieces]
 
     def _replay(self, piece: Piece, *, is_trial: bool) -> Outcome:
-        """Run the body up to its backward pass for other samples, and undo its changes."""
+        """Replay the loop body on `piece` up to its backward pass, undo its changes, and return the outcome."""
         assert self._body is not None
         self._before, self._loss, self._deferred = Snapshot(self._training.objects), None, {}
         self._stage, self._observed = IterationStage.AGAIN, Outcome()
@@ -295,7 +308,9 @@ class OwnLoop(Iterations):
         return self._counted(piece)
 
     def _set_variables(self) -> None:
-        """Give the script the values of the whole batch."""
+        """Set the variables that the script reads after `backward` to their whole-batch values, and make deferred
+        calls.
+        """
         for name, value in self._merged.results.items():
             if name in self._calls:
                 self._calls[name](value)
@@ -307,7 +322,10 @@ class OwnLoop(Iterations):
 
 
 def _places(where: str, frame: FrameType, accesses: Sequence[liveness.Access]) -> Iterator[tuple[str, Slot]]:
-    """Yield the places in the variables of `frame` that these accesses read. A mapping counts item by item."""
+    """Yield a display name and a (container, key, value) triple for each value in `frame` that `accesses` read.
+
+    A mutable mapping yields one triple for each item. `where` is appended to each name.
+    """
     known = frames.seen(frame, {access[0] for access in accesses}) if accesses else {}
     is_module = frame.f_code.co_name == "<module>"
     local = {*frame.f_code.co_varnames, *frame.f_code.co_cellvars}
@@ -334,7 +352,7 @@ def _places(where: str, frame: FrameType, accesses: Sequence[liveness.Access]) -
 
 
 def _is_context(value: Any) -> bool:
-    """Return whether a helper function's variable is one of the objects that do the training, and not a result."""
+    """Return whether `value` is training machinery (optimizer, scheduler, accelerator, progress bar or logger)."""
     package = type(value).__module__.partition(".")[0]
     return isinstance(value, torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler) or package in (
         "accelerate",

@@ -1,4 +1,4 @@
-"""What a framework sends to its trackers while the main worker is being replaced, kept for the next main worker."""
+"""A buffer of reports to experiment trackers, so that none is lost when the main worker is replaced."""
 
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -12,9 +12,9 @@ REPORT_BYTES = 64 << 10
 
 
 class MissedReports:
-    """A kept object with the reports that the main worker may not have made.
+    """The tracker reports that the main worker may not have sent yet. They are part of the job's state.
 
-    Every worker records each report. Once the main worker has taken part in a later step it has made them, and they are
+    Every worker records each report. Once the main worker has taken part in a later step it has sent them, and they are
     dropped. So its successor repeats the reports of one step at most.
 
     Attributes:
@@ -32,7 +32,7 @@ class MissedReports:
         self._made = 0  # by this worker, if it is the main one
 
     def record(self, report: Any) -> None:
-        """Note a report that the framework is about to make."""
+        """Record a report that the framework is about to send to its trackers."""
         self.catch_up()
         if changes.can_send(report, REPORT_BYTES):
             self._made = self._count = self._count + 1
@@ -43,7 +43,7 @@ class MissedReports:
             self._reports.clear()
 
     def catch_up(self) -> None:
-        """On a main worker that has replaced another one, make the reports that were missed."""
+        """Send the reports that the trackers may have missed, if this worker has replaced the main worker."""
         if self._made == self._count:
             return
         missed, self._made = [report for number, report in self._reports if number > self._made], self._count

@@ -24,7 +24,7 @@ NAMED = 5  # paths in a message
 
 
 class ScriptState:
-    """The differences between the script's objects now and at the start of training, as a kept object."""
+    """The changes to the script's objects since training began, saved and restored through ``run.keep``."""
 
     changes_in_passes = False  # it is read only when a state is sent or written
     may_differ = True  # scripts also keep times
@@ -58,7 +58,7 @@ class ScriptState:
         return path in self._initial
 
     def hold(self) -> Snapshot:
-        """Report the objects as they are now, whatever happens to them, until :meth:`release`.
+        """Take and return a snapshot of the script's objects, which `state_dict` uses until :meth:`release`.
 
         A worker that receives the state in the middle of a step starts at the beginning of that step.
         """
@@ -107,7 +107,7 @@ class ScriptState:
         self._lost = [path for path in lost if path[:2] in self._initial and path[:2] not in self._objects.temporaries]
 
     def report_losses(self, warn: Callable[[str], None]) -> None:
-        """Name what the last state that arrived has not restored."""
+        """Warn about the variables that the most recent `load_state_dict` could not restore."""
         lost, self._lost = self._lost, []
         if outermost := [path for path in lost if path[:-1] not in lost]:
             warn(
@@ -118,7 +118,10 @@ class ScriptState:
 
 
 class EarlierState:
-    """A kept object that reads a part of the checkpoints of commit 566e0ff, which :class:`ScriptState` now covers."""
+    """A loader for an entry of older checkpoints (commit 566e0ff) that :class:`ScriptState` has replaced.
+
+    It passes the entry to `load`, and saves nothing itself.
+    """
 
     def __init__(self, load: Callable[[Mapping[str, Any]], None]) -> None:
         self._load = load
@@ -131,7 +134,7 @@ class EarlierState:
 
 
 class EarlierVariables(LoopVariables):
-    """A prepared object that reads the loop counters in the checkpoints of commit 566e0ff."""
+    """A loader that restores the script's loop counters from older checkpoints (commit 566e0ff)."""
 
     def __init__(self, objects: ScriptObjects) -> None:
         super().__init__()

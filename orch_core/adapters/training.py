@@ -61,7 +61,7 @@ def ranks_of(run: Run) -> int:
 
 
 class Training:
-    """One training of a framework's script. It is also the kept object that holds the evidence of trials.
+    """The driver of a framework's training steps. Its `state_dict` holds the results of trials.
 
     Attributes:
         count: Returns what a loss over these inputs may be a mean over, and anything else that should be added up.
@@ -109,7 +109,11 @@ class Training:
         return made
 
     def with_state_dict(self, names: Collection[str], but: Callable[[Any], bool]) -> list[Any]:
-        """Return the script's schedulers, moving averages and so on that have one of these names."""
+        """Return the script's objects that have `state_dict` and `load_state_dict`, and are bound to one of `names`.
+
+        Examples are schedulers and moving averages. Modules, data sets and objects for which `but` is true are left
+        out.
+        """
         values = [(name, value) for scope in self.objects.scopes.values() for name, value in scope.items()]
         owners = [value for name, value in values if name in names and is_own(type(value))]
         values += [item for owner in owners for item in getattr(owner, "__dict__", {}).items()]
@@ -144,7 +148,7 @@ class Training:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether training is over because somebody has stopped the job."""
+        """Whether training has ended because the job was asked to stop."""
         return self.session.steps.over == "stop"
 
     def batch_message(self, size: int) -> str:
@@ -176,18 +180,18 @@ class Training:
             found.close()
 
     def open_step(self, loader: MicroBatchLoader) -> Snapshot:
-        """Note that a step of `loader` begins, and return the script's objects as they are now."""
+        """Begin a step of `loader`, and return a snapshot of the script's objects at its start."""
         self._loader, self._graphs = loader, set()
         self.report_arrival()
         return self.state.hold()
 
     def report_arrival(self) -> None:
-        """If a state has arrived, name what it lacks, and give the trackers what they have missed."""
+        """Warn about variables that a newly loaded state could not restore, and send missed reports to the trackers."""
         self.state.report_losses(lambda text: self.warn(text, on_any_worker=True))
         self.reports.catch_up()
 
     def close_step(self) -> None:
-        """Note that the exchange of the present step is over."""
+        """Release the snapshot of the step's start and drop delivered tracker reports, after the gradient exchange."""
         self.state.release()
         self.reports.after_exchange()
 
@@ -220,7 +224,11 @@ class Training:
         return self.receive(samples, lambda pieces: self._run_pieces(pieces, compute, is_chained=True, is_trial=True))
 
     def weigh(self, inputs: Sequence[Any]) -> tuple[list[Piece], float]:
-        """Return the pieces of the present pass with their scales, and the weight that it was given in the mean."""
+        """Wrap the current pass's inputs as pieces with loss scales, and set the pass's weight in the mean gradient.
+
+        Returns:
+            The pieces and the weight.
+        """
         part, division = self.session.loops.batch_loop.part, self.division
         spans = [span for own in self._spans() for span in own if span.positions.start in part]
         pieces = [
@@ -243,7 +251,10 @@ class Training:
     def _run_pieces(
         self, pieces: Sequence[Piece], compute: Compute, *, is_chained: bool, is_trial: bool = False
     ) -> list[Outcome]:
-        """Compute pieces and undo their changes: after each one, or with `is_chained` after the last one."""
+        """Run `compute` on each piece, return the outcomes, and undo the changes to the script's objects.
+
+        Changes are undone after each piece, or with `is_chained` only after the last one.
+        """
         found: list[Outcome] = []
         undone: list[tuple[Snapshot, list[Path]]] = []
         try:
@@ -267,7 +278,7 @@ class Training:
         self._graphs.add(graph_checksum(loss))
 
     def send(self, pieces: Sequence[Piece], found: Sequence[Outcome], weight: float, log_scale: float = 1.0) -> None:
-        """Hand the present pass's outcomes to the exchange. `log_scale` multiplies the loss that orch shows."""
+        """Attach the current pass's outcomes to the gradient exchange, and log its loss multiplied by `log_scale`."""
         assert self._carried is not None
         losses = [
             None if one.loss is None else one.loss * piece.scale for piece, one in zip(pieces, found, strict=True)
@@ -339,7 +350,8 @@ class Training:
         )
 
     def apply(self, outcome: Outcome) -> None:
-        """Change the script's objects as computing the micro-batch of this outcome has changed them."""
+        """Apply the changes recorded in `outcome` to the script's objects, and warn about any that cannot be applied.
+        """
         if outcome.changes and (failed := changes.apply(self.objects.table(), outcome.changes)):
             self.warn(
                 f"{listed([path for path in failed if path[:-1] not in failed])} is set while the loss is computed, "
@@ -356,7 +368,10 @@ class Training:
     # ---------------------------------------------------------------- trials
 
     def trial_samples(self) -> list[list[Any]]:
-        """Return the samples of the present step's first micro-batches if it has a trial. Call it before the passes."""
+        """Return the samples of the step's first one or two micro-batches if a trial is due, otherwise an empty list.
+
+        A trial tests whether a batch may be divided (see :mod:`.trial`). Call this method before the step's passes.
+        """
         loader, evidence, step = self._loader, self.evidence, self.run.step
         assert loader is not None
         if self.run.shards == 1 or not evidence.wants_trial(step):
@@ -373,7 +388,8 @@ class Training:
         return [own for own in (samples[: sizes[0]], samples[sizes[0] :]) if own]
 
     def run_trial(self, samples: Sequence[Sequence[Any]], run_pieces: RunPieces) -> None:
-        """Have one worker run a trial, and give all workers its result."""
+        """Test on one worker whether batches may be divided, using `samples`, and update the evidence on all workers.
+        """
         loader, before = self._loader, self.evidence
         assert loader is not None
 
@@ -402,7 +418,7 @@ class Training:
         return evidence.division(len(self.sizes), self.run.shards)
 
     def report_obstacle(self, obstacle: str, remedy: str = "--per-worker-batches would use all of them") -> None:
-        """Explain why some workers have nothing to compute."""
+        """Warn that batches are not split and some workers are idle, giving `obstacle` as the reason."""
         self.warn(
             f"batches are not split between workers, because {obstacle}. The result is that of one process, but some "
             f"workers are idle: {remedy}"
@@ -413,7 +429,7 @@ class Training:
         with Sandbox(self.session)():
             return self._run_pieces([piece], compute, is_chained=True, is_trial=True)[0].loss
 
-    # ---------------------------------------------------------------- as a kept object
+    # ---------------------------------------------------------------- state for checkpoints and new workers
 
     def state_dict(self) -> dict[str, Any]:
         tried = {site: dict(vars(one)) for site, one in self._evidence.items() if one.attempts}
@@ -425,13 +441,20 @@ class Training:
 
 
 def undoable(changed: changes.Changes) -> list[Path]:
-    """Return the paths whose changes travel. An object that cannot be sent stays, whole, as the pass has left it."""
+    """Return the changed paths to undo after a pass: all but those of, or inside, objects that cannot be sent.
+
+    Other workers could not apply such an object's changes, so it stays as the pass has left it.
+    """
     staying = {path for path, (operation, _) in changed.items() if operation == UNSENDABLE}
     return [path for path in changed if not any(path[:length] in staying for length in range(2, len(path) + 1))]
 
 
 def _preferring(found: Mapping[str, list[str]], declared: Mapping[str, list[str]]) -> dict[str, list[str]]:
-    """Return the rules that trials have found, with declared ones first where they fit, and where no trial has any."""
+    """Combine the merge rules that trials have `found` with the `declared` ones, by the value's name.
+
+    For a name with declared rules, use those that trials have not ruled out. If none is left, use the rules that trials
+    have found, and if there are none, the declared ones.
+    """
     return dict(found) | {
         name: [rule for rule in rules if rule in found.get(name, rules)] or found[name] or rules
         for name, rules in declared.items()

@@ -39,10 +39,10 @@ Compare = Callable[[Sequence[Outcome]], Iterator[Comparison]]
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    """One forward and backward over some pieces."""
+    """The result of running forward and backward over some samples in a trial."""
 
     outcomes: list[Outcome]
-    gradient: Tensor  # a sketch
+    gradient: Tensor  # a sample of the elements: see `_sketch`
     buffers: list[Tensor]
     share: float = 1.0  # of its micro-batch
 
@@ -61,7 +61,9 @@ class Sandbox:
 
     @contextlib.contextmanager
     def __call__(self) -> Iterator[None]:
-        """Within this context `.grad` begins empty. What the script prints is dropped."""
+        """Run the block with empty gradients, constant random numbers and no stdout, then restore gradients and
+        buffers.
+        """
         mode, outside = ConstantRandomness(), self._gradients.take()  # type: ignore[no-untyped-call]
         stance = getattr(torch.compiler, "set_stance", lambda name: contextlib.nullcontext())
         seed_all(0, self._session.generator)
@@ -76,7 +78,7 @@ class Sandbox:
 
 
 class Trial:
-    """One trial.
+    """An experiment that computes samples both whole and in parts, to find out how a batch may be divided.
 
     Args:
         start: The script's objects before the step's passes.
@@ -98,7 +100,7 @@ class Trial:
         self._sandbox = Sandbox(session)
 
     def run(self, evidence: Evidence, batches: Sequence[Sequence[Any]], smallest_part: int) -> Evidence:
-        """Return `evidence` with what the first one or two micro-batches of a step add to it.
+        """Run the trial on a step's first one or two micro-batches, and return an updated copy of `evidence`.
 
         Raises:
             ConfigurationError: A pass changes parameters, which cannot be undone.
@@ -130,7 +132,10 @@ class Trial:
     def _try_parts(
         self, found: Evidence, samples: Sequence[Any], smallest: int, reference: _Run, singles: Sequence[_Run]
     ) -> None:
-        """The parts have unequal sizes, so that a wrong weighting shows."""
+        """Compute a micro-batch in two parts, and drop from `found` the weightings and merge rules that miss the whole.
+
+        The parts have unequal sizes where possible, so that a wrong weighting shows.
+        """
         edge = min(max(1, min(smallest, 2), len(samples) // 3), len(samples) // 2)
         try:
             parts = [
@@ -155,7 +160,11 @@ class Trial:
             return _Run(found, gradient, [_sketch([buffer]) for buffer in self._prepared.buffer_tensors()])
 
     def _counts(self, found: Evidence, candidates: Sequence[str], whole: _Run, parts: Sequence[_Run]) -> list[str]:
-        """Return those of the counts by which the parts' gradients and losses make those of the whole."""
+        """Return the `candidates` (such as "samples" or "tokens") that weight the parts to give the whole's gradient
+        and loss.
+
+        If there is none, the reason is recorded in `found.obstacle`.
+        """
         tolerance = self._sandbox.tolerance
         for number, buffer in enumerate(self._prepared.buffers):
             if not all(_is_near(part.buffers[number], whole.buffers[number], tolerance) for part in parts):
@@ -184,7 +193,11 @@ class Trial:
         whole: _Run,
         batches: Sequence[Sequence[Any]],
     ) -> tuple[dict[str, list[str]], bool]:
-        """Return the rules that remain for each value, and whether every value has one."""
+        """Narrow the `known` merge rules of each value to those that reproduce the value in the run `whole`.
+
+        Returns:
+            The remaining rules by name, and whether every value can be merged. If not, `found.obstacle` has a reason.
+        """
         rules, tolerance = dict(known), self._sandbox.tolerance
         for parts, value, candidates in compare(whole.outcomes):
             for name, fitting in merging.matching(parts, value, candidates, tolerance):
@@ -241,7 +254,7 @@ def _in_sequence(start: Snapshot, runs: Sequence[_Run]) -> Compare:
 
 
 def _missing(whole: Outcome, parts: Sequence[Outcome]) -> Iterator[Comparison]:
-    """Yield, without any rule, the values that only the whole has produced."""
+    """Yield a comparison that no merge rule satisfies for each value that `whole` has and no part has."""
     names = [name for name in whole.results if not any(name in part.results for part in parts)]
     names += [shown(path) for path in whole.changes if not any(path in part.changes for part in parts)]
     return ((Parts(name, [None], None, ()), None, ()) for name in names)

@@ -14,7 +14,8 @@ class History:
     cursor: Cursor  # of the next step, or the open one
     cuts: Reshardings  # each shard count, with the step from which it applied
     training: Training | None = None  # the settings of the script's loops
-    irregular: bool = False  # a joining worker has to start at the beginning of an epoch: see `loops.loops`
+    # A joining worker has to start at the beginning of an epoch. See orch_core/worker/loops/batch_loop.py.
+    irregular: bool = False
     iterations: int = 0  # iterations over each batch; 0: not known
     means: dict[str, float] = field(default_factory=dict)  # logged by the previous step's passes
     outer: dict[str, float] = field(default_factory=dict)  # logged by its post-backward code
