@@ -350,8 +350,7 @@ class Training:
         )
 
     def apply(self, outcome: Outcome) -> None:
-        """Apply the changes recorded in `outcome` to the script's objects, and warn about any that cannot be applied.
-        """
+        """Apply the changes recorded in `outcome` to the script's objects, and warn about any that fail."""
         if outcome.changes and (failed := changes.apply(self.objects.table(), outcome.changes)):
             self.warn(
                 f"{listed([path for path in failed if path[:-1] not in failed])} is set while the loss is computed, "
@@ -388,8 +387,7 @@ class Training:
         return [own for own in (samples[: sizes[0]], samples[sizes[0] :]) if own]
 
     def run_trial(self, samples: Sequence[Sequence[Any]], run_pieces: RunPieces) -> None:
-        """Test on one worker whether batches may be divided, using `samples`, and update the evidence on all workers.
-        """
+        """Test with `samples` on one worker whether batches may be divided, and send the result to all workers."""
         loader, before = self._loader, self.evidence
         assert loader is not None
 

@@ -91,7 +91,7 @@ class Launcher(ABC):
     def neighbour(self) -> str:
         """Return a host on which agents will run, or "" if none is known.
 
-        The local address on the route to that host is the one at which agents are told to reach this host.
+        The local address on the route to that host is the address that agents are given for this host.
         """
         return ""
 

@@ -81,7 +81,7 @@ async def run_replica(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterS
 
 
 async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState | None:
-    """Run one replica until it is told to stop, and return the newest committed cluster state that it knows.
+    """Run one replica until it is asked to stop, and return the newest committed cluster state that it knows.
 
     The replica stops on SIGTERM or SIGINT, or when the agent that started it is gone. Without an agent, it stops
     shortly after the job has ended.

@@ -103,7 +103,7 @@ def compare_shards(plain: Trace, job: Trace, tolerance: float, varied: Trace | N
 def compare_kill(
     calm: Mapping[str, Trace], killed: Mapping[str, Trace], tolerance: float, *, ended: bool = True
 ) -> Comparison:
-    """Compare each worker of a job with a kill with the worker in the same place of an undisturbed job.
+    """Compare each worker of the job with a kill against the worker in the same slot of the undisturbed job, `calm`.
 
     `ended` is False if the job with the kill has failed, so that it lacks steps.
     """
@@ -155,7 +155,10 @@ def _in_order(one: Trace, other: Trace) -> list[tuple[int, Step, Step]]:
 
 
 def _measure(pairs: Sequence[tuple[int, Step, Step]]) -> Series:
-    """Return the differences of all quantities that both steps of a pair have. The first step is the reference."""
+    """Return the differences in gradients, weights and logged values for each pair of steps, grouped by quantity.
+
+    Each item of `pairs` is a step number, the reference run's step, and the other run's step.
+    """
     scales: dict[str, float] = {}  # a value that passes through zero is compared with its usual size
     for _, step, _ in pairs:
         for name, value in step.logged.items():
@@ -196,7 +199,7 @@ def _first_noisy_step(noise: Sequence[Difference], varied: Trace | None, toleran
 
 
 def _first_jump(measured: Iterable[Difference], limit: float) -> Difference | None:
-    """Return the first difference above the limit, unless the gradients have only drifted there."""
+    """Return the first difference above `limit`, or None if there is none or gradients reached it only gradually."""
     largest = 0.0
     for found in measured:
         if found.relative > limit:
@@ -208,7 +211,10 @@ def _first_jump(measured: Iterable[Difference], limit: float) -> Difference | No
 def _above_noise(
     measured: Sequence[Difference], noise: Sequence[Difference], noisy_from: float, limit: float
 ) -> Difference | None:
-    """Return a difference in the steps with random numbers, if these cannot explain it."""
+    """Return the first difference above `limit` from step `noisy_from` on, unless randomness can explain it.
+
+    `noise` has the differences between two plain Python runs with different random numbers.
+    """
     ours = [found for found in measured if found.step >= noisy_from]
     theirs = [found for found in noise if found.step >= noisy_from]
     if not theirs or theirs[0].quantity == WEIGHTS:  # the weights of several steps are not independent samples
@@ -234,7 +240,7 @@ def _typical(measured: Sequence[Difference]) -> float:
 
 
 def _gap(one: float, other: float) -> float:
-    """Return the distance of two numbers. Runs that overflow alike do not differ."""
+    """Return the absolute difference of two numbers: 0 if neither is finite, and infinity if only one is."""
     if math.isfinite(one) and math.isfinite(other):
         return abs(one - other)
     return math.inf if math.isfinite(one) or math.isfinite(other) else 0.0

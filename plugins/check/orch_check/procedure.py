@@ -31,7 +31,7 @@ class Check:
     lossy: bool  # the user has chosen a sync strategy or its options
 
     def perform(self) -> Report:
-        """Make the runs and return the report."""
+        """Run the script under plain Python, on two workers and with a kill, and return the comparison's report."""
         result = Report(self.setup.isolation)
         plain = self._run("plain Python", workers=False)
         if error := self._plain_error(plain):

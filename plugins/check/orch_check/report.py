@@ -29,7 +29,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Error:
-    """Why the check could not be completed."""
+    """The reason why the check could not be completed, with its exit code."""
 
     exit_code: int
     message: str

@@ -27,7 +27,7 @@ SHOWN_LINES = 25  # of the output of a run that has failed
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """What all runs of a check have in common."""
+    """The settings that all runs of one check share."""
 
     script: tuple[str, ...]  # the path, or -m and a module; then the arguments
     run_options: tuple[str, ...]  # for `orch run`
@@ -45,7 +45,11 @@ class Outcome:
 
 
 def choose_isolation(wanted: str, scratch: Path, *, network: bool) -> str:
-    """Return the first mode that this system allows, of those that `wanted` stands for. Raises ConfigurationError."""
+    """Return the sandbox mode to use: `wanted`, or for "auto" the strongest one that works on this system.
+
+    Raises:
+        ConfigurationError: The system does not allow the mode, or for "auto" neither overlay nor read-only.
+    """
     reasons = []
     for mode in (sandbox.OVERLAY, sandbox.READ_ONLY) if wanted == "auto" else (wanted,):
         folder = scratch / mode
@@ -134,7 +138,11 @@ def _follow(
     timeout_s: float,
     progress: Callable[[int], None],
 ) -> str:
-    """Wait until the probe has stopped all `places` or the run has ended. Return why it has failed, or ""."""
+    """Read the run's traces until the probe has stopped every process named in `places`, or the run has ended.
+
+    Returns:
+        The reason why the run failed or timed out, or "" if it did not.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         code = process.poll()
@@ -151,8 +159,10 @@ def _follow(
 
 
 def _kill_marked(marker: bytes) -> None:
-    """Kill every process with `marker` in its environment, and wait until all are gone. Workers have their own
-    sessions, and so may what the script starts."""
+    """Kill every process with `marker` in its environment, and wait until all are gone.
+
+    Killing a process group would not do: workers have their own sessions, and so may the script's subprocesses.
+    """
     while pids := [int(name) for name in os.listdir("/proc") if name.isdecimal() and _has(name, marker)]:
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):

@@ -22,7 +22,7 @@ Sketch = list[float]  # a random projection of a tensor: see probe/sketch.py
 
 @dataclass(frozen=True, slots=True)
 class Instructions:
-    """What the probe does in one run."""
+    """The settings that `orch check` passes to the probe (its code inside the script's processes) for one run."""
 
     folder: str  # for the traces
     workers: bool  # False: plain Python
@@ -77,7 +77,7 @@ class TraceReader:
 
 
 def slot_of(process: str) -> str:
-    """Return a worker's name without its life: w0 for w0.2."""
+    """Return a worker's slot, which is its name without the incarnation number: w0 for w0.2."""
     return process.partition(".")[0]
 
 

@@ -12,7 +12,7 @@ __all__ = ["OrchStrategy"]
 
 
 def __getattr__(name: str) -> Any:
-    """Of the package that the script uses: each has classes of its own."""
+    """Return `OrchStrategy` for the package that the script has imported, `lightning` or `pytorch_lightning`."""
     if name != "OrchStrategy":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from orch_integration_lightning.strategy import strategy_of

@@ -21,10 +21,10 @@ ENDLESS = 2**48  # batches
 
 
 class Placeholder:
-    """What the Trainer's loop and its hooks get in place of a batch.
+    """A stand-in without data that the Trainer's loop and its hooks receive instead of a batch.
 
-    `number` counts within the step. A step in the middle of an epoch has `accumulate_grad_batches` of them, by which
-    the loop knows when to call the optimizer. Those beyond the end of a short step are padding, and have no `size`.
+    `number` counts within the step. A step in the middle of an epoch has `accumulate_grad_batches` placeholders, by
+    which the loop knows when to call the optimizer. Those beyond the end of a short step are padding, with `size` 0.
     """
 
     def __init__(self, batch: Any, number: int, size: int) -> None:
@@ -40,7 +40,7 @@ class Placeholder:
 
 
 class TrainBatches:
-    """In place of the script's DataLoader.
+    """A replacement for the script's training DataLoader, which yields a :class:`Placeholder` for each batch.
 
     Args:
         devices: The number of devices that the script asks for, by which the batch is multiplied.
@@ -84,18 +84,18 @@ class TrainBatches:
         return int(self._length)
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("state_dict", "load_state_dict"):  # orch knows the place in the data
+        if name in ("state_dict", "load_state_dict"):  # orch tracks the position in the data itself
             raise AttributeError(name)
         return getattr(self._plain, name)
 
     @property
     def micro_batches(self) -> int:
-        """The most that an epoch has."""
+        """The maximum number of micro-batches (batches of the script's loader) in an epoch."""
         return int(self._limit)
 
     @property
     def longest(self) -> int:
-        """The most steps that an epoch has."""
+        """The maximum number of optimizer steps in an epoch."""
         return -(-self.micro_batches // self.accumulate)
 
     def __iter__(self) -> Iterator[Placeholder]:
@@ -103,7 +103,7 @@ class TrainBatches:
         return self._placeholders()
 
     def _placeholders(self) -> Iterator[Placeholder]:
-        """Yield one epoch. If this worker receives a state from a later one, continue there."""
+        """Yield the placeholders of one epoch. If this worker receives the state of a later epoch, continue there."""
         self.finish()
         while self._next_epoch():
             self._open = self._training.batches(self.steps)
@@ -117,7 +117,10 @@ class TrainBatches:
             self._open = None
 
     def _announce(self, *, is_last: bool) -> None:
-        """Tell the Trainer whether the next batch ends the epoch, which the length of the data may not."""
+        """Set the Trainer's batch limits so that it treats the next batch as the epoch's last exactly if `is_last`.
+
+        The length of the data is not a reliable sign of that.
+        """
         trainer, fit = self._trainer, self._trainer.fit_loop
         fit._data_fetcher.length = 0 if is_last else math.inf
         if self._length or self._limit < ENDLESS:
@@ -186,7 +189,7 @@ def _batch_sampler(trainer: Any, loader: Any, ranks: int, devices: int) -> Any:
 
 
 def _validations(trainer: Any, epoch: int) -> int:
-    """Return how many loops over a validation loader have begun before an epoch."""
+    """Return how many loops over a validation loader the Trainer starts before `epoch`."""
     loader, length = trainer.fit_loop.epoch_loop.val_loop._combined_loader, trainer.strategy.batches.micro_batches
     if not trainer.enable_validation or loader is None:
         return 0

@@ -1,4 +1,4 @@
-"""The job's loop over epochs, beside the Trainer's."""
+"""The orch job's epoch loop, which advances alongside the Trainer's own."""
 
 from typing import Any
 
@@ -9,9 +9,13 @@ MOST = 2**31 - 1  # where the script sets no limit
 
 
 class JobEpochs:
-    """Begins where the job stands. A new job begins where the Trainer does, which may have loaded a checkpoint.
+    """The orch job's epoch loop for a Lightning Trainer.
 
-    `continues_other`: it was told to. A worker that joins such a job later does not know how many steps that had made.
+    A running or resumed job continues at its own position. A new job starts at the Trainer's position, which may come
+    from a Lightning checkpoint.
+
+    `continues_other` is True if the script passed `ckpt_path`. A worker that joins such a job later does not know how
+    many steps that checkpoint had.
     """
 
     def __init__(self, training: Training, trainer: Any, batches: TrainBatches, *, continues_other: bool) -> None:
@@ -40,7 +44,10 @@ class JobEpochs:
             epoch.ready = epoch.started = epoch.processed = epoch.completed = self._first
 
     def next(self) -> bool:
-        """False: the job was stopped, or it has ended before this worker could join."""
+        """Start the next epoch. Return False if there is none: the job has finished or was stopped.
+
+        The job may also have ended before this worker could join.
+        """
         first, self._first = self._first, None
         self.is_over = first is None and next(self._epochs, None) is None
         return not self.is_over

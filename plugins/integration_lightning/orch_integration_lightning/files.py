@@ -24,7 +24,7 @@ class Files:
         for callback in self._callbacks:
             callback.file_exists = partial(
                 self._exists, callback
-            )  # its own one asks the main worker, which may be dead
+            )  # Lightning's own method asks the main worker, which may be dead
 
     def save(self, write: Callable[[Any], None], path: Any) -> None:
         """Write a checkpoint on one worker, by calling `write` with the path to write to.

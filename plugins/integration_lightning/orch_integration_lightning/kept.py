@@ -1,4 +1,4 @@
-"""What the Trainer counts and collects, as objects that orch hands to new workers and writes to checkpoints."""
+"""Wrappers that expose the Trainer's state through `state_dict`, for new workers and orch's checkpoints."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -23,7 +23,7 @@ SEEN = ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
 
 
 class Counters:
-    """Of the Trainer's loops. They are the same on all workers."""
+    """The progress counters of the Trainer's loops, which are equal on all workers."""
 
     def __init__(self, trainer: Any, batches: Any) -> None:
         self._trainer, self._batches = trainer, batches
@@ -55,7 +55,7 @@ class Counters:
             part.load_state_dict(saved["parts"][name])
         fit.epoch_loop._batches_that_stepped = saved["stepped"]
         fit._data_fetcher.fetched, self._batches.given = saved["fetched"], saved["given"]
-        if not fit.epoch_loop.batch_progress.current.ready:  # between two epochs `given` is still that of the first
+        if not fit.epoch_loop.batch_progress.current.ready:  # between two epochs `given` still counts the finished one
             self._batches.given = 0
         if "counts_batches" not in saved:
             self._count_batches(fit.epoch_loop.batch_progress)
@@ -88,7 +88,7 @@ def load_earlier_metrics(module: Any, saved: Mapping[str, Any]) -> None:
 
 
 class Results:
-    """What was logged in the present epoch, and what the Trainer's callbacks see of the time before."""
+    """The saved state of Lightning's logging: values logged in this epoch, and the metrics that callbacks can read."""
 
     may_differ = True
 
@@ -135,7 +135,7 @@ def _row(result: Any) -> dict[str, Any]:
 
 
 class Callbacks:
-    """Those that have a state, and the data module."""
+    """The saved state of the Trainer's callbacks and data module."""
 
     may_differ = True
 

@@ -1,4 +1,4 @@
-"""Calls of ``self.log()`` in a pass: recorded with their arguments, and repeated everywhere for the whole batch."""
+"""Recording of ``self.log()`` calls during a pass, and their replay on every worker with whole-batch values."""
 
 import contextlib
 import inspect
@@ -18,7 +18,10 @@ OVER_RANKS: Mapping[str, Any] = {"mean": fmean, "avg": fmean, "sum": sum, "max":
 
 @contextlib.contextmanager
 def recorded(module: Any, inputs: Any) -> Iterator[dict[str, Any]]:
-    """Yield results that receive what the module logs meanwhile for these inputs."""
+    """Intercept `module.log` within the context, and yield the dictionary in which its calls are recorded.
+
+    `inputs` is the batch, from which the batch size for logging is inferred.
+    """
     results: dict[str, Any] = {}
     signature = _signature(type(module))
 
@@ -48,9 +51,9 @@ def recorded(module: Any, inputs: Any) -> Iterator[dict[str, Any]]:
 
 
 def replay(module: Any, outcome: Outcome, ranks: Sequence[Outcome] = ()) -> dict[str, float]:
-    """Log what was recorded for a batch, and return the numbers by name.
+    """Repeat the `self.log()` calls recorded in `outcome` on `module`, and return the logged scalars by name.
 
-    With per-worker batches `outcome` is that of rank 0, and `ranks` has all of them for `sync_dist=True`.
+    With per-worker batches `outcome` is that of rank 0, and `ranks` has all ranks' outcomes for `sync_dist=True`.
     """
     numbers = {}
     for key, recorded_call in outcome.results.items():

@@ -8,7 +8,7 @@ from orch_core.hookspecs import hookimpl
 
 @hookimpl
 def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) -> None:
-    """Both packages have the same Trainer, each its own."""
+    """Patch the Trainer of `lightning` and of `pytorch_lightning` on import. Each package has its own copy."""
     after_import("lightning.pytorch.trainer.trainer", lambda: _adopt("lightning.pytorch"))
     after_import("pytorch_lightning.trainer.trainer", lambda: _adopt("pytorch_lightning"))
 

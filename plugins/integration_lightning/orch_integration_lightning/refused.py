@@ -1,4 +1,4 @@
-"""What a Trainer cannot have on orch, each said in a sentence before it trains."""
+"""Checks that reject Trainer settings that orch does not support, before training starts."""
 
 from collections.abc import Iterator
 from importlib.metadata import requires
@@ -15,7 +15,7 @@ SECOND_MODEL = ("StochasticWeightAveraging", "WeightAveraging", "EMAWeightAverag
 
 
 def check_strategy(strategy: Any) -> None:
-    """Raises ConfigurationError for one that does something else than DistributedDataParallel."""
+    """Raise ConfigurationError unless `strategy` is automatic, single-device, a kind of DDP, or orch's own."""
     name = strategy if isinstance(strategy, str) else type(strategy).__name__
     plain = name.lower().removesuffix("strategy")
     if plain not in (*REPLACED, "singledevice") and not plain.startswith("ddp"):
@@ -26,7 +26,7 @@ def check_strategy(strategy: Any) -> None:
 
 
 def check_version(version: str) -> None:
-    """The Trainer's loops change between versions. Raises ConfigurationError."""
+    """Raise ConfigurationError for an untested Lightning version, since the Trainer's loops vary by version."""
     tried = next(one for one in map(Requirement, requires(DIST) or ()) if one.name == "lightning")
     if not tried.specifier.contains(version, prereleases=True):
         raise ConfigurationError(
@@ -36,7 +36,7 @@ def check_version(version: str) -> None:
 
 
 def check(trainer: Any, module: Any) -> None:
-    """Raises ConfigurationError."""
+    """Raise ConfigurationError if the Trainer or the LightningModule uses a feature that orch does not support."""
     for why in _reasons(trainer, module):
         raise ConfigurationError(f"the Trainer cannot train on orch: {why}")
 
@@ -60,7 +60,7 @@ def _reasons(trainer: Any, module: Any) -> Iterator[str]:
 
 
 def check_optimizers(optimizers: Any) -> None:
-    """Raises ConfigurationError."""
+    """Raise ConfigurationError unless there is exactly one optimizer, and it is not LBFGS."""
     if len(optimizers) != 1:
         raise ConfigurationError(
             f"the Trainer cannot train on orch: configure_optimizers() returns {len(optimizers)} optimizers; return one"

@@ -38,18 +38,18 @@ IGNORED = ("_trainer", "_current_fx_name", "_metric_attributes")  # attributes o
 
 @functools.cache
 def strategy_of(framework: str) -> Any:
-    """The class for one of the packages that have a Trainer."""
+    """Return the `OrchStrategy` class for `framework`, which is "lightning.pytorch" or "pytorch_lightning"."""
     base = importlib.import_module(f"{framework}.strategies").SingleDeviceStrategy
     return type("OrchStrategy", (OnOrch, base), {"__module__": __package__, "framework": framework})
 
 
 class OnOrch:
-    """Before Lightning's strategy for one device in the bases of :func:`strategy_of`'s classes."""
+    """The mixin that turns Lightning's `SingleDeviceStrategy` into `OrchStrategy`. See :func:`strategy_of`."""
 
     strategy_name = "orch"
     framework: str
-    devices = 1  # that the script asks for
-    continues_other = False  # training begins with a checkpoint of the Trainer's
+    devices = 1  # the number of devices that the script asks for
+    continues_other = False  # the script passed a Lightning checkpoint as `ckpt_path`
     lightning_module: Any
     precision_plugin: Any
     checkpoint_io: Any
@@ -118,7 +118,11 @@ class OnOrch:
         return False not in said if all else True in said
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
-        """A batch is one batch, as on one process."""
+        """Return `tensor` unchanged, as on a single process.
+
+        Raises:
+            ConfigurationError: Called in `training_step` with several shards, where it would miss the others' samples.
+        """
         if self._in_pass and self.run.shards > 1:
             raise ConfigurationError(
                 "self.all_gather() in training_step() cannot see the other workers' samples on orch: start the job "
@@ -127,7 +131,10 @@ class OnOrch:
         return tensor
 
     def setup_environment(self) -> None:
-        """What comes next is `prepare_data()`: several workers may not download the same files at once."""
+        """Set up the environment, and lock the Trainer's root folder until the next `barrier`.
+
+        Lightning calls `prepare_data()` next, and several workers must not download the same files at once.
+        """
         super().setup_environment()  # type: ignore[misc]
         with contextlib.suppress(OSError):
             self._lock = os.open(self._trainer.default_root_dir, os.O_RDONLY)
@@ -141,7 +148,7 @@ class OnOrch:
     # ---------------------------------------------------------------- the whole training
 
     def goes_on(self) -> bool:
-        """The job has made steps already, and its state counts."""
+        """Return whether the job has already made steps, and if so print that its state overrides `ckpt_path`."""
         if self.run.step:
             say(self.run, f"training goes on from orch's own state of step {self.run.step}, not from ckpt_path")
         return bool(self.run.step)
@@ -172,7 +179,10 @@ class OnOrch:
         return self.batches
 
     def on_train_start(self) -> None:
-        """Everything that the Trainer makes is there."""
+        """Register the model, optimizer and Trainer state with orch, and start the job's epoch loop.
+
+        By the time of this hook the Trainer has created all of these objects.
+        """
         super().on_train_start()  # type: ignore[misc]
         trainer, module, run = self._trainer, self.lightning_module, self.run
         assert self.batches is not None
@@ -201,7 +211,7 @@ class OnOrch:
         self._replace(trainer._logger_connector, "on_batch_start", self._begin_batch)
 
     def _replace(self, owner: Any, name: str, method: Callable[..., Any]) -> None:
-        """Until training is over. `method` gets the owner's first."""
+        """Override the method `name` of `owner` until `teardown`. `method` gets the original as its first argument."""
         vars(owner)[name] = functools.partial(method, getattr(owner, name))
         self._replaced.append((owner, name))
 
@@ -219,13 +229,19 @@ class OnOrch:
             self._trainer._results.batch_size = batch.size
 
     def _end_epoch(self, end: Callable[[], None]) -> None:
-        """An epoch in which the job was stopped ends after the job was resumed."""
+        """Run Lightning's end-of-epoch code, `end`, or leave the epoch loop without it if the job's epochs are over.
+
+        If the job was stopped in the middle of an epoch, that code runs only after the job is resumed.
+        """
         if self._epochs.is_over:
             raise StopIteration  # leaves the loop over epochs
         end()
 
     def _end_training(self, call_hooks: Callable[[], None]) -> None:
-        """Wait until all workers are here. A worker that joins now gets the state from before `on_train_end`."""
+        """End the job's loops, wait for all workers, and then run Lightning's end-of-training hooks.
+
+        A worker that joins now gets the state from before `on_train_end`.
+        """
         assert self.batches is not None
         self.batches.finish()
         self._epochs.close()
@@ -242,7 +258,7 @@ class OnOrch:
     # ---------------------------------------------------------------- a step
 
     def _before_transfer(self, transfer: Callable[..., Any], batch: Any, dataloader_idx: int = 0) -> Any:
-        """A hook of the script's gets samples only."""
+        """Call the module's `on_before_batch_transfer` hook for real batches, and pass stand-ins through unchanged."""
         return batch if isinstance(batch, Placeholder | Row) else transfer(batch, dataloader_idx)
 
     def batch_to_device(self, batch: Any, device: Any = None, dataloader_idx: int = 0) -> Any:
@@ -251,7 +267,10 @@ class OnOrch:
         return super().batch_to_device(batch, device, dataloader_idx)  # type: ignore[misc]
 
     def training_step(self, given: Any, *rest: Any) -> Any:
-        """Return the output for one batch of the loader. The first one of a step computes all of them."""
+        """Return the `training_step` output of the micro-batch that the placeholder `given` stands for.
+
+        The first call in an optimizer step computes all of its micro-batches, together with the other workers.
+        """
         if not isinstance(given, Placeholder):
             raise ConfigurationError(
                 "the Trainer trains on orch with one DataLoader: do not put it into a list or dict"
@@ -275,7 +294,10 @@ class OnOrch:
         return {"loss": loss, **outcome.results.get(OUTPUT, {})}
 
     def _check_hooks(self) -> None:
-        """Warn of attributes of the module that hooks have set for a batch that was computed before they ran."""
+        """Warn if a batch hook has set a module attribute too late for `training_step` to see it.
+
+        All micro-batches of an optimizer step are computed at once, before the hooks between them run.
+        """
         changed = {} if self._applied is None else self._applied.changes()
         for path, (operation, _) in changed.items():
             if path[:2] == ("", "self") and len(path) == 3 and operation != APPEND:
@@ -319,7 +341,7 @@ class OnOrch:
         return None if loss is None else float(loss.detach()), results
 
     def moved(self, inputs: Any, dataloader_idx: int = 0) -> Any:
-        """As the Trainer does it with a batch."""
+        """Convert a batch's precision, run the transfer hooks and move it to the device, as the Trainer would."""
         inputs = self.precision_plugin.convert_input(inputs)
         inputs = self.lightning_module._on_before_batch_transfer(inputs, dataloader_idx)
         return super().batch_to_device(inputs, dataloader_idx=dataloader_idx)  # type: ignore[misc]
@@ -336,7 +358,7 @@ class OnOrch:
         self._grads = []
 
     def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **options: Any) -> Any:
-        """The passes are not within `optimizer.step()`."""
+        """Run `closure` first and then step the optimizer, so that no pass runs inside `optimizer.step()`."""
         result = closure()
         return super().optimizer_step(optimizer, lambda: result, model, **options)  # type: ignore[misc]
 

@@ -1,4 +1,4 @@
-"""Any Trainer that a script makes gets orch's strategy."""
+"""The patch that gives orch's strategy to every Lightning Trainer that a script creates."""
 
 import functools
 import importlib
@@ -11,7 +11,7 @@ from orch_integration_lightning.strategy import OnOrch, strategy_of
 
 
 def adopt(framework: str) -> None:
-    """From now on. `framework`: the module that has the Trainer."""
+    """Patch the `Trainer` class of the module `framework`, so that Trainers created from now on use orch's strategy."""
     module = importlib.import_module(framework)
     importlib.import_module(f"{framework}.utilities.rank_zero").rank_zero_only.rank = int(os.environ.get("RANK", "0"))
     strategy = strategy_of(framework)
@@ -42,7 +42,7 @@ def adopt(framework: str) -> None:
 
 
 def count(devices: Any) -> int:
-    """How many the script asks for. Those that a machine happens to have do not count."""
+    """Return the number of devices that a Trainer's `devices` argument names. "auto" and -1 count as one."""
     if isinstance(devices, str) and devices not in ("auto", "-1"):
         devices = [part for part in devices.split(",") if part.strip()] if "," in devices else int(devices)
     if isinstance(devices, list | tuple):

@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from orch_integration_lightning.strategy import OnOrch
 
 BATCH_HOOKS = ("on_validation_batch_start", "on_validation_batch_end")
-WRITERS = {"logger", "loggers", "is_global_zero", "global_rank"}  # a step that names these wants the main worker
+WRITERS = {"logger", "loggers", "is_global_zero", "global_rank"}  # a step that uses these names needs the main worker
 
 
 class Row:
-    """In place of a batch of `size` samples: the outcome of its `validation_step`."""
+    """A stand-in for a validation batch of `size` samples, holding the already computed outcome of its step."""
 
     def __init__(self, size: int, outcome: Outcome) -> None:
         self.size, self.outcome = size, outcome
 
 
 class SharedBatches:
-    """In place of a validation DataLoader."""
+    """A wrapper around a validation DataLoader that divides its batches among the workers when that is safe."""
 
     def __init__(self, strategy: "OnOrch", loader: Any) -> None:
         self._strategy, self._loader = strategy, loader

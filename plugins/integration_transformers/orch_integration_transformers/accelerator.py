@@ -36,7 +36,7 @@ _active: "OnOrch | None" = None  # the script's Accelerator that has prepared an
 
 
 def adopt() -> None:
-    """Make every Accelerator that a script creates one on orch."""
+    """Patch Accelerate so that every `Accelerator` that the script creates, and its data loaders, run on orch."""
 
     @functools.wraps(_plain_init)
     def make(self: Any, *args: Any, **options: Any) -> None:
@@ -56,7 +56,10 @@ def adopt() -> None:
 
 
 def _reading(plain: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
-    """Only the code that asks for the first batch shows whether the loop trains, so this is a generator."""
+    """Wrap a prepared loader's `__iter__`, so that training loops get orch's batches and other loops get all data.
+
+    Only the code that asks for the first batch shows whether the loop trains, so the wrapper returns a generator.
+    """
 
     def batches(loader: Any, own: list[object]) -> Iterator[Any]:
         frame = sys._getframe(1)
@@ -82,7 +85,10 @@ def _reading(plain: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[
 
 
 def _counting(plain: Callable[[Any], int]) -> Callable[[Any], int]:
-    """With per-worker batches an epoch has fewer steps than the loader has batches. An evaluation has all of them."""
+    """Wrap a prepared loader's `__len__`, so that with per-worker batches it returns the batches of one rank.
+
+    A loader that is used for evaluation keeps its full length, because every worker reads all of it.
+    """
 
     @functools.wraps(plain)
     def count(self: Any) -> int:
@@ -122,7 +128,7 @@ class StepsForRanks(AcceleratedScheduler):
 
 
 class OnOrch(CountsRanks, Accelerator):
-    """A mixin in front of the class of a script's Accelerator."""
+    """The mixin that overrides methods of a script's `Accelerator` to make it train on orch."""
 
     run: Run
 
@@ -148,7 +154,10 @@ class OnOrch(CountsRanks, Accelerator):
         return made
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **options: Any) -> Any:
-        """Prepare a loader. Under torchrun Accelerate draws a seed here, for a generator of the sampler's own."""
+        """Prepare a loader.
+
+        With per-worker batches a shuffling sampler gets its own seeded generator, as it does under torchrun.
+        """
         sampler = getattr(getattr(data_loader, "batch_sampler", None), "sampler", None)
         is_shuffled = getattr(sampler, "generator", False) is None and not isinstance(
             data_loader.dataset, IterableDataset
@@ -165,7 +174,7 @@ class OnOrch(CountsRanks, Accelerator):
         return made
 
     def load_state(self, *args: Any, **options: Any) -> None:
-        """Load a checkpoint of Accelerate's. A state of orch's arrives later, and replaces it."""
+        """Load an Accelerate checkpoint. If the job has already made steps, orch's own state replaces it later."""
         if self.run.step and self.loops.training is None:
             say(self.run, f"training continues from orch's own state of step {self.run.step}, not from load_state()")
         self.loops.was_loaded = True
@@ -184,7 +193,7 @@ class OnOrch(CountsRanks, Accelerator):
     # ---------------------------------------------------------------- a step
 
     def _do_sync(self) -> None:
-        """The loop's body may run for several parts of a batch, which counts once."""
+        """Advance Accelerate's accumulation counter once per batch, even if the loop body runs for several shards."""
         if self.loops.counted is not None:
             self.step = self.loops.counted
         super()._do_sync()
@@ -197,7 +206,10 @@ class OnOrch(CountsRanks, Accelerator):
         self.loops.counted = None
 
     def log(self, values: Any, step: int | None = None, log_kwargs: Any = None) -> None:
-        """Values that are logged before the backward pass reach the trackers after it, for the whole batch."""
+        """Send `values` to the trackers.
+
+        If a divided batch is being computed, they are sent after the backward pass, merged over the whole batch.
+        """
 
         def log(whole: Any) -> None:
             if self.loops.training is not None:
@@ -236,7 +248,7 @@ class OnOrch(CountsRanks, Accelerator):
         if config.automatic_checkpoint_naming:
             folders = Path(self.project_dir, "checkpoints")
             while self._began_late and is_for_main(sys._getframe(1)) and (folders / f"checkpoint_{number}").exists():
-                number += 1  # the worker that has counted them is dead
+                number += 1  # the worker that numbered the earlier checkpoints has died
             config.iteration, folder = number, folders / f"checkpoint_{number}"
         is_older = folder is not None and folder.exists() and not self._began_late
 

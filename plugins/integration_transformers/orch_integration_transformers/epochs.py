@@ -19,14 +19,17 @@ NAME = "range"
 
 
 class Watch:
-    """Gives each loop over a `range` that reaches a backward pass what `take` returns for it."""
+    """An override of `range` in the script's modules, which intercepts `for` loops that reach a backward pass.
+
+    Such a loop iterates over what `take` returns instead of over the range.
+    """
 
     def __init__(self, take: Callable[[FrameType, ast.For, range], Iterable[int]]) -> None:
         self._take = take
         self._modules: list[dict[str, Any]] = []
 
     def begin(self, frame: FrameType | None) -> None:
-        """Start watching in the modules of this function and of its callers."""
+        """Install the `range` override in the script's modules that are on the call stack of `frame`."""
         for caller in script_frames(frame):
             if NAME not in caller.f_globals:
                 caller.f_globals[NAME] = _Range(NAME, (), {"watch": self})
@@ -43,7 +46,7 @@ class Watch:
 
 
 class _Range(type):
-    """The type of the script's own `range`."""
+    """The metaclass of the replacement for `range`: calls go to the :class:`Watch`, and `isinstance` still works."""
 
     watch: Watch
 
@@ -99,7 +102,7 @@ class OtherLoops:
             self._epoch = epoch
 
     def before(self, epoch: int) -> int:
-        """Return the number of loops before the first batch of an epoch."""
+        """Return how many loops over non-training loaders had started before the first batch of `epoch`."""
         starts = [start for start in self._rates if start <= epoch]
         return sum(self._rates[start] * (stop - start) for start, stop in pairwise([*starts, epoch + 1]))
 
@@ -107,5 +110,8 @@ class OtherLoops:
         return self._counted, self._epoch, dict(self._rates)
 
     def load(self, state: Any, usual: int) -> None:
-        """Restore a state. Checkpoints of commit 566e0ff have none, and `usual` loops in each epoch."""
+        """Restore the counts that `state()` returned.
+
+        Older checkpoints (commit 566e0ff) have none. Then `usual` loops are assumed in each epoch.
+        """
         self._counted, self._epoch, self._rates = state or (0, sys.maxsize, {self._first + 1: usual})

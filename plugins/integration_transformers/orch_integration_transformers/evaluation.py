@@ -22,14 +22,14 @@ CLOCKED = ("_runtime", "_per_second", "_time")  # the endings of metrics that de
 
 
 class Evaluates(Trainer):
-    """The part of a Trainer on orch that evaluates."""
+    """The Trainer mixin that divides evaluation batches among the workers."""
 
     _orch: Any
     preprocess_logits_for_metrics: Any
 
     @property
     def is_shared(self) -> bool:
-        """Whether the workers wait for each other here."""
+        """Whether all workers are in the training loop, so that they can wait for each other in a collective call."""
         raise NotImplementedError
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **options: Any) -> Any:
@@ -72,7 +72,7 @@ class Evaluates(Trainer):
 
 
 class _Evaluation:
-    """The evaluation that is running."""
+    """The loader, the logits preprocessing function and the per-batch outcomes of the evaluation in progress."""
 
     def __init__(self, loader: Any, preprocess: Any) -> None:
         self.loader, self.preprocess = loader, preprocess

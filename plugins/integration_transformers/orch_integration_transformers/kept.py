@@ -1,4 +1,4 @@
-"""What the Trainer counts and collects, as objects that orch hands to new workers and writes to checkpoints."""
+"""Wrappers that expose the Trainer's state through `state_dict`, for new workers and orch's checkpoints."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -22,7 +22,7 @@ COUNTED = ("num_input_tokens_seen", "total_flos", "stateful_callbacks")
 
 
 class Counters:
-    """Small, and the same on all workers."""
+    """The Trainer's step counters, best metric and running loss, which are equal on all workers."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -42,7 +42,7 @@ class Counters:
 
 
 class Callbacks:
-    """The control flags, and the callbacks that say what they have to keep."""
+    """The saved state of the Trainer's control flags and of its callbacks that implement `ExportableState`."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -61,8 +61,10 @@ class Callbacks:
 
 
 class History:
-    """All that was logged, with times, and what else depends on the worker a little. orch reads it only when a state is
-    needed."""
+    """The Trainer's log history, token and FLOP totals, and stored callback states.
+
+    They may differ slightly between workers, for example in timings. orch reads them only to send or save a state.
+    """
 
     changes_in_passes = False
     may_differ = True

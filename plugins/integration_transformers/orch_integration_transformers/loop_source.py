@@ -23,7 +23,7 @@ MAIN_TEST = re.compile(r"main_process|process_index|is_main|rank\b", re.IGNORECA
 
 @dataclass(frozen=True)
 class Reader:
-    """The place in the script that asks a loader for its next batch."""
+    """The location in the script's source that asks a loader for its next batch, with the loops around it."""
 
     loop: Loop | None  # the `for` loop over the batches, or the loop around a call of next()
     is_for: bool
@@ -41,13 +41,13 @@ class Reader:
 
     @property
     def reads_one_iterator(self) -> bool:
-        """Whether the batches come from `next()`, and nothing else in the loop does."""
+        """Whether the loop gets its batches by calling `next()`, and all of its `next()` calls are written alike."""
         calls = (node for node in _reachable(self.loop) if isinstance(node, ast.Call)) if self.loop else ()
         return not self.is_for and len({ast.unparse(call) for call in calls if _called(call) == "next"}) == 1
 
 
 def reader_of(frame: FrameType | None) -> Reader:
-    """Return the place in the script from which `frame` is called."""
+    """Find the script's loop that is asking a loader for a batch, by walking the call stack from `frame`."""
     loop: Loop | None = None
     is_for, around = False, []
     for caller in script_frames(frame):
@@ -64,7 +64,7 @@ def reader_of(frame: FrameType | None) -> Reader:
 
 
 def loop_over_call(frame: FrameType) -> ast.For | None:
-    """Return the `for` loop in whose first line `frame` makes its present call."""
+    """Return the `for` loop whose iterable expression contains the call that `frame` is making, or None."""
     call = call_at(frame)
     loops = (node for node in _loops(frame.f_code.co_filename) if isinstance(node, ast.For))
     return next((loop for loop in loops if call is not None and call in ast.walk(loop.iter)), None)
@@ -82,7 +82,7 @@ def reaches_backward(loop: Loop) -> bool:
 
 
 def is_over_epochs(loop: ast.For) -> bool:
-    """Return whether the loop contains one over data that reaches a backward pass."""
+    """Return whether `loop` is an epoch loop: it contains a loop over data that reaches a backward pass."""
     inner = (node for node in _reachable(loop) if isinstance(node, ast.For))
     return any(reaches_backward(node) and not _is_over_range(node) for node in inner)
 
@@ -120,7 +120,7 @@ def _main_only(path: str) -> list[range]:
 
 
 def _reachable(loop: Loop) -> Iterator[ast.AST]:
-    """Yield the nodes of the loop's body, and those of all functions of the script with a name that they mention."""
+    """Yield the syntax nodes of the loop's body and, transitively, of the script's functions that it names."""
     functions, waiting = _functions(len(sys.modules)), [*loop.body]
     seen: set[str] = set()
     while waiting:
@@ -133,7 +133,10 @@ def _reachable(loop: Loop) -> Iterator[ast.AST]:
 
 @functools.lru_cache(maxsize=1)
 def _functions(modules: int) -> dict[str, list[ast.stmt]]:
-    """Return the bodies of the script's functions by name. `modules` tells when there are new ones."""
+    """Return the bodies of the script's functions by name.
+
+    `modules`, the number of imported modules, is only a cache key: a new import invalidates the result.
+    """
     found: dict[str, list[ast.stmt]] = {}
     for name in filter(is_own_module, [*sys.modules]):
         for node in ast.walk(parsed(getattr(sys.modules[name], "__file__", None) or "") or ast.Pass()):
@@ -174,7 +177,7 @@ def _is_backward(node: ast.AST) -> bool:
 
 
 def _is_mode_switch(node: ast.AST) -> bool:
-    """`model.train()` is no call of the script's function `train`."""
+    """Return whether `node` is a `.train` or `.eval` attribute, which is not taken for a script's function."""
     return isinstance(node, ast.Attribute) and node.attr in ("train", "eval")
 
 

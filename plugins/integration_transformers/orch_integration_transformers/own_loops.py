@@ -1,8 +1,8 @@
 """The job's epochs and steps inside a script's own loops for Accelerate.
 
 With ``for epoch in range(n)`` around the loop over the data, that loop is the job's loop over epochs. Otherwise, as in
-``while step < n``, each pass over the training data is an epoch, and a joining worker finds its place by the script's
-variables.
+``while step < n``, each pass over the training data is an epoch, and a joining worker finds its position by the
+script's variables.
 """
 
 import ast
@@ -32,7 +32,10 @@ LEAVES_LOOP = (
 
 
 class OwnLoops:
-    """The loops of one Accelerator's script. It is also the kept object for what Accelerate counts."""
+    """The link between an Accelerate script's own loops and the orch job's epochs and steps.
+
+    Its `state_dict` holds Accelerate's counters and the positions of the script's loops.
+    """
 
     may_differ = True  # only the main worker may have saved something
 
@@ -106,7 +109,7 @@ class OwnLoops:
             )
 
     def _begin_implicit_epoch(self, frame: FrameType, reader: Reader) -> bool:
-        """Return False if the job has no further epoch."""
+        """Start the job's next epoch for a script that has no `for` loop over epochs. Return False if none is left."""
         assert reader.loop is not None
         if self._implicit is None:
             refused_loops.check_outer_loops([loop for loop in reader.around if loop not in self._tracked])
@@ -132,7 +135,7 @@ class OwnLoops:
         )
 
     def end(self) -> None:
-        """End the job's epochs, if the script has no loop over them."""
+        """Close the job's epoch loop if orch opened it implicitly, for a script without a `for` loop over epochs."""
         if self._implicit is not None:
             self._implicit.close()
 

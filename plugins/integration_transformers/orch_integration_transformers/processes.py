@@ -23,7 +23,10 @@ runs_for_main = False  # a function that only the main process calls is running
 
 
 def stand_alone() -> None:
-    """Patch :class:`PartialState` and `set_seed` for the rest of this process."""
+    """Patch Accelerate's `PartialState` and `set_seed` so that this worker acts as a single process.
+
+    The worker keeps its own process index, and starts no process group.
+    """
     plain = PartialState.__init__
 
     @functools.wraps(plain)
@@ -46,7 +49,10 @@ def stand_alone() -> None:
 
 
 def _for_main(decorator: Callable[..., Any]) -> Callable[..., Any]:
-    """A single process runs every decorated function. Here the main worker takes its place."""
+    """Wrap a decorator such as `on_main_process` so that the decorated function runs only on the main worker.
+
+    Accelerate sees a single process, and would otherwise run the function on every worker.
+    """
 
     @functools.wraps(decorator)
     def decorate(self: Any, function: Any = None, *args: Any, **options: Any) -> Any:
@@ -81,7 +87,7 @@ def _same_everywhere(set_seed: Callable[..., None]) -> Callable[..., None]:
 
 @contextlib.contextmanager
 def as_main() -> Iterator[None]:
-    """Let this worker write what only the main process writes."""
+    """Make Accelerate treat this worker as process 0 within the context, so that it writes the main process's files."""
     states = [state for state in (PartialState._shared_state, AcceleratorState._shared_state) if INDICES[0] in state]
     before = {name: states[0][name] for name in INDICES}
     for state in states:

@@ -20,9 +20,10 @@ def batches_of_ranks(loader: Any, ranks: int, accelerator: Any) -> Interleaved |
 
 
 class CountsRanks:
-    """A mixin for an Accelerator whose `num_processes` is that of torchrun, but not for Accelerate itself.
+    """An Accelerator mixin whose `num_processes` is the emulated torchrun process count, but 1 for Accelerate's own
+    code.
 
-    Scripts scale schedules and losses by this number. Accelerate would divide data by it, which orch does.
+    Scripts scale schedules and losses by this number. Accelerate would divide data by it, which orch already does.
     """
 
     ranks = 0

@@ -1,4 +1,4 @@
-"""What a Trainer cannot have on orch, each said in a sentence before it trains."""
+"""Checks that reject Trainer settings that orch does not support, before training starts."""
 
 from collections.abc import Iterator
 from importlib.metadata import requires
@@ -14,14 +14,17 @@ DIST = "orch-integration-transformers"
 
 
 def check(trainer: Any, trial: Any) -> None:
-    """Raises ConfigurationError."""
+    """Raise ConfigurationError if orch does not support the transformers version or one of the Trainer's settings."""
     check_version(transformers.__version__)
     for why in _reasons(trainer, trial):
         raise ConfigurationError(f"the Trainer cannot train on orch: {why}")
 
 
 def check_version(version: str) -> None:
-    """The Trainer's loop is taken by methods that change between versions. Raises ConfigurationError."""
+    """Raise ConfigurationError for an untested transformers version.
+
+    orch overrides Trainer methods that change between versions.
+    """
     tried = next(one for one in map(Requirement, requires(DIST) or ()) if one.name == "transformers")
     if not tried.specifier.contains(version, prereleases=True):
         raise ConfigurationError(

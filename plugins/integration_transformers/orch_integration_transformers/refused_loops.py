@@ -1,4 +1,4 @@
-"""What a loop for Accelerate cannot have on orch, each said in a sentence."""
+"""Checks and error messages for features of Accelerate scripts that orch does not support."""
 
 import ast
 from collections.abc import Mapping, Sequence
@@ -39,7 +39,7 @@ def check_accelerator(options: Mapping[str, Any], environment: Mapping[str, str]
 
 
 def check_device(wanted: torch.device, own: torch.device) -> None:
-    """Raises ConfigurationError."""
+    """Raise ConfigurationError if the Accelerator's device, `wanted`, is of another type than this worker's, `own`."""
     if wanted.type != own.type:
         raise ConfigurationError(
             f"the Accelerator is for {wanted.type}, and this worker uses {own.type}: leave out `cpu=True`, or hide the "

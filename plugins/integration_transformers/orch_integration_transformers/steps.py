@@ -22,9 +22,9 @@ TOKENS_SEEN, LOGGED = "num_input_tokens_seen", "what compute_loss() logs"
 
 
 class Placeholder(dict[str, Any]):
-    """What the Trainer's loop gets in place of a micro-batch.
+    """An empty stand-in that the Trainer's loop receives instead of a micro-batch.
 
-    Every step has `gradient_accumulation_steps` of them, by which the loop knows when to call the optimizer. Those
+    Every step has `gradient_accumulation_steps` placeholders, by which the loop knows when to call the optimizer. Those
     beyond the end of a short step are padding.
     """
 
@@ -34,7 +34,9 @@ class Placeholder(dict[str, Any]):
 
 
 class TrainLoader:
-    """In place of the Trainer's DataLoader: it has the same length, and yields the job's batches."""
+    """A replacement for the Trainer's DataLoader. It yields one batch per optimizer step, but counts micro-batches in
+    `len`.
+    """
 
     def __init__(self, trainer: Any, training: Training, loader: Any) -> None:
         self._training, self._plain = training, loader
@@ -81,7 +83,10 @@ class Steps:
         training.declared[trl_metrics.TOTAL] = ["add changes"]
 
     def loss(self, model: Any, placeholder: Placeholder) -> torch.Tensor:
-        """Return the loss of a micro-batch. After the first one `.grad` holds the gradient of the whole step."""
+        """Return the loss of the micro-batch that `placeholder` stands for.
+
+        The first call in a step computes the whole step with the other workers, and leaves its gradient in `.grad`.
+        """
         trainer, outcome = self._trainer, Outcome()
         if not placeholder.number:
             model.train()  # as `training_step` does, which a worker without a shard does not run
@@ -106,7 +111,10 @@ class Steps:
         return counts if items is None else counts | {ITEMS: float(items)}
 
     def _items(self, pieces: Sequence[Piece]) -> torch.Tensor | None:
-        """Return `num_items_in_batch` for a pass. With its weight in the mean, it gives the loss of the whole step."""
+        """Return the `num_items_in_batch` argument for a pass over `pieces`, or None if the Trainer counts no items.
+
+        Together with the pass's weight in the mean, this count gives the loss of the whole step.
+        """
         if ITEMS not in pieces[0].counts:
             return None
         count = int(sum(piece.counts[ITEMS] for piece in pieces))
@@ -142,7 +150,11 @@ class Steps:
         return loss if self.scale == 1.0 else loss * self.scale
 
     def _weigh_rank(self, pieces: Sequence[Piece]) -> float:
-        """Under torchrun ranks count equally, unless the loss is divided by the number of items of all of them."""
+        """Return the weight of one emulated torchrun rank's gradient in the mean over ranks.
+
+        It is 1, unless the loss is divided by the number of items of all ranks: then it is proportional to the rank's
+        items.
+        """
         items = self._items(pieces)
         if items is None or not self._trainer.args.average_tokens_across_devices:
             return 1.0

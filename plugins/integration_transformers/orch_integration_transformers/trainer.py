@@ -48,7 +48,7 @@ def adopt() -> None:
 
 
 class Job:
-    """One call of `train`: the job's loop over epochs, which runs beside the Trainer's."""
+    """The orch side of one `Trainer.train` call: the job's epoch loop, which advances alongside the Trainer's."""
 
     loader: TrainLoader
 
@@ -85,7 +85,7 @@ class Job:
         self.epoch = next(self._epochs, None)
 
     def _report(self, report: tuple[int, dict[str, Any]]) -> None:
-        """Give the library's callbacks a row that was logged while there was no main worker."""
+        """Send a log entry that was missed while there was no main worker to the callbacks that come from libraries."""
         trainer, (step, logs) = self._trainer, report
         state = copy.copy(trainer.state)
         state.global_step = step
@@ -94,13 +94,19 @@ class Job:
                 callback.on_log(trainer.args, state, trainer.control, logs=dict(logs), model=trainer.model)
 
     def move_to(self, epoch: int) -> bool:
-        """Return whether the job has steps in this epoch: not if this worker joined later, or if training is over."""
+        """Advance the job's epoch loop to `epoch`, and return whether this worker has to train that epoch.
+
+        The result is False if the job is already past `epoch`, as after a late join, or if training is over.
+        """
         while self._epochs is not None and self.epoch is not None and self.epoch < epoch:
             self.epoch = next(self._epochs, None)
         return self.epoch == epoch
 
     def count_epochs(self) -> None:
-        """Set `state.epoch`, which the Trainer would count from the batch at which this worker began."""
+        """Set `state.epoch` from the job's position.
+
+        The Trainer would count from the batch at which this worker began.
+        """
         state, args, batch = self._trainer.state, self._trainer.args, self.loader.newest
         accumulation = args.gradient_accumulation_steps
         in_epoch = self.loader.steps.micro_batches or state.max_steps * accumulation
@@ -114,7 +120,10 @@ class Job:
             )
 
     def end(self) -> None:
-        """Wait until all workers are here. A worker that joins now gets the state from before the Trainer sums up."""
+        """Close the job's epoch loop, and wait for all workers.
+
+        A worker that joins now gets the state from before the Trainer computes its final metrics.
+        """
         if self._epochs is not None:
             self._epochs.close()
         self.epoch = None
@@ -122,7 +131,7 @@ class Job:
 
 
 class Handler(CallbackHandler):
-    """A mixin for the Trainer's callback handler, which tells the job where the Trainer's loop is."""
+    """A mixin for the Trainer's callback handler, which reports the progress of the Trainer's loop to the job."""
 
     job: Job
 
@@ -132,7 +141,7 @@ class Handler(CallbackHandler):
         return control
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, *, is_real: bool = False, **options: Any) -> Any:
-        """The Trainer also calls this for the epochs that a joining worker skips."""
+        """Run the callbacks only if `is_real`, because the Trainer also calls this for epochs that a joiner skips."""
         return super().on_epoch_begin(args, state, control, **options) if is_real else control
 
     def on_substep_end(self, args: Any, state: Any, control: Any, **options: Any) -> Any:
@@ -147,7 +156,10 @@ class Handler(CallbackHandler):
         return super().on_step_end(*args, **options)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **options: Any) -> Any:
-        """The Trainer would stop after an epoch without a batch, such as one at whose end the job resumes."""
+        """Run the callbacks, after clearing the stop flag that the Trainer sets when an epoch had no batch.
+
+        An epoch has no batch if, for example, the job resumes at its end.
+        """
         control.should_training_stop &= self.job.loader.newest is not None
         return super().on_epoch_end(args, state, control, **options)
 
@@ -162,7 +174,7 @@ class ScalesLoss(CountsRanks):
 
 
 class OnOrch(Evaluates):
-    """A mixin in front of the class of a script's Trainer."""
+    """The mixin that overrides methods of a script's `Trainer` to make it train on orch."""
 
     _orch: Job
     control: Any
@@ -200,7 +212,7 @@ class OnOrch(Evaluates):
         return super().get_total_train_batch_size(args) * (self._orch.training.ranks or 1)
 
     def _evaluate(self, *args: Any, **options: Any) -> Any:
-        """A worker that joins later does not repeat `eval_on_start`."""
+        """Evaluate, except for the `eval_on_start` evaluation on a worker that joins or resumes a job after step 0."""
         return super()._evaluate(*args, **options) if self._orch.has_begun or not self._orch.run.step else None
 
     def _run_epoch(self, *, epoch: int, **options: Any) -> None:
@@ -244,7 +256,7 @@ class OnOrch(Evaluates):
         return job.has_begun and job.epoch is not None and job.loader.newest is not None and not job.is_writing
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        """One worker writes the folder as the main process would, and all learn which checkpoint is the best."""
+        """Have one worker write the Trainer's checkpoint, and send the best checkpoint's path to all workers."""
         self.store_flos()
         job, state, save = self._orch, self.state, super()._save_checkpoint
         identity = {name: getattr(state, name) for name in ("is_world_process_zero", "is_local_process_zero")}

@@ -19,7 +19,10 @@ def lists_of(mode: str) -> tuple[Any, ...]:
 
 
 def take_token_count(trainer: Any, mode: str) -> dict[str, bool]:
-    """Remove the copy that computing a loss has made, and return results that say whether there was one."""
+    """Remove the "num_tokens" list from a TRL trainer's metrics, and return a marker result if it was there.
+
+    :func:`put_token_count` uses the marker to set the list again after the merge.
+    """
     lists = _lists(trainer, mode)
     return {} if lists is None or lists.pop(TOKENS, None) is None else {HAS_COUNT: True}
 
@@ -30,7 +33,7 @@ def put_token_count(trainer: Any, mode: str, results: Mapping[str, Any]) -> None
 
 
 def load_earlier(trainer: Any, saved: Mapping[str, Any]) -> None:
-    """Read what checkpoints of commit 566e0ff have of a TRL trainer."""
+    """Restore a TRL trainer's metrics and token total from an older checkpoint (commit 566e0ff)."""
     if saved:
         trainer._metrics["train"] = defaultdict(list, saved["means"])
         trainer._total_train_tokens = saved["tokens"]

@@ -1,4 +1,7 @@
-"""What the probe reads from orch in the script's process. A framework script under plain Python has none of it."""
+"""The probe's access to orch's state in the script's process.
+
+A framework script under plain Python has no such state.
+"""
 
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -14,7 +17,7 @@ PER_SHARD = ("pass", "collate")  # the kinds of seeds that depend on the shard
 
 
 def observe(recorder: "Recorder") -> None:
-    """Record what is logged outside of passes, and the means of evaluations."""
+    """Patch orch to record values that `run.log` gets outside of passes, and the means of `run.evaluate`."""
 
     def log(original: Callable[..., None], run: Any, /, **values: Any) -> None:
         original(run, **values)
@@ -33,7 +36,7 @@ def observe(recorder: "Recorder") -> None:
 
 
 def vary_seeds() -> None:
-    """Change the seeds that depend on the shard, and no others."""
+    """Patch orch to use different seeds for passes and collation, which depend on the shard. Other seeds stay."""
 
     def seed_of(original: Callable[..., int], *parts: object) -> int:
         return original(*parts, "other") if parts[0] in PER_SHARD else original(*parts)

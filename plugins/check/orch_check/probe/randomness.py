@@ -46,7 +46,10 @@ def seed_like_a_worker(seed: int) -> None:
 
 
 def vary(recorder: Recorder) -> None:
-    """Make a run under plain Python draw other random numbers wherever two workers draw other ones."""
+    """Make a plain Python run use different random numbers in the places where a two-worker job would.
+
+    Comparing it with a normal run shows how much difference randomness alone causes.
+    """
     job.vary_seeds()
     after_import("torch", _Reseeder(recorder).attach)
 

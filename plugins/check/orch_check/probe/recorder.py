@@ -1,4 +1,4 @@
-"""Records the optimizer steps and logged values of one process, and stops or kills the process when told to."""
+"""Recording of one process's optimizer steps and logged values, and stopping or killing it at a given step."""
 
 import json
 import os
@@ -33,12 +33,12 @@ class Recorder:
         wrap(torch.autocast, "__init__", self._note_autocast)
 
     def log(self, source: str, values: Mapping[str, Any]) -> None:
-        """Record those of the values that are numbers."""
+        """Write the numeric entries of `values` to the trace, each labelled with `source`, the API that logged it."""
         numbers = {f"{name} ({source})": _number(value) for name, value in values.items()}
         self._write(logged={name: number for name, number in numbers.items() if number is not None})
 
     def note(self, fact: str) -> None:
-        """Record a property of the script that matters for the comparison."""
+        """Write a fact about the script, such as "batch norm" or "16 bits", to the trace, once."""
         if fact not in self._facts:
             self._facts.add(fact)
             self._write(fact=fact)

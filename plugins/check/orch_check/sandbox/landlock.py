@@ -14,7 +14,7 @@ TRUNCATE_VERSION = 3  # earlier versions let a process truncate any file
 
 
 def allow_writes_only_in(folders: Sequence[str]) -> None:
-    """Restrict this process and its descendants. Raises OSError."""
+    """Forbid this process and its descendants to write outside `folders`. Raise OSError if Landlock cannot do so."""
     if call("syscall", CREATE_RULESET, None, 0, 1) < TRUNCATE_VERSION:
         raise OSError("Landlock protects files completely only from Linux 6.2 on")
     ruleset = call("syscall", CREATE_RULESET, struct.pack("Q", WRITES), 8, 0)

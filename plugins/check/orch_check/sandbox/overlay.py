@@ -29,7 +29,11 @@ LARGEST_COPY = 16 << 20  # bytes of a file in a rebuilt output folder; other fil
 
 
 def enter(folder: Path, command: Sequence[str], *, network: bool) -> None:
-    """Move this process into the view, whose changes are stored in `folder`. Raises OSError."""
+    """Move this process into a copy-on-write view of the file system, whose changes are stored in `folder`.
+
+    Raises:
+        OSError: The system does not allow the namespaces or mounts.
+    """
     cwd = Path.cwd()
     in_user_namespace = _unshare(CLONE_NEWNS | (0 if network else CLONE_NEWNET))
     if not network:

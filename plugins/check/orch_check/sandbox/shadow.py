@@ -12,7 +12,7 @@ CACHES = ("TMPDIR", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "MPLCONFIGDIR
 
 
 def enter(folder: Path) -> None:
-    """Change to a stand-in within `folder`, and move the caches there that libraries must be able to write."""
+    """Change into a shadow copy of the working directory inside `folder`, and point library caches there too."""
     cwd, root = Path.cwd(), folder / "root"
     inside = root / cwd.relative_to("/")
     _copy(cwd, inside, folder.parent)
