@@ -128,7 +128,7 @@ class Names:
     def number(self, text: str) -> int:
         """Return the number for `text`, assigning one if it is new. Beyond NAMES_LIMIT, use the number of "other"."""
         if text not in self._numbers:
-            if len(self._texts) >= NAMES_LIMIT:
+            if len(self._texts) >= NAMES_LIMIT and text != "other":
                 return self.number("other")
             self._numbers[text] = len(self._texts)
             self._texts.append(text)

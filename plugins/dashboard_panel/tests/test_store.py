@@ -15,7 +15,7 @@ from orch_dashboard_panel.series_buffers import (
     Ring,
     windows_of,
 )
-from orch_dashboard_panel.store import PHASES_LIMIT, Event, Phase, Store
+from orch_dashboard_panel.store import NAMES_LIMIT, PHASES_LIMIT, Event, Names, Phase, Store
 
 LOSS = Metric("orch.train.loss", Kind.GAUGE, "1")
 T0 = 1_800_000_000.0
@@ -121,3 +121,9 @@ def test_listeners_hear_of_events_at_once() -> None:
     store.listeners.append(heard.append)
     store.add_event(Event(T0, "orch.worker.lost", "w1 is gone"))
     assert [event.name for event in heard] == ["orch.worker.lost"]
+
+
+def test_names_beyond_the_limit_become_other():
+    names = Names()
+    numbers = [names.number(str(index)) for index in range(NAMES_LIMIT + 2)]
+    assert [names.text(number) for number in numbers[-3:]] == [str(NAMES_LIMIT - 1), "other", "other"]
