@@ -220,6 +220,8 @@ def orch_count_servers(options: Mapping[str, OptionValue]) -> int | None:
 def orch_run_started(job: JobSpec, folder: Path) -> None:
     """Notify the plugin that a job has started: its folder exists and its first coordinators are running.
 
+    The result is ignored.
+
     Args:
         job: The job's settings.
         folder: The job's folder.
@@ -230,7 +232,7 @@ def orch_run_started(job: JobSpec, folder: Path) -> None:
 def orch_view_changed(view: View) -> None:
     """Notify the plugin that the job's membership has a new view.
 
-    Views arrive in order, each at most once. The agent may miss some.
+    Views arrive in order, each at most once. The agent may miss some. The result is ignored.
 
     Args:
         view: The new view, with its members and the reason for the change.
@@ -239,7 +241,7 @@ def orch_view_changed(view: View) -> None:
 
 @hookspec
 def orch_run_ended(summary: Summary) -> None:
-    """Notify the plugin that the job has ended and its processes have exited.
+    """Notify the plugin that the job has ended and its processes have exited. The result is ignored.
 
     Args:
         summary: The job's outcome, as `--summary` writes it.

@@ -54,11 +54,11 @@ with telemetry.span(telemetry.STEP, step=3):
     with telemetry.span(telemetry.ELECTION):
         pass
 telemetry.event("died", "w1.1 was killed by signal 9", at_s=12.5, number=4, worker="w1.1")
-from orch_telemetry_otlp import exporter, gpus, machine
+from orch_telemetry_otlp import exporter, gpu_metrics, system_metrics
 meter = meters.get_meter("orch")
-machine.observe_process(meter)
-machine.observe_host(meter)
-gpus.observe_gpus(meter, lambda: FakeLibrary)
+system_metrics.observe_process(meter)
+system_metrics.observe_host(meter)
+gpu_metrics.observe_gpus(meter, lambda: FakeLibrary)
 meter.create_observable_counter(exporter.DROPPED, [lambda _: [metrics.Observation(0)]], "{item}")
 [all_of_us] = reader.get_metrics_data().resource_metrics
 found = [metric for scope in all_of_us.scope_metrics for metric in scope.metrics]

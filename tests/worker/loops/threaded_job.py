@@ -163,6 +163,7 @@ class Job:
         self.strategy = strategy
         self.script = script
         self._happened = happened
+        self._is_over = False
         self._lock = threading.RLock()
         self._dealt = threading.Condition(self._lock)
         self.number = 0
@@ -187,13 +188,15 @@ class Job:
 
     def add(self, name, **options):
         with self._lock:
+            if self._is_over:  # a late worker may still run a test's callback
+                return
             self.workers[WorkerId(name)] = worker = Worker(name, self, **options)
             worker.start()
 
     def follow(self, name):
         """A joiner that is taken into a view once it is level."""
         with self._lock:
-            if WorkerId(name) in self.workers:
+            if WorkerId(name) in self.workers or self._is_over:
                 return
             self.add(name, late=True)
             joiner = self.workers[WorkerId(name)]
@@ -250,6 +253,7 @@ class Job:
                 done = [news.done for news in told]
                 if self.view and all(d for w, d in zip(alive, done, strict=True) if w.id in self.view or w.reluctant):
                     done = [d for d in done if d]  # a follower may have been behind when the members ended
+                    self._is_over = True
                     break
                 ready = [
                     w

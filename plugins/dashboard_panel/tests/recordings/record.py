@@ -19,7 +19,7 @@ import numpy as np
 
 from orch_core.testing.live import LiveJob, members
 from orch_dashboard_panel.replay import load
-from orch_demo import site
+from orch_demo import multi_host_job
 from orch_demo.relays import Relays
 from recordings import stored
 
@@ -134,9 +134,9 @@ def play(name: str, folder: Path) -> Path:
 
 def partition(folder: Path) -> Path:
     """Run a job on three hosts, isolate the leader's host for half a minute, and return the job's folder."""
-    site.SCRIPT = SCRIPT
-    with Relays(site.HOSTS) as hosts:
-        job = site.Site(folder / "site", hosts)
+    multi_host_job.SCRIPT = SCRIPT
+    with Relays(multi_host_job.HOSTS) as hosts:
+        job = multi_host_job.Site(folder / "site", hosts)
         job.start(dashboard=True)
         status = job.until("everybody trains", lambda: (s := job.status("a")) and s["view"] and s["step"] > 5 and s)
         time.sleep(60)
@@ -145,7 +145,7 @@ def partition(folder: Path) -> Path:
         hosts.heal()
         time.sleep(60 + SEALED_S)
         job.end()
-    return folder / "site" / site.DESK / f"{site.JOB}@{site.DESK}"
+    return folder / "site" / multi_host_job.DESK / f"{multi_host_job.JOB}@{multi_host_job.DESK}"
 
 
 def main(names: Sequence[str]) -> None:
