@@ -270,12 +270,14 @@ class _Coroutine:
                 self._seen.ended[self._where] = self._line
 
     def _enter(self, frame: FrameType, event: str, _: object) -> Any:
-        """Start line tracing when one of the author's functions is called or resumed (the `sys.settrace` hook)."""
+        """Start line tracing when the strategy's own code is called or resumed (the `sys.settrace` hook)."""
         return self._step(frame, event, None) if _is_of(frame, self._author) else None
 
     def _step(self, frame: FrameType, event: str, _: object) -> Any:
-        """Check for changes and update the current line, whenever one of the author's lines begins or a function
-        returns.
+        """Report any change that `reduce` has made to its inputs, its state or the random number generators.
+
+        This is the trace function of the strategy's own code. It also records which line runs next, so that a change is
+        attributed to the line that made it.
         """
         self._compare()
         if event != "return":

@@ -38,7 +38,7 @@ _INTERVALS: Mapping[Signal, str] = {
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The endpoint, protocol and connection options for one signal."""
+    """The endpoint, protocol and connection options for exporting one kind of telemetry, such as metrics."""
 
     protocol: Protocol = "grpc"
     endpoint: str = ""  # "": the exporter's default, which is on this host

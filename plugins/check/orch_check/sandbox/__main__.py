@@ -1,4 +1,8 @@
-"""The process entry of the sandbox."""
+"""A wrapper program that sets up the sandbox's file system isolation, then executes a command with the probe loaded.
+
+Usage: ``python -m orch_check.sandbox MODE FOLDER NETWORK [COMMAND...]``. It exits with UNAVAILABLE if the system does
+not allow the isolation that MODE names. Without a command, it only tests whether that isolation can be set up.
+"""
 
 import os
 import signal

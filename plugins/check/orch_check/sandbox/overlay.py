@@ -47,7 +47,7 @@ def enter(folder: Path, command: Sequence[str], *, network: bool) -> None:
 
 
 class _View:
-    """The builder of the new root."""
+    """The builder of the sandbox's root directory: a copy-on-write mirror of the file system, in `folder`/root."""
 
     def __init__(self, folder: Path, outputs: Sequence[Path], options: str) -> None:
         self.root = folder / "root"
