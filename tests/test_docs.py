@@ -37,6 +37,7 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "orch run --on": "it needs other hosts; the tests of plugins/launch_* have some",
     "orch has no part in it": "it needs a framework and its data; plugins/integration_* test such scripts",
     "any worker may die": "it needs a framework and its data; plugins/integration_* test such scripts",
+    "--per-worker-batches": "it needs a framework; plugins/integration_* compare such jobs with torchrun",
     "srun": "it needs SLURM",
     "sudo": "it needs systemd, which checks the unit itself",
     "journalctl": "it needs systemd",
