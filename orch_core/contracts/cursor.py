@@ -142,3 +142,12 @@ def parse_reshardings(text: str) -> Reshardings:
 def shown(cuts: Reshardings) -> str:
     """Format a history of shard counts as ``--shards`` accepts it, such as ``3,5@120``."""
     return ",".join(f"{shards}@{step}" if step else str(shards) for step, shards in cuts)
+
+
+# Former names, for programs that were written against them.
+Cut = Resharding
+Cuts = Reshardings
+NO_CUT = NO_RESHARDING
+read_cuts = parse_reshardings
+EVALUATION, UPDATE = ExchangeKind.EVALUATION.value, ExchangeKind.UPDATE.value
+GATHERING, SURVEY = ExchangeKind.GATHERING.value, ExchangeKind.SURVEY.value
