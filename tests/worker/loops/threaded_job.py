@@ -162,7 +162,8 @@ class Job:
         self.look = threading.Event()
         self.strategy = strategy
         self.script = script
-        self._happened = happened
+        # A function, because a replay of a loop's body would roll back the object of a method that the body calls.
+        self.happened = lambda what, run: happened(self, what, run)
         self._is_over = False
         self._lock = threading.RLock()
         self._dealt = threading.Condition(self._lock)
@@ -172,9 +173,6 @@ class Job:
         self.steps_of_views = []
         for name in names:
             self.add(name)
-
-    def happened(self, what, run):
-        self._happened(self, what, run)
 
     def use_strategy(self, session):
         make = session._make_engine
