@@ -18,7 +18,9 @@ from orch_core.contracts.ids import CoordinatorId, Term
 class ReplicaSpec:
     """The configuration of one replica, passed to the hook ``orch_make_consensus``.
 
-    `peers` lists every replica, including this one.
+    `peers` lists the replicas that found the group, including this one. If `joins` is true, the group already runs and
+    `peers` lists only this replica. It then never founds a group, and waits with an empty log until a leader adds it
+    with :meth:`ReplicaMembership.add_learner`. Once a group has changed, its members come from the replica's own log.
     """
 
     id: CoordinatorId
@@ -28,6 +30,7 @@ class ReplicaSpec:
     listener: socket | None = None  # bound, not listening; None: bind the address in `peers`
     options: Mapping[str, str] = field(default_factory=dict)
     tls_token: str = ""  # the token, if connections to replicas on other hosts must be encrypted
+    joins: bool = False  # only for backends that implement `ReplicaMembership`
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,19 +46,23 @@ class Committed:
 class ConsensusStatus:
     """One replica's local knowledge of its role, the leader and the other replicas.
 
-    `quorum` is true if the replica is currently in contact with a majority, counting itself.
+    `quorum` is true if the replica is currently in contact with a majority, counting itself. `voters` and
+    `learners` are the newest configuration that the replica knows, which may not be committed yet. Both are empty if
+    the backend does not implement :class:`ReplicaMembership`, or if the replica has not been added to a group yet.
     """
 
     id: CoordinatorId
-    role: str  # "leader" | "follower" | "candidate"; without a vote: "joining" | "refused"
+    role: str  # "leader" | "follower" | "candidate"; without a vote: "learner" | "joining" | "refused"
     term: Term
     leader: CoordinatorId | None
     quorum: bool
     commit_index: int = 0
     last_commit_s: float | None = None  # duration of the last commit, seconds
-    unheard: tuple[CoordinatorId, ...] = ()  # on a leader: replicas that have not responded for a second
+    unheard: tuple[CoordinatorId, ...] = ()  # on a leader: voters and learners that have not responded for a second
     refused: tuple[CoordinatorId, ...] = ()  # replicas, possibly this one, that lost their log and may not vote
     missing: tuple[CoordinatorId, ...] = ()  # replicas that this one waits for, because a first start needs all
+    voters: tuple[CoordinatorId, ...] = ()
+    learners: tuple[CoordinatorId, ...] = ()  # replicas that receive the log but do not vote
 
 
 class Leadership(ABC):
@@ -148,23 +155,48 @@ class Consensus(ABC):
 
 
 class ReplicaMembership(ABC):
-    """An optional interface for changing the set of replicas of an embedded consensus backend.
+    """An optional interface of a :class:`Consensus` object, for changing the set of replicas while the group runs.
 
-    The core does not call it yet.
+    Call these methods on the leader, one at a time and between two commits. None of them waits for a slow or dead
+    replica. Each is idempotent, and raises LeadershipLost if this replica is not the leader or stops being it; a change
+    may then still be committed later. The id of a removed replica must not be used again, but its address may be.
     """
 
     @abstractmethod
     async def add_learner(self, replica: CoordinatorId, address: str) -> None:
-        """Add a replica at `address` that receives the log but does not vote."""
+        """Add a replica that receives the log but does not vote, and return once that change is committed.
+
+        Args:
+            replica: The id of a replica that was or will be started with `ReplicaSpec.joins`.
+            address: Its host:port for consensus traffic.
+
+        Raises:
+            ConfigurationError: `replica` is already a member at another address.
+        """
 
     @abstractmethod
     async def promote(self, replica: CoordinatorId) -> None:
-        """Make a learner a voting replica."""
+        """Make a learner a voter, and return once that change is committed.
+
+        Raises:
+            ConfigurationError: `replica` is not a member, has not caught up, or has not responded recently.
+        """
 
     @abstractmethod
     async def remove(self, replica: CoordinatorId) -> None:
-        """Remove a replica from the group."""
+        """Remove a voter or a learner, and return once that change is committed.
+
+        Raises:
+            ConfigurationError: `replica` is the leader itself (call :meth:`transfer` first), or the remaining voters
+                that respond would not be a majority.
+        """
 
     @abstractmethod
     async def transfer(self, replica: CoordinatorId) -> None:
-        """Transfer leadership to `replica`."""
+        """Begin to transfer leadership to a voter, and return without waiting for the result.
+
+        If the transfer succeeds, :meth:`Leadership.lost` returns. Otherwise this replica continues to lead.
+
+        Raises:
+            ConfigurationError: `replica` is not a voter.
+        """
