@@ -52,6 +52,26 @@ class JobStatus(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
+class ClusterSpec:
+    """The settings of a job that `orch run --on` has submitted, from which any of its hosts can create its launcher."""
+
+    backend: str  # the name of the launcher plugin
+    target: str = ""  # the text after the colon: `h1,h2` in `ssh:h1,h2`
+    options: Mapping[str, str] = field(default_factory=dict)
+    per_host: int = 1  # workers per agent
+    spares: int = 0  # agents in addition to those that the workers need
+    coordinators: int = 0  # how many to keep on different hosts; 0: they stay on the submitting host
+    grace_s: float | None = None  # `--grace`, if the user has given it
+    folder: str = ""  # the job's folder on the submitting host
+    directory: str = ""  # the agents' working directory
+    python: str = ""  # the agents' interpreter
+    code: str = ""  # the SHA-256 of the archive of the script's folder, if that is sent to the hosts
+
+    def __str__(self) -> str:
+        return f"{self.backend}:{self.target}" if self.target else self.backend
+
+
+@dataclass(frozen=True, slots=True)
 class JobSpec:
     """The settings with which a job was started, including every setting of orch that affects the trained weights."""
 
@@ -91,6 +111,12 @@ class JobSpec:
     args: tuple[str, ...] = ()
     version: Literal[1] = 1
     per_worker_batches: int = 0  # this many shards each get a whole batch of a framework; 0: shards split one batch
+    cluster: ClusterSpec | None = None  # None unless `orch run --on` has submitted the job
+
+    @property
+    def coordinators_move(self) -> bool:
+        """Whether the leader places the coordinators on the job's hosts, and replaces lost ones."""
+        return self.cluster is not None and self.cluster.coordinators > 0
 
     @property
     def shares_place(self) -> bool:
@@ -134,6 +160,7 @@ class JobFile:
     on: str = ""  # the value of `orch run --on`; "" if no launcher backend starts the agents
     whereabouts: str = ""  # a file with the coordinators' current addresses, if they can move
     version: Literal[1] = 1
+    founder: str = ""  # if the coordinators move: the one that founds their group, until another one has joined it
 
     @property
     def tls_token(self) -> str:

@@ -2,14 +2,19 @@
 
 A launcher starts copies of one command, lists them and stops them. :mod:`orch_core.protocol.agent.fleet` decides how
 many there should be, so a launcher needs no logic for lost hosts, time limits or `orch scale`.
+
+Several launcher objects may exist for one job, on different hosts or one after the other, but only one at a time starts
+agents. That is the submitting host's. If that host is lost, an agent creates a launcher and calls
+:meth:`Launcher.take_over`.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
+from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
 
 
@@ -24,6 +29,11 @@ class AgentCommand:
     token_file: Path  # a local file, mode 0600; the token must not appear in any command line
     outputs: Path  # a local folder; append the output of agent NAME to NAME.out in it
     environment: Mapping[str, str] = field(default_factory=dict)  # variables that the agent needs
+    grace_s: float | None = None  # the time that an agent needs from SIGTERM to SIGKILL; None: the backend's default
+    spares: int = 0  # how many of the job's agents are kept without workers
+    job_folder: Path | None = None  # the job's folder on the submitting host, the same for all launchers of the job
+    sends_script: bool = False  # agents receive the script from orch, so `directory` need not exist on their hosts
+    coordinators: Callable[[], Sequence[str]] = tuple  # returns their current addresses, if they can move
 
     def argv(self, name: str, workers: int) -> Sequence[str]:
         """Return the command line of one agent.
@@ -33,7 +43,10 @@ class AgentCommand:
             workers: The number of workers that the agent may run.
         """
         own = ("--name", name, "--workers", str(workers))
-        return (self.python, "-m", "orch_core.cli.main", "agent", *own, *self.options)
+        options = [*self.options]
+        if addresses := self.coordinators():
+            options[options.index("--join") + 1] = ",".join(addresses)
+        return (self.python, "-m", "orch_core.cli.main", "agent", *own, *options)
 
 
 class AgentState(StrEnum):
@@ -113,5 +126,40 @@ class Launcher(ABC):
     def follow(self, name: str) -> None:
         """Resume collecting the output of the agent `name`, which is running although :meth:`agents` omits it."""
 
+    def default_grace_s(self) -> float | None:
+        """Return the seconds from SIGTERM to SIGKILL that the backend gives an agent unless `--grace` is set.
+
+        None means that the backend has no such time, so that orch's own default applies.
+        """
+        return None
+
+    def take_over(self) -> None:
+        """Prepare to start and stop agents from this host, which runs an agent and is not the submitting host.
+
+        Raises:
+            ConfigurationError: The backend cannot be used from here. This is the default.
+        """
+        raise ConfigurationError("this launcher plugin works only on the submitting host")
+
+    def coordinators_moved(self, addresses: Sequence[str]) -> None:
+        """Pass the coordinators' new addresses to pending agents, whose command lines have the old ones.
+
+        A backend whose hosts share the job's folder need not do anything, because agents look there.
+        """
+
+    def collect(self) -> None:
+        """Bring the files in `AgentCommand.outputs` up to date, once, without starting or stopping anything.
+
+        This covers all agents of the job, also those that other launchers have started and those that have ended.
+        Commands such as `orch status` call it on the submitting host to find the coordinators, the logs and the
+        summary. It should skip hosts that do not answer within a few seconds.
+        """
+
+    def detach(self) -> None:
+        """Release this object's connections and threads, and leave the agents and their output as they are."""
+
     def close(self) -> None:
-        """Stop all agents that are still pending or running. Called when the job has ended."""
+        """Stop all agents that are still pending or running, and delete what the backend keeps of the job.
+
+        Called on the submitting host when the job has ended and the agents' output has been collected.
+        """

@@ -18,7 +18,7 @@ class StatusUp(_message.Message):
     def __init__(self, version: _Optional[int] = ..., worker: _Optional[bytes] = ..., agent: _Optional[bytes] = ..., document: _Optional[bytes] = ...) -> None: ...
 
 class Update(_message.Message):
-    __slots__ = ("version", "document", "revision", "progress", "term", "redirect", "leader", "lineage")
+    __slots__ = ("version", "document", "revision", "progress", "term", "redirect", "leader", "lineage", "coordinators")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     DOCUMENT_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -27,6 +27,7 @@ class Update(_message.Message):
     REDIRECT_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    COORDINATORS_FIELD_NUMBER: _ClassVar[int]
     version: int
     document: bytes
     revision: int
@@ -35,7 +36,8 @@ class Update(_message.Message):
     redirect: bool
     leader: str
     lineage: _containers.RepeatedCompositeFieldContainer[Start]
-    def __init__(self, version: _Optional[int] = ..., document: _Optional[bytes] = ..., revision: _Optional[int] = ..., progress: _Optional[bytes] = ..., term: _Optional[int] = ..., redirect: bool = ..., leader: _Optional[str] = ..., lineage: _Optional[_Iterable[_Union[Start, _Mapping]]] = ...) -> None: ...
+    coordinators: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, version: _Optional[int] = ..., document: _Optional[bytes] = ..., revision: _Optional[int] = ..., progress: _Optional[bytes] = ..., term: _Optional[int] = ..., redirect: bool = ..., leader: _Optional[str] = ..., lineage: _Optional[_Iterable[_Union[Start, _Mapping]]] = ..., coordinators: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Start(_message.Message):
     __slots__ = ("name", "revision")
