@@ -52,7 +52,7 @@ class ConsensusStatus:
     """
 
     id: CoordinatorId
-    role: str  # "leader" | "follower" | "candidate"; without a vote: "learner" | "joining" | "refused"
+    role: str  # "leader" | "follower" | "candidate"; without a vote: "learner" | "joining" | "refused" | "removed"
     term: Term
     leader: CoordinatorId | None
     quorum: bool

@@ -9,6 +9,8 @@ A backend's test is one subclass with one fixture::
         def make_replicas(self, tmp_path):
             return lambda count: RaftReplicas(tmp_path, count)
 
+A backend that implements ``ReplicaMembership`` subclasses :class:`MembershipConformance` in the same way, too.
+
 The suite creates, kills and restarts replicas through a subclass of :class:`Replicas`. A backend whose replicas do not
 elect among themselves, such as a client of an external cluster, gives all replicas the same cluster. As in the
 consensus contract, a *document* is the opaque byte string that is replicated. The tests run in real time but wait for
@@ -18,16 +20,20 @@ events; `PATIENCE_S` only bounds a hang.
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any
 
 import pytest
 
-from orch_core.contracts.consensus import Committed, Consensus, Leadership
-from orch_core.contracts.errors import LeadershipLost
+from orch_core.contracts.consensus import Committed, Consensus, Leadership, ReplicaMembership
+from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
 
 PATIENCE_S = 30.0
+POLL_S = 0.005  # for conditions that the contract has no event for
+
+_A, _B, _C = (CoordinatorId(f"c{number}") for number in (7, 8, 9))  # replicas that join
 
 
 class Replicas(ABC):
@@ -36,7 +42,7 @@ class Replicas(ABC):
     A subclass sets `ids` and implements :meth:`make` and :meth:`kill`. All methods are called on one event loop.
 
     Attributes:
-        ids: The ids of all replicas.
+        ids: The ids of the replicas that found the group.
         alive: The running replicas, by id.
     """
 
@@ -53,8 +59,22 @@ class Replicas(ABC):
     async def kill(self, replica: CoordinatorId) -> None:
         """Stop `replica` so that its peers see a SIGKILL. Free its ports and files, but keep its stored state."""
 
+    def reserve(self, replica: CoordinatorId, *, at: CoordinatorId | None = None) -> str:
+        """Reserve an address for a new replica, which :meth:`make` will create with `ReplicaSpec.joins`.
+
+        Only :class:`MembershipConformance` calls this method.
+
+        Args:
+            replica: An id that has not been used before.
+            at: A replica that no longer runs, and whose address the new one must take over.
+
+        Returns:
+            The address to pass to ``add_learner``.
+        """
+        raise NotImplementedError("a backend with membership changes implements Replicas.reserve")
+
     async def start(self, *replicas: CoordinatorId) -> None:
-        """Create and start the given replicas, or all replicas if none is given, and add them to `alive`."""
+        """Create and start the given replicas, or all founders if none is given, and add them to `alive`."""
         for replica in replicas or self.ids:
             self.alive[replica] = self.make(replica)
         await asyncio.gather(*(self.alive[replica].start() for replica in replicas or self.ids))
@@ -354,6 +374,232 @@ class ConsensusConformance:
             assert terms == sorted(set(terms))
 
         _run(make_replicas(3), scenario)
+
+
+class MembershipConformance:
+    """The pytest conformance suite for backends that implement ``ReplicaMembership``.
+
+    Subclass it like :class:`ConsensusConformance`. The :class:`Replicas` must implement :meth:`Replicas.reserve`.
+    """
+
+    @pytest.fixture
+    def make_replicas(self) -> Callable[[int], Replicas]:
+        """Return a function that takes a number of founders and returns that many unstarted :class:`Replicas`."""
+        raise NotImplementedError("a conformance test defines the fixture make_replicas")
+
+    def test_a_joining_replica_waits_and_then_learns_without_counting(
+        self, make_replicas: Callable[[int], Replicas]
+    ) -> None:
+        async def scenario(replicas: Replicas) -> None:
+            founder, leadership = await replicas.leader()
+            await leadership.commit(b"before")
+            address = replicas.reserve(_A)
+            await replicas.start(_A)
+            await leadership.commit(b"still alone")
+            status = replicas.alive[_A].status()
+            assert (status.role, status.quorum, status.voters) == ("joining", False, ())
+            await _membership(replicas, founder).add_learner(_A, address)
+            await _until(replicas.alive[_A], b"still alone")
+            status = replicas.alive[_A].status()
+            assert (status.role, status.leader) == ("learner", founder)
+            assert (status.voters, status.learners) == ((founder,), (_A,))
+            await replicas.end(_A)
+            await leadership.commit(b"needs no learner")
+
+        _run(make_replicas(1), scenario)
+
+    def test_a_learner_that_does_not_run_is_reported_and_not_promoted(
+        self, make_replicas: Callable[[int], Replicas]
+    ) -> None:
+        async def scenario(replicas: Replicas) -> None:
+            founder, leadership = await replicas.leader()
+            membership = _membership(replicas, founder)
+            await membership.add_learner(_A, replicas.reserve(_A))
+            with pytest.raises(ConfigurationError):
+                await membership.promote(_A)
+            await _poll(lambda: replicas.alive[founder].status().unheard == (_A,))
+            await membership.remove(_A)
+            status = replicas.alive[founder].status()
+            assert (status.voters, status.learners, status.unheard) == ((founder,), (), ())
+            await leadership.commit(b"still leads")
+
+        _run(make_replicas(1), scenario)
+
+    def test_changes_can_be_repeated(self, make_replicas: Callable[[int], Replicas]) -> None:
+        async def scenario(replicas: Replicas) -> None:
+            founder, leadership = await replicas.leader()
+            membership = _membership(replicas, founder)
+            address = await _join(replicas, founder, _A)
+            await membership.promote(_A)
+            await membership.add_learner(_A, address)
+            await membership.transfer(founder)
+            status = replicas.alive[founder].status()
+            assert (set(status.voters), status.learners) == ({founder, _A}, ())
+            await membership.remove(_A)
+            await membership.remove(_A)
+            assert replicas.alive[founder].status().voters == (founder,)
+            await leadership.commit(b"still leads")
+
+        _run(make_replicas(1), scenario)
+
+    def test_a_change_after_a_cancelled_one_succeeds(self, make_replicas: Callable[[int], Replicas]) -> None:
+        async def scenario(replicas: Replicas) -> None:
+            leader, _ = await replicas.leader()
+            membership, first = _membership(replicas, leader), replicas.reserve(_A)
+            task = asyncio.create_task(membership.add_learner(_A, first))
+            await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+            await membership.add_learner(_B, replicas.reserve(_B))
+            await membership.add_learner(_A, first)
+            assert set(replicas.alive[leader].status().learners) == {_A, _B}
+
+        _run(make_replicas(3), scenario)
+
+    def test_impossible_changes_are_refused(self, make_replicas: Callable[[int], Replicas]) -> None:
+        async def scenario(replicas: Replicas) -> None:
+            leader, leadership = await replicas.leader()
+            membership = _membership(replicas, leader)
+            alive, dead = (one for one in replicas.ids if one != leader)
+            await membership.add_learner(_A, replicas.reserve(_A))
+            await replicas.end(dead)
+            await _poll(lambda: dead in replicas.alive[leader].status().unheard)
+            for change in (
+                partial(membership.add_learner, _A, replicas.reserve(_B)),
+                partial(membership.promote, _B),
+                partial(membership.remove, leader),
+                partial(membership.remove, alive),
+                partial(membership.transfer, _A),
+            ):
+                with pytest.raises(ConfigurationError):
+                    await change()
+            await membership.transfer(dead)
+            await membership.remove(dead)
+            await leadership.commit(b"still leads")
+
+        _run(make_replicas(3), scenario)
+
+    def test_only_the_leader_changes_the_group(self, make_replicas: Callable[[int], Replicas]) -> None:
+        async def scenario(replicas: Replicas) -> None:
+            leader, _ = await replicas.leader()
+            follower, other = (one for one in replicas.ids if one != leader)
+            membership = _membership(replicas, follower)
+            for change in (membership.promote, membership.remove, membership.transfer):
+                with pytest.raises(LeadershipLost):
+                    await change(other)
+            with pytest.raises(LeadershipLost):
+                await membership.add_learner(_A, replicas.reserve(_A))
+
+        _run(make_replicas(3), scenario)
+
+    def test_the_group_outlives_its_founder_and_restarts_from_its_logs(
+        self, make_replicas: Callable[[int], Replicas]
+    ) -> None:
+        async def scenario(replicas: Replicas) -> None:
+            founder, leadership = await replicas.leader()
+            for joiner in (_A, _B):
+                await _join(replicas, founder, joiner)
+            await leadership.commit(b"from the founder")
+            await replicas.end(founder)
+            leader, leadership = await replicas.leader()
+            assert leadership.document == b"from the founder"
+            await _retry(lambda: _membership(replicas, leader).remove(founder))
+            await _join(replicas, leader, _C, at=founder)
+            await leadership.commit(b"without the founder")
+            for one in (_A, _B, _C):
+                await _until(replicas.alive[one], b"without the founder")
+            for one in (_A, _B, _C):
+                await replicas.end(one)
+            await replicas.start(_C, _A if leader == _B else _B)
+            leader, leadership = await replicas.leader()
+            assert leadership.document == b"without the founder"
+            assert set(replicas.alive[leader].status().voters) == {_A, _B, _C}
+
+        _run(make_replicas(1), scenario)
+
+    def test_the_group_shrinks_to_a_successor_and_grows_again(self, make_replicas: Callable[[int], Replicas]) -> None:
+        async def scenario(replicas: Replicas) -> None:
+            founder, before = await replicas.leader()
+            await _join(replicas, founder, _A)
+            await before.commit(b"handed over")
+            await _membership(replicas, founder).transfer(_A)
+            await before.lost()
+            leader, after = await replicas.leader()
+            assert (leader, after.document) == (_A, b"handed over")
+            for one in replicas.ids:
+                await _retry(partial(_membership(replicas, _A).remove, one))
+                await replicas.end(one)
+            await after.commit(b"alone")
+            await _join(replicas, _A, _B)
+            await _until(replicas.alive[_B], b"alone")
+
+        _run(make_replicas(3), scenario)
+
+    def test_a_replica_votes_for_a_peer_that_its_log_does_not_name(
+        self, make_replicas: Callable[[int], Replicas]
+    ) -> None:
+        async def scenario(replicas: Replicas) -> None:
+            leader, leadership = await replicas.leader()
+            away, other = (one for one in replicas.ids if one != leader)
+            await replicas.end(away)
+            await _join(replicas, leader, _A)
+            await _retry(lambda: _membership(replicas, leader).remove(other))
+            await leadership.commit(b"missed")
+            for one in (leader, other):
+                await replicas.end(one)
+            await replicas.start(away)
+            leader, _ = await replicas.leader()
+            assert leader == _A
+            await _until(replicas.alive[away], b"missed")
+
+        _run(make_replicas(3), scenario)
+
+    def test_a_removed_replica_that_restarts_does_not_depose_the_leader(
+        self, make_replicas: Callable[[int], Replicas]
+    ) -> None:
+        async def scenario(replicas: Replicas) -> None:
+            founder, before = await replicas.leader()
+            await _join(replicas, founder, _A)
+            await _join(replicas, founder, _B)
+            await replicas.end(founder)
+            leader, leadership = await replicas.leader()
+            await _retry(lambda: _membership(replicas, leader).remove(founder))
+            await replicas.start(founder)
+            await _poll(lambda: replicas.alive[founder].status().role == "removed")
+            await leadership.commit(b"undisturbed")
+            assert replicas.alive[leader].status().term == leadership.term > before.term
+
+        _run(make_replicas(1), scenario)
+
+
+def _membership(replicas: Replicas, replica: CoordinatorId) -> ReplicaMembership:
+    consensus = replicas.alive[replica]
+    assert isinstance(consensus, ReplicaMembership)
+    return consensus
+
+
+async def _join(
+    replicas: Replicas, leader: CoordinatorId, replica: CoordinatorId, *, at: CoordinatorId | None = None
+) -> str:
+    """Start a new replica, make it a voter, and return its address."""
+    address, membership = replicas.reserve(replica, at=at), _membership(replicas, leader)
+    await replicas.start(replica)
+    await membership.add_learner(replica, address)
+    await _retry(lambda: membership.promote(replica))
+    return address
+
+
+async def _retry(change: Callable[[], Awaitable[None]]) -> None:
+    """Repeat `change` while it is refused, as it is until the replicas that it depends on have responded."""
+    while True:
+        with contextlib.suppress(ConfigurationError):
+            return await change()
+        await asyncio.sleep(POLL_S)
+
+
+async def _poll(condition: Callable[[], bool]) -> None:
+    while not condition():  # noqa: ASYNC110 - the status has no event
+        await asyncio.sleep(POLL_S)
 
 
 def _run(replicas: Replicas, scenario: Callable[[Replicas], Coroutine[Any, Any, None]]) -> None:

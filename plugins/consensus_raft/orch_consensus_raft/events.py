@@ -1,6 +1,7 @@
 """The inputs (events) and outputs (effects) of the Raft state machine in `node`, which `replica` drives."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 from orch_consensus_raft.messages import UNNAMED, DiskId, Entry, HardState, Message, Snapshot
 from orch_core.contracts.consensus import Committed
@@ -20,7 +21,7 @@ class Received:
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """An event: the leader of `term` proposes a new document. The node answers at once with Accept or Refuse."""
+    """An event: the leader of `term` proposes a new document."""
 
     term: Term
     document: bytes
@@ -56,10 +57,44 @@ class Resign:
 
 @dataclass(frozen=True, slots=True)
 class Replace:
-    """An event: an operator declares to the leader of `term` that the disk of `replica` is permanently lost.
+    """An event: an operator declares to the leader of `term` that the disk of `replica` is permanently lost."""
 
-    The node answers at once with Accept or Refuse.
+    term: Term
+    replica: CoordinatorId
+
+
+@dataclass(frozen=True, slots=True)
+class AddLearner:
+    """An event: the leader of `term` is asked to add `replica`, which listens on `address`, as a learner.
+
+    `founders` has the addresses that the leader was started with. They enter the configuration, for joined replicas.
     """
+
+    term: Term
+    replica: CoordinatorId
+    address: str
+    founders: Mapping[CoordinatorId, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Promote:
+    """An event: the leader of `term` is asked to make the learner `replica` a voter."""
+
+    term: Term
+    replica: CoordinatorId
+
+
+@dataclass(frozen=True, slots=True)
+class Remove:
+    """An event: the leader of `term` is asked to remove the voter or learner `replica`."""
+
+    term: Term
+    replica: CoordinatorId
+
+
+@dataclass(frozen=True, slots=True)
+class Transfer:
+    """An event: the leader of `term` is asked to begin a transfer of its leadership to `replica`."""
 
     term: Term
     replica: CoordinatorId
@@ -70,7 +105,9 @@ class Tick:
     """An event that only lets the node check its timers."""
 
 
-Event = Received | Proposal | Persisted | PeerReset | PeerConnected | Resign | Replace | Tick
+Change = AddLearner | Promote | Remove | Replace
+Request = Proposal | Change | Transfer  # the node answers at once with Accept, Postpone or Refuse
+Event = Received | Request | Persisted | PeerReset | PeerConnected | Resign | Tick
 
 
 # ---- effects ---------------------------------------------------------------------------------------------------------
@@ -126,7 +163,14 @@ class StepDown:
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """An effect: the request was appended at `index`. It is committed if that index is applied before a StepDown."""
+    """An effect: the request is fulfilled if `index` has been applied already, or is applied before a StepDown."""
+
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
+class Postpone:
+    """An effect: an earlier change is not committed yet. Repeat the request when `index` has been applied."""
 
     index: int
 
@@ -143,10 +187,10 @@ class Refuse:
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """An effect: an impossible message from `sender` was ignored, and should be logged."""
+    """An effect: a message from `sender` was impossible or from another group, and should be logged."""
 
     sender: CoordinatorId
     reason: str
 
 
-Effect = Send | Persist | Apply | Lead | StepDown | Accept | Refuse | Drop
+Effect = Send | Persist | Apply | Lead | StepDown | Accept | Postpone | Refuse | Drop

@@ -17,10 +17,17 @@ A majority would not be enough. Suppose c0 and c1 start a job without c2, and c1
 unreachable, c1 and c2 see what c0 and c1 saw before: two replicas without data. They would start the job from scratch.
 """
 
+import hashlib
 from collections.abc import Sequence
 
-from orch_consensus_raft.messages import NO_DISK, Configuration, DiskId
+from orch_consensus_raft.messages import NO_DISK, Configuration, DiskId, Disks
 from orch_core.contracts.ids import CoordinatorId
+
+
+def first_configuration(voters: Disks) -> Configuration:
+    """Return the configuration of a new group, with a group id that all founders derive from their disk ids."""
+    digest = hashlib.sha256(repr(sorted(voters.items())).encode()).digest()
+    return Configuration(voters, group=int.from_bytes(digest[:8]))
 
 
 class Founding:
@@ -28,7 +35,7 @@ class Founding:
 
     def __init__(self, me: CoordinatorId, disk: DiskId, others: Sequence[CoordinatorId]) -> None:
         self._me, self._disk, self._others = me, disk, others
-        self._heard: dict[CoordinatorId, tuple[DiskId, Configuration]] = {}
+        self._heard: dict[CoordinatorId, tuple[DiskId, Disks]] = {}
 
     @property
     def missing(self) -> tuple[CoordinatorId, ...]:
@@ -41,16 +48,17 @@ class Founding:
         known = [configuration.get(self._me, NO_DISK) for _, configuration in self._heard.values()]
         return any(disk not in (NO_DISK, self._disk) for disk in known)
 
-    def hear(self, peer: CoordinatorId, disk: DiskId, configuration: Configuration) -> None:
-        """Record the disk id and the persisted configuration that `peer` has sent in an introduction."""
-        self._heard[peer] = disk, configuration
+    def hear(self, peer: CoordinatorId, disk: DiskId, voters: Disks) -> None:
+        """Record the disk id and the persisted voters from an introduction, if `peer` is a founder."""
+        if peer in self._others:
+            self._heard[peer] = disk, voters
 
     def lose(self, peer: CoordinatorId) -> None:
         """Forget the introduction of a disconnected `peer`, because it may return with another disk."""
         self._heard.pop(peer, None)
 
-    def next(self, written: Configuration) -> Configuration | None:
-        """Return the next configuration to persist after `written`, or None if the bootstrap is blocked or done."""
+    def next(self, written: Disks) -> Disks | None:
+        """Return the next voters to persist after `written`, or None if the bootstrap is blocked or done."""
         if self.missing or self._me in written:
             return None
         others = {peer: disk for peer, (disk, _) in self._heard.items()}
@@ -59,11 +67,11 @@ class Founding:
             return others if all(self._agrees(peer, whole) for peer in others) else None
         return whole if all(self._has_written(peer, {**written, self._me: self._disk}) for peer in others) else None
 
-    def _agrees(self, peer: CoordinatorId, whole: Configuration) -> bool:
+    def _agrees(self, peer: CoordinatorId, whole: Disks) -> bool:
         """Return whether everything that `peer` has persisted so far is consistent with the configuration `whole`."""
         return self._heard[peer][1].items() <= whole.items()
 
-    def _has_written(self, peer: CoordinatorId, whole: Configuration) -> bool:
+    def _has_written(self, peer: CoordinatorId, whole: Disks) -> bool:
         """Return whether `peer` has persisted the configuration `whole`, apart from its own entry."""
         disk, written = self._heard[peer]
         return {**written, peer: disk} == whole

@@ -2,7 +2,8 @@
 
 Four messages are the paper's two RPCs and their replies (Ongaro and Ousterhout, figure 2). InstallSnapshot is not a
 separate message: an entry holds a whole document, so a snapshot is no larger than an entry and travels in `Append`. The
-fifth message, `Introduction`, is for replicas that are not in the configuration yet; see `founding`.
+fifth message, `Introduction`, is for replicas that are not in the configuration yet; see `founding`. The sixth,
+`Handover`, transfers the leadership; see `membership`.
 
 The encoding is big-endian and versioned. Decoding checks everything that can be checked without a log and raises
 MalformedMessage, so the state machine only sees self-consistent messages.
@@ -12,14 +13,14 @@ import itertools
 import json
 import struct
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NewType
 
 from orch_core.contracts.consensus import Committed
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import CoordinatorId, Term
 
-VERSION = 2
+VERSION = 3
 
 DiskId = NewType("DiskId", str)
 """The random id of a replica's persistent state, which is drawn when its log is created and lost with the log."""
@@ -27,8 +28,38 @@ DiskId = NewType("DiskId", str)
 UNNAMED = DiskId("unnamed")  # the id of every disk whose log was written by a release without disk ids
 NO_DISK = DiskId("")  # marks a removed replica until a new disk replaces the old one
 
-Configuration = Mapping[CoordinatorId, DiskId]
-"""Each replica's disk id (section 6 of the paper; thesis 4.1). Only these disks' votes and acknowledgements count."""
+Disks = Mapping[CoordinatorId, DiskId]
+
+
+@dataclass(frozen=True, slots=True)
+class Configuration:
+    """The members of a group (section 6 of the paper; thesis 4.1).
+
+    Only votes and acknowledgements from the disks in `voters` count. `addresses` is empty until the first learner is
+    added, because founders are given each other's addresses when they start.
+    """
+
+    voters: Disks = field(default_factory=dict)
+    learners: frozenset[CoordinatorId] = frozenset()
+    addresses: Mapping[CoordinatorId, str] = field(default_factory=dict)
+    group: int = 0  # the group's id, fixed at its founding; 0 if a release without group ids founded it
+
+    @property
+    def members(self) -> frozenset[CoordinatorId]:
+        return self.learners.union(self.voters)
+
+    @property
+    def majority(self) -> int:
+        """The quorum size, which stays the same between the removal of an old disk and the addition of a new one."""
+        return len(self.voters) // 2 + 1
+
+    def with_voter(self, replica: CoordinatorId, disk: DiskId) -> "Configuration":
+        return replace(self, voters={**self.voters, replica: disk}, learners=self.learners - {replica})
+
+    def without(self, replica: CoordinatorId) -> "Configuration":
+        voters = {other: disk for other, disk in self.voters.items() if other != replica}
+        addresses = {other: address for other, address in self.addresses.items() if other != replica}
+        return replace(self, voters=voters, learners=self.learners - {replica}, addresses=addresses)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +81,7 @@ class Snapshot:
     index: int
     term: Term  # of the entry at `index`
     document: Committed | None
-    configuration: Configuration = field(default_factory=dict)
+    configuration: Configuration = field(default_factory=Configuration)
 
 
 NOTHING = Snapshot(0, Term(0), None)
@@ -83,6 +114,7 @@ class VoteRequest:
     last_index: int
     last_term: Term
     pre: bool
+    group: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +144,7 @@ class Append:
     commit: int
     quorum: bool
     snapshot: Snapshot | None = None
+    group: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,21 +162,31 @@ class AppendReply:
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """A bootstrap message with the configuration that the sender has persisted.
+    """A bootstrap message with the voters that the sender has persisted.
 
-    Replicas outside the configuration send it, and members answer with their own. `founding` explains the meaning of a
-    configuration that lacks the sender.
+    Replicas without a vote send it, and voters answer with their own. `founding` explains the meaning of `voters` that
+    lack the sender.
     """
 
-    configuration: Configuration
+    voters: Disks
 
 
-Message = VoteRequest | VoteReply | Append | AppendReply | Introduction
+@dataclass(frozen=True, slots=True)
+class Handover:
+    """A notice that the leader of `term` has stepped down, and that `successor` should campaign at once."""
+
+    term: Term
+    successor: CoordinatorId
+    group: int = 0
+
+
+Message = VoteRequest | VoteReply | Append | AppendReply | Introduction | Handover
 
 _KIND = struct.Struct("!BB")
-_VOTE_REQUEST = struct.Struct("!QQQ?")
+_VOTE_REQUEST = struct.Struct("!QQQ?Q")
 _VOTE_REPLY = struct.Struct("!Q??")
-_APPEND = struct.Struct("!QQQQ??I")
+_APPEND = struct.Struct("!QQQQ??IQ")
+_HANDOVER = struct.Struct("!QQ")
 _APPEND_REPLY = struct.Struct("!Q?Q")
 _ENTRY = struct.Struct("!QBI")
 _EMPTY, _DOCUMENT_FOLLOWS, _CONFIGURATION_FOLLOWS = 0, 1, 2  # an entry's kind; a snapshot's flags
@@ -158,7 +201,7 @@ def encode(message: Message) -> bytes:
     """Encode a message, without the transport's length prefix."""
     match message:
         case VoteRequest():
-            body = _VOTE_REQUEST.pack(message.term, message.last_index, message.last_term, message.pre)
+            body = _VOTE_REQUEST.pack(message.term, message.last_index, message.last_term, message.pre, message.group)
             return _KIND.pack(VERSION, 1) + body
         case VoteReply():
             return _KIND.pack(VERSION, 2) + _VOTE_REPLY.pack(message.term, message.granted, message.pre)
@@ -167,7 +210,11 @@ def encode(message: Message) -> bytes:
         case AppendReply():
             return _KIND.pack(VERSION, 4) + _APPEND_REPLY.pack(message.term, message.accepted, message.index)
         case Introduction():
-            return _KIND.pack(VERSION, 5) + _encode_configuration(message.configuration)
+            return _KIND.pack(VERSION, 5) + _encode_json(dict(message.voters))
+        case Handover():
+            return (
+                _KIND.pack(VERSION, 6) + _HANDOVER.pack(message.term, message.group) + _encode_json(message.successor)
+            )
 
 
 def decode(data: bytes) -> Message:
@@ -179,8 +226,8 @@ def decode(data: bytes) -> Message:
     message: Message
     match kind:
         case 1:
-            term, last_index, last_term, pre = reader.unpack(_VOTE_REQUEST)
-            message = VoteRequest(Term(term), last_index, Term(last_term), bool(pre))
+            term, last_index, last_term, pre, group = reader.unpack(_VOTE_REQUEST)
+            message = VoteRequest(Term(term), last_index, Term(last_term), bool(pre), group)
         case 2:
             term, granted, pre = reader.unpack(_VOTE_REPLY)
             message = VoteReply(Term(term), bool(granted), bool(pre))
@@ -190,7 +237,10 @@ def decode(data: bytes) -> Message:
             term, accepted, index = reader.unpack(_APPEND_REPLY)
             message = AppendReply(Term(term), bool(accepted), index)
         case 5:
-            message = Introduction(_decode_configuration(reader))
+            message = Introduction(_disks(_decode_json(reader)))
+        case 6:
+            term, group = reader.unpack(_HANDOVER)
+            message = Handover(Term(term), CoordinatorId(_text(_decode_json(reader))), group)
         case _:
             raise MalformedMessage(f"no message has kind {kind}")
     reader.finish()
@@ -256,13 +306,14 @@ def _encode_append(message: Append) -> bytes:
         message.quorum,
         message.snapshot is not None,
         len(message.entries),
+        message.group,
     )
     snapshot = _encode_snapshot(message.snapshot) if message.snapshot is not None else b""
     return b"".join([head, snapshot, *_encode_entries(message.entries)])
 
 
 def _decode_append(reader: Reader) -> Append:
-    term, prev_index, prev_term, commit, quorum, has_snapshot, count = reader.unpack(_APPEND)
+    term, prev_index, prev_term, commit, quorum, has_snapshot, count, group = reader.unpack(_APPEND)
     snapshot = _decode_snapshot(reader) if has_snapshot else None
     entries = _decode_entries(reader, count)
     if snapshot is not None and (snapshot.index, snapshot.term) != (prev_index, prev_term):
@@ -270,7 +321,7 @@ def _decode_append(reader: Reader) -> Append:
     terms = [prev_term, *(entry.term for entry in entries), term]
     if any(left > right for left, right in itertools.pairwise(terms)):
         raise MalformedMessage("terms go backwards in a log")
-    return Append(Term(term), prev_index, Term(prev_term), entries, commit, bool(quorum), snapshot)
+    return Append(Term(term), prev_index, Term(prev_term), entries, commit, bool(quorum), snapshot, group)
 
 
 def _encode_entries(entries: Sequence[Entry]) -> list[bytes]:
@@ -302,24 +353,53 @@ def _decode_entries(reader: Reader, count: int) -> tuple[Entry, ...]:
 
 
 def _encode_configuration(configuration: Configuration) -> bytes:
-    body = json.dumps(dict(configuration), sort_keys=True).encode()
-    return _SIZE.pack(len(body)) + body
+    voters, addresses = dict(configuration.voters), dict(configuration.addresses)
+    return _encode_json([voters, sorted(configuration.learners), addresses, configuration.group])
 
 
 def _decode_configuration(reader: Reader) -> Configuration:
+    match _decode_json(reader):
+        case dict(voters):  # in logs of format 2
+            return Configuration(_disks(voters))
+        case [voters, list(learners), addresses, int(group)] if 0 <= group < 2**64:
+            ids = frozenset(CoordinatorId(_text(learner)) for learner in learners)
+            return Configuration(_disks(voters), ids, _by_replica(addresses), group)
+        case _:
+            raise MalformedMessage("a configuration should have voters, learners, addresses and a group")
+
+
+def _encode_json(value: object) -> bytes:
+    body = json.dumps(value, sort_keys=True).encode()
+    return _SIZE.pack(len(body)) + body
+
+
+def _decode_json(reader: Reader) -> object:
     (size,) = reader.unpack(_SIZE)
     try:
-        found = json.loads(reader.take(size))
+        return json.loads(reader.take(size))
     except (ValueError, RecursionError) as error:
-        raise MalformedMessage(f"a configuration is not JSON: {error}") from error
-    if not isinstance(found, dict) or not all(isinstance(disk, str) for disk in found.values()):
-        raise MalformedMessage("a configuration should map replicas to disks")
-    return {CoordinatorId(replica): DiskId(disk) for replica, disk in found.items()}
+        raise MalformedMessage(f"a field is not JSON: {error}") from error
+
+
+def _disks(found: object) -> Disks:
+    return {replica: DiskId(disk) for replica, disk in _by_replica(found).items()}
+
+
+def _by_replica(found: object) -> dict[CoordinatorId, str]:
+    if not isinstance(found, dict):
+        raise MalformedMessage(f"a mapping by replica was expected, not {type(found).__name__}")
+    return {CoordinatorId(replica): _text(value) for replica, value in found.items()}
+
+
+def _text(found: object) -> str:
+    if not isinstance(found, str):
+        raise MalformedMessage(f"a string was expected, not {type(found).__name__}")
+    return found
 
 
 def _encode_snapshot(snapshot: Snapshot) -> bytes:
     flags, parts = 0, list[bytes]()
-    if snapshot.configuration:
+    if snapshot.configuration.voters:
         flags |= _CONFIGURATION_FOLLOWS
         parts.append(_encode_configuration(snapshot.configuration))
     if (committed := snapshot.document) is not None:
@@ -332,7 +412,7 @@ def _decode_snapshot(reader: Reader) -> Snapshot:
     index, term, flags = reader.unpack(_SNAPSHOT)
     if flags > _DOCUMENT_FOLLOWS | _CONFIGURATION_FOLLOWS:
         raise MalformedMessage(f"no snapshot has flags {flags}")
-    configuration = _decode_configuration(reader) if flags & _CONFIGURATION_FOLLOWS else {}
+    configuration = _decode_configuration(reader) if flags & _CONFIGURATION_FOLLOWS else Configuration()
     if not flags & _DOCUMENT_FOLLOWS:
         return Snapshot(index, Term(term), None, configuration)
     written_at, written_in, size = reader.unpack(_DOCUMENT)

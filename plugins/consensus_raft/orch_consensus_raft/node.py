@@ -53,6 +53,8 @@ new disk once that disk holds everything committed, including the removal of the
 old disk cannot add the old disk again. Replicas grant votes and accept entries without checking the configuration,
 because the sender's may be newer.
 
+`membership` explains how replicas are added and removed, and how the leadership is transferred.
+
 **Invariants**, each with a test and a mutant in the simulation:
 
 * There is at most one leader per term (Election Safety).
@@ -73,7 +75,9 @@ from typing import assert_never
 
 from orch_consensus_raft.events import (
     Accept,
+    AddLearner,
     Apply,
+    Change,
     Drop,
     Effect,
     Event,
@@ -82,17 +86,22 @@ from orch_consensus_raft.events import (
     PeerReset,
     Persist,
     Persisted,
+    Postpone,
+    Promote,
     Proposal,
     Received,
     Refuse,
+    Remove,
     Replace,
     Resign,
     Send,
     StepDown,
     Tick,
+    Transfer,
 )
-from orch_consensus_raft.founding import Founding
+from orch_consensus_raft.founding import Founding, first_configuration
 from orch_consensus_raft.log import Log
+from orch_consensus_raft.membership import Contacts, Succession, decide
 from orch_consensus_raft.messages import (
     NO_DISK,
     UNNAMED,
@@ -101,6 +110,7 @@ from orch_consensus_raft.messages import (
     Configuration,
     DiskId,
     Entry,
+    Handover,
     HardState,
     Introduction,
     Message,
@@ -108,11 +118,13 @@ from orch_consensus_raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from orch_consensus_raft.progress import NEVER, Progress
 from orch_core.contracts.ids import CoordinatorId, Term
 
 ADVANCE_LIMIT_S = 0.1  # how far one event can advance the logical clock
 RESIGNED_TIMEOUTS = 4  # election timeouts for which a resigned leader does not campaign
 SILENT_S = 1.0  # a replica that has answered within this time is not replaced
+TRANSFER_S = 1.0  # a leader abandons a transfer that has not happened within this time
 RESOLUTION_S = 1e-6  # a timer this close to its deadline is due, to allow for float rounding
 TAIL_ENTRIES_LIMIT = 64  # uncommitted entries, after which a leader refuses proposals ...
 TAIL_BYTES_LIMIT = 32 * 1024 * 1024  # ... and their documents' bytes
@@ -135,23 +147,11 @@ class Timing:
     answer_s: float = 0.05  # a healthy peer answers within this time
 
 
-@dataclass(slots=True)
-class _Progress:
-    """The state kept for a peer: replication progress (figure 2: nextIndex, matchIndex), last contact and disk id."""
-
-    next: int = 1
-    match: int = 0
-    heard: float = 0.0  # last contact, by the logical clock
-    touched: float = float("-inf")  # last contact, in real time
-    corrected: int = 0  # `next` after the last rejection; equal rejections are ignored until `corrected_until`
-    corrected_until: float = 0.0
-    disk: DiskId | None = None  # the disk from which the peer last sent a message
-
-
 class Node:
     """The Raft state machine of one replica.
 
-    Call :meth:`handle` for every event and at `deadline`, and carry out the effects that it returns.
+    Call :meth:`handle` for every event and at `deadline`, and carry out the effects that it returns. `peers` are the
+    group's founders, and matter only until the replica has a configuration. A replica that `joins` founds nothing.
     """
 
     def __init__(
@@ -163,20 +163,23 @@ class Node:
         *,
         random: Callable[[], float],
         timing: Timing | None = None,
+        joins: bool = False,
     ) -> None:
         self.id = me
-        self.others = tuple(sorted(peer for peer in peers if peer != me))
+        self.others = tuple[CoordinatorId, ...]()  # the voters other than this replica
         self.term = saved.state.term
         self.vote = saved.state.vote
         self.disk = saved.disk
         self.log = Log(saved)
-        self.role = Role.FOLLOWER
+        self.role: Role = Role.FOLLOWER
         self.leader: CoordinatorId | None = None
         self._random, self._timing = random, timing or Timing()
         self._now = self._clock = now
         self._votes: set[CoordinatorId] = set()
-        self._progress = {peer: _Progress() for peer in self.others}
-        self._leader_heard = self._leader_touched = float("-inf")
+        self._joins, self._founders = joins, tuple(sorted(peer for peer in peers if peer != me))
+        self._progress: dict[CoordinatorId, Progress] = {}  # of all other members
+        self._succession: Succession | None = None
+        self._leader_heard = self._leader_touched = NEVER
         self._leader_in_touch = False
         self._early: tuple[CoordinatorId, VoteRequest] | None = None  # a pre-vote that was refused because of the lease
         self._leads = False  # this leader's first entry is committed
@@ -192,11 +195,12 @@ class Node:
         self._replies: list[Send] = []
         self._effects: list[Effect] = []
         self._election_at = now
+        if self.disk == UNNAMED and not self.log.configuration.voters and not joins:
+            self.log.found(Configuration(dict.fromkeys((me, *self._founders), UNNAMED)))
+        self._track_members()
         if self.others:
             self._wait_for_leader()
-        if self.disk == UNNAMED and not self.log.configuration:
-            self.log.found(dict.fromkeys((me, *self.others), UNNAMED))
-        self._founding = Founding(me, self.disk, self.others)
+        self._founding = Founding(me, self.disk, self._founders)
         self._found()
 
     # ---- what a shell uses -------------------------------------------------------------------------------------------
@@ -224,12 +228,15 @@ class Node:
                 self._meet(event.peer)
             case Resign():
                 self._resign(event.term)
-            case Replace():
-                self._replace(event)
+            case AddLearner() | Promote() | Remove() | Replace():
+                self._change(event)
+            case Transfer():
+                self._transfer(event)
             case Tick():
                 pass
             case _:
                 assert_never(event)
+        self._hand_over()
         self._run_timers()
         return self._collect()
 
@@ -243,7 +250,7 @@ class Node:
             return 1 + touched >= self._majority()
         if self.leader is not None:
             return self._leader_in_touch and now - self._leader_touched <= self._timing.election_s
-        return not self.others
+        return self.is_voter and not self.others
 
     def unheard(self, patience_s: float) -> tuple[CoordinatorId, ...]:
         """Return the peers that have not answered this leader for `patience_s`, or nothing if this replica is not the
@@ -253,34 +260,48 @@ class Node:
         """
         if self.role is not Role.LEADER:
             return ()
-        return tuple(peer for peer in self.others if self._clock - self._progress[peer].heard > patience_s)
+        return tuple(peer for peer, progress in self._progress.items() if self._clock - progress.heard > patience_s)
 
     @property
-    def is_member(self) -> bool:
-        """Whether this replica's disk is in its own configuration, so that it may campaign."""
-        return self.log.configuration.get(self.id) == self.disk
+    def peers(self) -> tuple[CoordinatorId, ...]:
+        """The other members, or during the bootstrap the other founders. The shell keeps connections to these."""
+        return tuple(self._progress)
+
+    @property
+    def configuration(self) -> Configuration:
+        """The newest configuration, which is empty until the replica has founded or joined a group."""
+        return self.log.configuration if self.log.last_index or self.is_voter else Configuration()
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this replica's disk is a voter in its own configuration, so that it may campaign."""
+        return self.log.configuration.voters.get(self.id) == self.disk
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this replica has learned of its removal from the group."""
+        return bool(self.log.last_index) and self.id not in self.log.configuration.members
 
     @property
     def is_joining(self) -> bool:
-        """Whether this replica is waiting to enter the configuration: for its peers at bootstrap, and later for a
-        leader.
-        """
-        return not self.is_member and bool(self.log.last_index or self._founding.missing or self._founding.is_refused)
+        """Whether this replica is waiting to get a vote: for its peers at bootstrap, and later for a leader."""
+        waits = self._joins or self.log.last_index or self._founding.missing or self._founding.is_refused
+        return not self.is_voter and bool(waits)
 
     @property
     def refused(self) -> tuple[CoordinatorId, ...]:
-        """The replicas, possibly including this one, that run with a different disk than the configuration lists."""
-        named = self.log.configuration
-        if not self.is_member:
-            known = named.get(self.id) != NO_DISK if self.log.last_index else self._founding.is_refused
+        """The voters, possibly including this one, that run with a different disk than the configuration lists."""
+        named = self.log.configuration.voters
+        if not self.is_voter:
+            known = named.get(self.id, NO_DISK) != NO_DISK if self.log.last_index else self._founding.is_refused
             return (self.id,) if known else ()
         spoken = {peer: progress.disk for peer, progress in self._progress.items() if progress.disk is not None}
-        return tuple(peer for peer, disk in spoken.items() if named.get(peer) not in (NO_DISK, disk))
+        return tuple(peer for peer, disk in spoken.items() if named.get(peer, NO_DISK) not in (NO_DISK, disk))
 
     @property
     def missing(self) -> tuple[CoordinatorId, ...]:
         """The peers that this replica still needs an introduction from to complete the bootstrap."""
-        return () if self.is_member or self.log.last_index or self.refused else self._founding.missing
+        return () if self.is_voter or self.log.last_index or self.refused else self._founding.missing
 
     def memory(self) -> Saved:
         """Return the complete persistent state, from which the write-ahead log can be rewritten."""
@@ -289,14 +310,21 @@ class Node:
     # ---- the rules that safety rests on: each has a mutant -----------------------------------------------------------
 
     def _is_named(self, peer: CoordinatorId) -> bool:
-        """Return whether `peer` last sent from the disk that the configuration lists, so that its replies count."""
-        return self._progress[peer].disk == self.log.configuration.get(peer, NO_DISK)
+        """Return whether `peer` is a voter and last sent from its listed disk, so that its replies count."""
+        return self._progress[peer].disk == self.log.configuration.voters.get(peer, NO_DISK)
 
     def _majority(self) -> int:
-        """Return the quorum size, which stays the same between the removal of an old disk and the addition of a new
-        one.
-        """
-        return len(self.log.configuration) // 2 + 1
+        return self.log.configuration.majority
+
+    def _is_foreign(self, message: Message) -> bool:
+        """Return whether `message` is a request from another group than the one whose log this replica has."""
+        if not isinstance(message, VoteRequest | Append | Handover):
+            return False
+        return bool(self.log.last_index) and message.group != self.log.configuration.group
+
+    def _gets_entries(self, peer: CoordinatorId) -> bool:
+        """Return whether `peer` is sent uncommitted entries, which only a replica that will campaign may hold."""
+        return self.log.configuration.voters.get(peer, NO_DISK) != NO_DISK
 
     def _is_up_to_date(self, request: VoteRequest) -> bool:
         """Return whether the candidate's log is at least as up to date as this one: by last term, then by length
@@ -316,7 +344,7 @@ class Node:
         """
         return not self.log.has_open_change
 
-    def _has_the_log(self, progress: _Progress) -> bool:
+    def _has_the_log(self, progress: Progress) -> bool:
         """Return whether a peer holds everything committed, including the removal of its old disk."""
         return progress.match >= self.log.base.index
 
@@ -334,10 +362,16 @@ class Node:
     # ---- messages ----------------------------------------------------------------------------------------------------
 
     def _receive(self, sender: CoordinatorId, disk: DiskId, message: Message) -> None:
-        if sender not in self._progress:
-            self._effects.append(Drop(sender, "it is no replica of this job"))
+        if self._is_foreign(message):
+            self._effects.append(Drop(sender, "it belongs to another group of replicas"))
             return
-        if not self._recognise(sender, disk):
+        if sender in self._progress:
+            if not self._recognise(sender, disk):
+                return
+        elif isinstance(message, VoteReply | AppendReply):
+            return  # the sender has been removed since it was asked
+        elif self.role is Role.LEADER and isinstance(message, VoteRequest | Introduction):
+            self._send_committed(sender, snapshot=True)
             return
         if isinstance(message, Introduction):
             self._on_introduction(sender, disk, message)
@@ -353,6 +387,8 @@ class Node:
                 self._on_append(sender, message)
             case AppendReply():
                 self._on_append_reply(sender, message)
+            case Handover():
+                self._on_handover(message)
             case _:
                 assert_never(message)
 
@@ -366,7 +402,7 @@ class Node:
         if progress.disk not in (None, disk):
             if self._is_named(peer) and self._now - progress.touched <= self._timing.election_s:
                 return False
-            progress = self._progress[peer] = _Progress(heard=progress.heard)
+            progress = self._progress[peer] = Progress(heard=progress.heard)
         progress.disk = disk
         return True
 
@@ -396,7 +432,8 @@ class Node:
             granted = granted and request.term > self.term and not self._comes_first(sender, request)
             if granted:
                 self._make_way()
-            self._early = (sender, request) if self._has_lease() else None
+            if self._is_up_to_date(request):  # a removed replica's request must not displace one that can succeed
+                self._early = (sender, request) if self._has_lease() else None
         else:
             granted = granted and request.term == self.term and self._has_free_vote(sender)
             if granted:
@@ -466,8 +503,9 @@ class Node:
         progress = self._progress[sender]
         progress.heard, progress.touched = self._clock, self._now
         if reply.accepted:
-            progress.match = max(progress.match, min(reply.index, self.log.last_index))
-            progress.next = max(progress.next, progress.match + 1)
+            progress.acknowledge(min(reply.index, self.log.last_index), self.log.base.index, self._clock)
+            if self._succession is not None and sender == self._succession.successor:
+                self._succession.confirmed = progress.match >= self._succession.index
             self._advance_commit()
             self._admit(sender)
         elif reply.index >= progress.match:  # otherwise the rejection predates the known match
@@ -476,51 +514,100 @@ class Node:
     # ---- the configuration -------------------------------------------------------------------------------------------
 
     def _on_introduction(self, sender: CoordinatorId, disk: DiskId, introduction: Introduction) -> None:
-        if not self.is_member:
-            self._founding.hear(sender, disk, introduction.configuration)
+        if not self.is_voter:
+            self._founding.hear(sender, disk, introduction.voters)
             self._found()
-        elif introduction.configuration.get(sender) != disk:  # otherwise it is itself a reply
-            self._reply(sender, Introduction(self.log.configuration))
+        elif introduction.voters.get(sender) != disk:  # otherwise it is itself a reply
+            self._reply(sender, Introduction(self.log.configuration.voters))
 
-    def _introduce(self) -> None:
-        for peer in self.others:
-            self._reply(peer, Introduction(self.log.configuration))
+    def _introduce(self, peers: Iterable[CoordinatorId]) -> None:
+        for peer in () if self.is_removed else peers:
+            self._reply(peer, Introduction(self.log.configuration.voters))
 
     def _found(self) -> None:
         """Advance the bootstrap as far as the received introductions allow."""
-        while not self.log.last_index and (written := self._founding.next(self.log.configuration)) is not None:
-            self.log.found(written)
+        if self._joins or self.log.last_index:
+            return
+        while (written := self._founding.next(self.log.configuration.voters)) is not None:
+            self.log.found(first_configuration(written))
             self._changed(0)
-            self._introduce()
-            if self.is_member:  # and there is no leader yet
+            self._introduce(self.others)
+            if self.is_voter:  # and there is no leader yet
                 self._election_at = self._clock + self._rank() * self._timing.stagger_s
 
-    def _replace(self, asked: Replace) -> None:
-        """Remove a replica's disk from the configuration. Refuse if that disk has answered recently, among other
-        reasons.
-        """
-        peer, named = asked.replica, self.log.configuration
-        progress = self._progress.get(peer)
-        if self.role is not Role.LEADER or not self._leads or asked.term != self.term:
-            self._effects.append(Refuse(f"this replica does not lead term {asked.term}"))
-        elif peer == self.id:
-            self._effects.append(Refuse(f"{peer} leads, so it is not dead", leads=True))
-        elif progress is None or peer not in named:
-            known = ", ".join(named)
-            self._effects.append(Refuse(f"{peer} is no replica of this job, which began with {known}", leads=True))
-        elif progress.disk in (None, named.get(peer)) and self._clock - progress.heard <= SILENT_S:
-            self._effects.append(Refuse(f"{peer} has just answered: to replace it, stop it first", leads=True))
+    def _track_members(self) -> None:
+        """Bring `others` and the progress records in line with the newest configuration."""
+        configuration = self.configuration
+        voters = configuration.voters or self._founders
+        self.others = tuple(sorted(peer for peer in voters if peer != self.id))
+        peers = (*self.others, *sorted(configuration.learners - {self.id}))
+        self._progress = {peer: self._progress.get(peer) or Progress(heard=self._clock) for peer in peers}
+
+    def _change(self, change: Change) -> None:
+        if self.role is not Role.LEADER or change.term != self.term:
+            self._effects.append(Refuse(f"this replica does not lead term {change.term}"))
         elif not self._may_change():
-            self._effects.append(Refuse("another replica is being replaced: try again in a moment", leads=True))
+            self._effects.append(Postpone(self.log.last_index))
+        elif isinstance(outcome := decide(self.log.configuration, change, self._contacts()), Refuse):
+            self._effects.append(outcome)
+        elif outcome == self.log.configuration:
+            self._effects.append(Accept(self.log.base.index))
         else:
-            self._effects.append(Accept(self._append(None, {**named, peer: NO_DISK})))
+            self._effects.append(Accept(self._append(None, outcome)))
+
+    def _contacts(self) -> Contacts:
+        responding, caught_up, maybe_alive = set(), {}, set()
+        for peer, progress in self._progress.items():
+            if progress.disk is not None and self._now - progress.touched <= self._timing.election_s:
+                if self._is_named(peer):
+                    responding.add(peer)
+                if self._clock - progress.current_at <= self._timing.election_s:
+                    caught_up[peer] = progress.disk
+            if (progress.disk is None or self._is_named(peer)) and self._clock - progress.heard <= SILENT_S:
+                maybe_alive.add(peer)
+        return Contacts(self.id, responding, caught_up, maybe_alive)
 
     def _admit(self, peer: CoordinatorId) -> None:
         """Add the new disk of `peer` to the configuration, if its old disk is removed and the new one has caught up."""
-        progress, named = self._progress[peer], self.log.configuration
-        if named.get(peer) == NO_DISK and self._may_change() and self._has_the_log(progress):
+        progress, configuration = self._progress[peer], self.log.configuration
+        if configuration.voters.get(peer) == NO_DISK and self._may_change() and self._has_the_log(progress):
             assert progress.disk is not None, "it has answered"
-            self._append(None, {**named, peer: progress.disk})
+            self._append(None, configuration.with_voter(peer, progress.disk))
+
+    # ---- leadership transfer -----------------------------------------------------------------------------------------
+
+    def _transfer(self, transfer: Transfer) -> None:
+        if self.role is not Role.LEADER or transfer.term != self.term:
+            self._effects.append(Refuse(f"this replica does not lead term {transfer.term}"))
+        elif transfer.replica not in self.log.configuration.voters:
+            self._effects.append(Refuse(f"{transfer.replica} is not a voter: promote it first", leads=True))
+        else:
+            self._succession = None
+            if transfer.replica != self.id:
+                self._succession = Succession(transfer.replica, self.log.last_index, self._clock + TRANSFER_S)
+                self._send_append(transfer.replica)
+            self._effects.append(Accept(self.log.base.index))
+
+    def _hand_over(self) -> None:
+        """Step down in favour of the successor, if there is one, it is ready, and no commit would be interrupted."""
+        if (succession := self._succession) is None:
+            return
+        if self._clock > succession.until:
+            self._succession = None
+        elif succession.confirmed and not self.log.tail and succession.successor in self._contacts().responding:
+            handover = Handover(self.term, succession.successor, self.log.configuration.group)
+            self._sends += [Send(peer, handover) for peer in self.others]
+            self._step_down(f"it handed the leadership to {succession.successor}")
+            self.leader = None
+            self._wait_for_leader()
+
+    def _on_handover(self, handover: Handover) -> None:
+        if handover.term == self.term and self.role is Role.FOLLOWER:
+            self.leader = None
+            if handover.successor == self.id:
+                self._election_at = self._clock
+            elif self._early is not None:
+                self._on_vote_request(*self._early)
 
     # ---- elections ---------------------------------------------------------------------------------------------------
 
@@ -542,7 +629,7 @@ class Node:
         self._replies += self._vote_requests(self.term, pre=False)
 
     def _vote_requests(self, term: Term, *, pre: bool) -> list[Send]:
-        request = VoteRequest(term, self.log.last_index, self.log.last_term, pre)
+        request = VoteRequest(term, self.log.last_index, self.log.last_term, pre, self.log.configuration.group)
         return [Send(peer, request) for peer in self.others]
 
     def _asked_term(self) -> Term | None:
@@ -565,9 +652,10 @@ class Node:
     def _take_over(self) -> None:
         """Become the leader and append the first entry of the new term (5.4.2; 8)."""
         self.role, self.leader, self._leads = Role.LEADER, self.id, False
-        for progress in self._progress.values():
-            progress.next, progress.match, progress.corrected = self.log.last_index + 1, 0, 0
-            progress.heard = self._clock
+        self._progress = {
+            peer: Progress(self.log.last_index + 1, heard=self._clock, touched=old.touched, disk=old.disk)
+            for peer, old in self._progress.items()
+        }
         self._own_first = self._first_entry()
 
     def _first_entry(self) -> int:
@@ -577,7 +665,7 @@ class Node:
     def _step_down(self, reason: str) -> None:
         if self.role is Role.LEADER:
             self._effects.append(StepDown(self.term, reason))
-        self.role, self._leads = Role.FOLLOWER, False
+        self.role, self._leads, self._succession = Role.FOLLOWER, False, None
 
     def _resign(self, term: Term) -> None:
         """Step down from `term` and delay campaigning, so that the peers can elect one of themselves. A sole replica
@@ -598,9 +686,8 @@ class Node:
 
     def _lose(self, peer: CoordinatorId) -> None:
         """Handle a broken connection with `peer`. If it was the leader, schedule an early election."""
-        if (progress := self._progress.get(peer)) is None:
-            return
-        progress.next, progress.touched = progress.match + 1, float("-inf")
+        if (progress := self._progress.get(peer)) is not None:
+            progress.next, progress.touched = progress.match + 1, NEVER
         self._founding.lose(peer)
         if peer == self.leader:
             self.leader = None
@@ -616,13 +703,13 @@ class Node:
         """Handle a new connection with `peer`: introduce this replica, send entries, or bring an election forward."""
         if peer not in self._progress:
             return
-        if not self.is_member:
-            self._reply(peer, Introduction(self.log.configuration))
+        if not self.is_voter:
+            self._introduce([peer])
             return
         if self.role is Role.LEADER:
             self._progress[peer].next = self._progress[peer].match + 1
             self._send_append(peer)
-        elif self.leader is None and self.role in (Role.FOLLOWER, Role.PRECANDIDATE):
+        elif self.leader is None and peer in self.others and self.role in (Role.FOLLOWER, Role.PRECANDIDATE):
             # let a leader send first
             soon = self._clock + self._timing.answer_s + self._rank() * self._timing.stagger_s
             self._election_at = min(self._election_at, soon)
@@ -647,20 +734,33 @@ class Node:
 
     def _broadcast(self) -> None:
         self._heartbeat_at = self._clock + self._timing.heartbeat_s
-        for peer in self.others:
+        for peer in self._progress:
             self._send_append(peer)
 
     def _send_append(self, peer: CoordinatorId) -> None:
         """Send `peer` the entries that it seems to lack, and assume that they arrive until it rejects an append."""
         progress, base = self._progress[peer], self.log.base
+        if not self._gets_entries(peer):
+            if peer in base.configuration.members:  # a snapshot from before its addition would look like its removal
+                self._send_committed(peer, snapshot=progress.next <= base.index)
+                progress.next = base.index + 1
+            return
         snapshot = base if progress.next <= base.index else None
         prev_index = base.index if snapshot is not None else progress.next - 1
         prev_term = self.log.term_at(prev_index)
         assert prev_term is not None, "a leader's own log reaches from its base to every follower's next entry"
         entries, quorum = self.log.behind(prev_index), self.in_touch(self._now)
-        append = Append(self.term, prev_index, prev_term, entries, base.index, quorum, snapshot)
+        append = Append(
+            self.term, prev_index, prev_term, entries, base.index, quorum, snapshot, self.log.configuration.group
+        )
         self._sends.append(Send(peer, append))
         progress.next = self.log.last_index + 1
+
+    def _send_committed(self, peer: CoordinatorId, *, snapshot: bool) -> None:
+        """Send `peer` a heartbeat that refers to the last committed entry, with or without the snapshot."""
+        base, quorum, group = self.log.base, self.in_touch(self._now), self.log.configuration.group
+        append = Append(self.term, base.index, base.term, (), base.index, quorum, base if snapshot else None, group)
+        self._sends.append(Send(peer, append))
 
     def _correct(self, peer: CoordinatorId, index: int) -> None:
         """Resend entries to `peer` from `index` after a rejection.
@@ -687,7 +787,7 @@ class Node:
             self._effects.append(Lead(self.term, self.log.base.document))
         self._broadcast()
 
-    def _counted(self) -> Iterator[_Progress]:
+    def _counted(self) -> Iterator[Progress]:
         return (self._progress[peer] for peer in self.others if self._is_named(peer))
 
     def _held(self) -> int:
@@ -716,10 +816,11 @@ class Node:
     def _run_timers(self) -> None:
         if self.role is not Role.LEADER:
             if self._is_due(self._election_at):
-                if self.is_member:
+                if self.is_voter:
                     self._start_pre_vote()
                 else:
-                    self._introduce()
+                    self.leader = None
+                    self._introduce(self.others)
                     self._wait_for_leader()
         elif not self._hears_majority():
             self._step_down("it has not heard from a majority")
@@ -740,6 +841,7 @@ class Node:
         """Note that the log has changed from `index` on and must be persisted. None means no change."""
         if index is not None:
             self._changed_from = index if self._changed_from is None else min(index, self._changed_from)
+            self._track_members()
 
     def _reply(self, peer: CoordinatorId, message: Message) -> None:
         """Queue a message to be sent once all state changes so far are durable."""

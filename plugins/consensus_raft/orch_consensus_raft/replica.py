@@ -19,6 +19,7 @@ from typing import assert_never
 
 from orch_consensus_raft.events import (
     Accept,
+    AddLearner,
     Apply,
     Drop,
     Effect,
@@ -28,20 +29,33 @@ from orch_consensus_raft.events import (
     PeerReset,
     Persist,
     Persisted,
+    Postpone,
+    Promote,
     Proposal,
     Received,
     Refuse,
+    Remove,
     Replace,
+    Request,
     Resign,
     Send,
     StepDown,
     Tick,
+    Transfer,
 )
-from orch_consensus_raft.messages import Saved
+from orch_consensus_raft.messages import Configuration, Saved
 from orch_consensus_raft.node import Node, Role, Timing
 from orch_consensus_raft.transport import Transport
 from orch_consensus_raft.wal import LogInUse, WriteAheadLog
-from orch_core.contracts.consensus import Committed, Consensus, ConsensusStatus, Leadership, ReplicaSpec
+from orch_core.contracts.address import split
+from orch_core.contracts.consensus import (
+    Committed,
+    Consensus,
+    ConsensusStatus,
+    Leadership,
+    ReplicaMembership,
+    ReplicaSpec,
+)
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost, OrchError
 from orch_core.contracts.ids import CoordinatorId, Term
 from orch_core.failpoints import reach
@@ -57,10 +71,19 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """A request to the leader, with the future that completes when it is committed."""
+    """A request to the leader, with a future that becomes true when it is committed, or false if it was postponed."""
 
-    event: Proposal | Replace
-    committed: "asyncio.Future[None]"
+    event: Request
+    committed: "asyncio.Future[bool]"
+
+
+@dataclass(frozen=True, slots=True)
+class _Waiter:
+    """A request that the node has accepted or postponed, and that waits for the answer's index to be applied."""
+
+    answer: Accept | Postpone
+    committed: "asyncio.Future[bool]"
+    since: float
 
 
 class _Bell:
@@ -113,14 +136,16 @@ class RaftLeadership(Leadership):
         self._over.set()
 
 
-class RaftReplica(Consensus):
-    """One Raft replica, which implements orch's `Consensus` contract."""
+class RaftReplica(Consensus, ReplicaMembership):
+    """One Raft replica, which implements orch's `Consensus` and `ReplicaMembership` contracts."""
 
     encrypts = True
 
     def __init__(self, spec: ReplicaSpec, *, draw: Callable[[], float] = random.random) -> None:
         if spec.id not in spec.peers:
             raise ConfigurationError(f"replica {spec.id} is not among the replicas {', '.join(spec.peers)}")
+        if spec.joins and len(spec.peers) > 1:
+            raise ConfigurationError(f"replica {spec.id} joins a running group, so it must be its own only peer")
         if spec.options:
             raise ConfigurationError(f"raft has no option {', '.join(spec.options)}")
         self._spec, self._draw = spec, draw
@@ -137,7 +162,9 @@ class RaftReplica(Consensus):
         self._writing: asyncio.Future[None] | None = None
         self._saves = self._sends = 0  # for failpoints
         self._written: tuple[Persist, ...] = ()
-        self._waiting: dict[int, tuple[asyncio.Future[None], float]] = {}  # log index -> (future, start time)
+        self._waiting: list[_Waiter] = []
+        self._configuration: Configuration | None = None  # the one that the transport follows
+        self._dropped: dict[CoordinatorId, str] = {}  # the last reason that was logged for each sender
         self._newest: Committed | None = None
         self._leadership: RaftLeadership | None = None
         self._last_commit_s: float | None = None
@@ -151,7 +178,10 @@ class RaftReplica(Consensus):
         self._disk = ThreadPoolExecutor(max_workers=1, thread_name_prefix=f"raft-disk-{self._spec.id}")
         try:
             saved = await self._open_log()
-            self._node = Node(self._spec.id, self._spec.peers, saved, loop.time(), random=self._draw, timing=Timing())
+            spec = self._spec
+            self._node = Node(
+                spec.id, spec.peers, saved, loop.time(), random=self._draw, timing=Timing(), joins=spec.joins
+            )
             self._newest = self._node.log.base.document
             await self._transport.start(saved.disk)
         except BaseException:
@@ -199,12 +229,9 @@ class RaftReplica(Consensus):
         if node is None or self._closed or self._failure is not None:
             term, index = (node.term, node.log.base.index) if node is not None else (Term(0), 0)
             return ConsensusStatus(self._spec.id, "follower", term, None, quorum=False, commit_index=index)
-        role = (Role.CANDIDATE if node.role is Role.PRECANDIDATE else node.role).value
-        if node.is_joining:
-            role = "refused" if self._spec.id in node.refused else "joining"
         return ConsensusStatus(
             id=self._spec.id,
-            role=role,
+            role=_role(node),
             term=node.term,
             leader=node.leader,
             quorum=node.in_touch(asyncio.get_running_loop().time()),
@@ -213,22 +240,44 @@ class RaftReplica(Consensus):
             unheard=node.unheard(UNHEARD_S),
             refused=node.refused,
             missing=node.missing,
+            voters=tuple(sorted(node.configuration.voters)),
+            learners=tuple(sorted(node.configuration.learners)),
         )
+
+    async def add_learner(self, replica: CoordinatorId, address: str) -> None:
+        split(address)  # raises ConfigurationError for a malformed address
+        await self.ask(AddLearner(self._term_led(), replica, address, self._spec.peers))
+
+    async def promote(self, replica: CoordinatorId) -> None:
+        await self.ask(Promote(self._term_led(), replica))
+
+    async def remove(self, replica: CoordinatorId) -> None:
+        await self.ask(Remove(self._term_led(), replica))
+
+    async def transfer(self, replica: CoordinatorId) -> None:
+        await self.ask(Transfer(self._term_led(), replica))
+
+    def _term_led(self) -> Term:
+        if self._leadership is None:
+            raise LeadershipLost(f"replica {self._spec.id} is not the leader")
+        return self._leadership.term
 
     # ---- for its leadership, and for tests ---------------------------------------------------------------------------
 
-    async def ask(self, event: Proposal | Replace) -> None:
+    async def ask(self, event: Request) -> None:
         """Submit a request and wait until it is committed.
 
         Raises LeadershipLost if it was not committed or the outcome is unknown, and ConfigurationError if the leader
-        rejects a replacement. A replica that has failed raises its failure.
+        rejects a change. A replica that has failed raises its failure.
         """
-        self._check_alive()
-        ask = _Request(event, asyncio.get_running_loop().create_future())
-        await self._inbox.put(ask)
-        if self._closed or self._failure is not None:
-            self._fail_waiters("the replica ended")
-        await ask.committed
+        while True:
+            self._check_alive()
+            ask = _Request(event, asyncio.get_running_loop().create_future())
+            await self._inbox.put(ask)
+            if self._closed or self._failure is not None:
+                self._fail_waiters("the replica ended")
+            if await ask.committed:
+                return
 
     async def resign(self, term: Term) -> None:
         await self._inbox.put(Resign(term))
@@ -289,16 +338,17 @@ class RaftReplica(Consensus):
             self._handle(node, news)
         self._take_written(node)
         self._write(node)
+        self._follow_configuration(node)
         self._arm(node)
 
     def _handle(self, node: Node, event: Event | _Request) -> None:
         now = asyncio.get_running_loop().time()
         if isinstance(event, _Request):
-            self._perform(node.handle(event.event, now), event)
+            self._perform(node, node.handle(event.event, now), event)
         else:
-            self._perform(node.handle(event, now))
+            self._perform(node, node.handle(event, now))
 
-    def _perform(self, effects: tuple[Effect, ...], ask: _Request | None = None) -> None:
+    def _perform(self, node: Node, effects: tuple[Effect, ...], ask: _Request | None = None) -> None:
         for effect in effects:
             match effect:
                 case Send():
@@ -314,18 +364,19 @@ class RaftReplica(Consensus):
                         "leadership lost replica=%s term=%d reason=%s", self._spec.id, effect.term, effect.reason
                     )
                     self._end_leadership(effect.reason)
-                case Accept():
+                case Accept() | Postpone():
                     assert ask is not None, "only what was asked for is accepted"
-                    self._waiting[effect.index] = (ask.committed, asyncio.get_running_loop().time())
+                    if effect.index > node.log.base.index:
+                        self._waiting.append(_Waiter(effect, ask.committed, asyncio.get_running_loop().time()))
+                    elif not ask.committed.done():
+                        ask.committed.set_result(True)
                 case Refuse():
                     assert ask is not None, "only what was asked for is refused"
                     if not ask.committed.done():
                         kind = ConfigurationError if effect.leads else LeadershipLost
                         ask.committed.set_exception(kind(effect.reason))
                 case Drop():
-                    logger.warning(
-                        "message dropped replica=%s peer=%s reason=%s", self._spec.id, effect.sender, effect.reason
-                    )
+                    self._drop(effect)
                 case _:
                     assert_never(effect)
 
@@ -336,11 +387,12 @@ class RaftReplica(Consensus):
 
     def _apply(self, effect: Apply) -> None:
         self._newest = effect.snapshot.document
-        for index in [index for index in self._waiting if index <= effect.snapshot.index]:
-            committed, since = self._waiting.pop(index)
-            self._last_commit_s = asyncio.get_running_loop().time() - since
-            if not committed.done():
-                committed.set_result(None)
+        for waiter in [waiter for waiter in self._waiting if waiter.answer.index <= effect.snapshot.index]:
+            self._waiting.remove(waiter)
+            if accepted := isinstance(waiter.answer, Accept):
+                self._last_commit_s = asyncio.get_running_loop().time() - waiter.since
+            if not waiter.committed.done():
+                waiter.committed.set_result(accepted)
         self._bell.ring()
 
     def _lead(self, effect: Lead) -> None:
@@ -350,7 +402,7 @@ class RaftReplica(Consensus):
         self._bell.ring()
 
     def _end_leadership(self, reason: str) -> None:
-        for committed, _ in self._waiting.values():
+        for committed in (waiter.committed for waiter in self._waiting):
             if not committed.done():
                 committed.set_exception(LeadershipLost(f"nobody can know yet whether this is committed: {reason}"))
         self._waiting.clear()
@@ -358,6 +410,19 @@ class RaftReplica(Consensus):
             self._leadership.end(reason)
             self._leadership = None
         self._bell.ring()
+
+    def _drop(self, effect: Drop) -> None:
+        if self._dropped.get(effect.sender) != effect.reason:
+            logger.warning("message dropped replica=%s peer=%s reason=%s", self._spec.id, effect.sender, effect.reason)
+        self._dropped[effect.sender] = effect.reason
+
+    def _follow_configuration(self, node: Node) -> None:
+        """Connect to the members of the node's newest configuration, if it has changed."""
+        if (configuration := node.configuration) != self._configuration:
+            self._configuration = configuration
+            voters, learners = ",".join(sorted(configuration.voters)), ",".join(sorted(configuration.learners))
+            logger.info("configuration replica=%s voters=%s learners=%s", self._spec.id, voters, learners)
+            self._transport.set_members(node.peers, configuration.addresses)
 
     def _arm(self, node: Node) -> None:
         if self._timer is not None:
@@ -432,3 +497,14 @@ class RaftReplica(Consensus):
             if isinstance(ask := self._inbox.get_nowait(), _Request) and not ask.committed.done():
                 ask.committed.set_exception(LeadershipLost(reason))
         self._end_leadership(reason)
+
+
+def _role(node: Node) -> str:
+    """Return the node's role as `ConsensusStatus.role` names it."""
+    if node.is_removed:
+        return "removed"
+    if node.id in node.configuration.learners:
+        return "learner"
+    if node.is_joining:
+        return "refused" if node.id in node.refused else "joining"
+    return "candidate" if node.role is Role.PRECANDIDATE else node.role.value

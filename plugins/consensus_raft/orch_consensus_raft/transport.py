@@ -1,9 +1,13 @@
 """The network transport between Raft replicas: one asyncio TCP connection per direction, dialled by the sender.
 
 Both ends prove that they know the job's token without sending it. The acceptor sends a nonce. The dialler answers with
-its own nonce and an HMAC over both nonces, its replica id, its disk id and the intended peer. The acceptor replies with
-another HMAC. After that, length-prefixed messages flow in one direction. Sending never blocks and may drop a message,
-because Raft retransmits. An incoming message waits until the receiver has room, which slows only that sender's stream.
+its own nonce and an HMAC over both nonces, its replica id, disk id and address, and the intended peer. The acceptor
+replies with another HMAC, unless another replica was meant: one that used to listen on the same address. After that,
+length-prefixed messages flow in one direction. Sending never blocks and may drop a message, because Raft retransmits.
+An incoming message waits until the receiver has room, which slows only that sender's stream.
+
+A replica dials the members of its configuration. It also dials back any other replica for as long as that one is
+connected, at the address from its handshake, because it must be able to answer a peer that its log does not name yet.
 
 A broken connection is reported (`on_reset`), because it is usually the first sign of a crash. So is the moment when
 both directions are up (`on_connected`). TCP_USER_TIMEOUT and keepalives detect a silent network, and connections are
@@ -17,7 +21,8 @@ import logging
 import secrets
 import socket
 import struct
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import NamedTuple
 
 from orch_consensus_raft.events import Received
 from orch_consensus_raft.messages import UNNAMED, VERSION, DiskId, Message, decode, encode
@@ -38,6 +43,14 @@ NONCE_SIZE = 16
 _LENGTH = struct.Struct("!I")
 
 logger = logging.getLogger(__name__)
+
+
+class _Caller(NamedTuple):
+    """The identity that a dialling replica has proved in its handshake."""
+
+    id: CoordinatorId
+    disk: DiskId
+    address: str
 
 
 class Transport:
@@ -63,9 +76,14 @@ class Transport:
         self._outward: dict[CoordinatorId, asyncio.StreamWriter] = {}
         self._inward: dict[tuple[CoordinatorId, DiskId], asyncio.StreamWriter] = {}
         self._dropping: set[CoordinatorId] = set()
+        self._members: dict[CoordinatorId, str] = {}  # the addresses of the other members
+        self._callers: dict[CoordinatorId, str] = {}  # the addresses of the peers in `_inward`, from their handshakes
+        self._diallers: dict[CoordinatorId, asyncio.Task[None]] = {}
+        self._misdirected: set[tuple[str, str]] = set()  # (from, to) of the greetings for other replicas, once logged
+        self._aborted = False
 
     async def start(self, disk: DiskId) -> None:
-        """Start listening and dialling the peers, identifying as `disk`.
+        """Start listening, identifying as `disk`.
 
         Raises ConfigurationError if listening fails.
         """
@@ -79,11 +97,12 @@ class Transport:
             self._server.start()
         except OSError as error:
             raise ConfigurationError(f"replica {self._me} cannot listen on {address}: {error}") from error
-        for peer in self._peers:
-            if peer != self._me:
-                task = asyncio.create_task(self._dial_forever(peer), name=f"raft dial {peer}")
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
+
+    def set_members(self, peers: Iterable[CoordinatorId], addresses: Mapping[CoordinatorId, str]) -> None:
+        """Keep connections to `peers` from now on. An address in the replica's spec overrides one in `addresses`."""
+        known = {**addresses, **self._peers}
+        self._members = {peer: known[peer] for peer in peers if peer in known}
+        self._update_diallers()
 
     def send(self, peer: CoordinatorId, message: Message) -> None:
         """Send a message without blocking, or drop it if `peer` is not connected or not reading."""
@@ -100,6 +119,7 @@ class Transport:
 
     def abort(self) -> None:
         """Break every connection and stop listening, as a SIGKILL would."""
+        self._aborted = True
         if self._server is not None:
             self._server.abort()
         for writer in [*self._outward.values(), *self._inward.values()]:
@@ -118,11 +138,21 @@ class Transport:
 
     # ---- outward -----------------------------------------------------------------------------------------------------
 
+    def _update_diallers(self) -> None:
+        """Run one dialling task for each member and each connected caller, and cancel the others."""
+        wanted = set() if self._aborted else {*self._members, *self._callers}
+        for peer in self._diallers.keys() - wanted:
+            self._diallers.pop(peer).cancel()
+        for peer in wanted - self._diallers.keys():
+            task = self._diallers[peer] = asyncio.create_task(self._dial_forever(peer), name=f"raft dial {peer}")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
     async def _dial_forever(self, peer: CoordinatorId) -> None:
         pause = REDIAL_S
         while True:
             try:
-                reader, writer = await self._dial(peer)
+                reader, writer = await self._dial(peer, self._members.get(peer) or self._callers[peer])
             except (OSError, EOFError, ValueError, ConfigurationError, MalformedMessage) as error:
                 logger.debug("dial failed replica=%s peer=%s error=%r", self._me, peer, error)
                 pause = min(pause * 1.5, REDIAL_LIMIT_S)
@@ -131,8 +161,8 @@ class Transport:
                 await self._hold_outward(peer, reader, writer)
             await asyncio.sleep(pause)
 
-    async def _dial(self, peer: CoordinatorId) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        sock = await links.dial(self._peers[peer], CONNECT_TIMEOUT_S, self._tls_token)
+    async def _dial(self, peer: CoordinatorId, address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        sock = await links.dial(address, CONNECT_TIMEOUT_S, self._tls_token)
         reader, writer = await links.streams(sock, unanswered_ms=UNANSWERED_MS)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
@@ -145,11 +175,12 @@ class Transport:
     async def _greet(self, peer: CoordinatorId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Perform the dialler's side of the authentication handshake."""
         theirs, mine = await _read_frame(reader, GREETING_LIMIT), secrets.token_bytes(NONCE_SIZE)
-        proof = self._proof(b"dial", theirs, mine, self._me, peer, self._disk)
+        proof = self._proof(b"dial", theirs, mine, self._me, peer, self._disk, self._peers[self._me])
         hello = {
             "version": VERSION,
             "from": self._me,
             "disk": self._disk,
+            "address": self._peers[self._me],
             "to": peer,
             "nonce": mine.hex(),
             "proof": proof.hex(),
@@ -170,7 +201,8 @@ class Transport:
             logger.debug("link broke replica=%s peer=%s error=%r", self._me, peer, error)
         finally:
             writer.transport.abort()
-            del self._outward[peer]
+            if self._outward.get(peer) is writer:
+                del self._outward[peer]
         self._reset(peer)
 
     # ---- inward ------------------------------------------------------------------------------------------------------
@@ -179,8 +211,9 @@ class Transport:
         reader, writer = await links.streams(sock, unanswered_ms=UNANSWERED_MS)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                peer, disk = await self._answer(reader, writer)
-            await self._hold_inward(peer, disk, reader, writer)
+                caller = await self._answer(reader, writer)
+            if caller is not None:
+                await self._hold_inward(caller, reader, writer)
         except (OSError, EOFError, ValueError, MalformedMessage) as error:
             where = writer.get_extra_info("peername")
             logger.warning("connection refused replica=%s from=%s error=%s", self._me, where, str(error) or repr(error))
@@ -190,33 +223,36 @@ class Transport:
     def _broke(self, error: BaseException) -> None:
         logger.error("a connection broke replica=%s", self._me, exc_info=error)
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[CoordinatorId, DiskId]:
-        """Perform the acceptor's side of the authentication handshake, and return the peer's replica id and disk id."""
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Caller | None:
+        """Perform the acceptor's side of the handshake, and return the caller, or None if it means another replica."""
         mine = secrets.token_bytes(NONCE_SIZE)
         _write_frame(writer, mine)
         hello = json.loads(await _read_frame(reader, GREETING_LIMIT))
         if not isinstance(hello, dict) or hello.get("version") != VERSION:
             raise MalformedMessage(f"not a greeting of version {VERSION}")
-        given = [hello.get(key) for key in ("from", "disk", "nonce", "proof")]
+        given = [hello.get(key) for key in ("from", "disk", "address", "to", "nonce", "proof")]
         if not all(isinstance(value, str) for value in given):
             raise MalformedMessage("a greeting lacks something")
-        peer, disk, nonce, proof = map(str, given)
-        peer, theirs = CoordinatorId(peer), bytes.fromhex(nonce)
-        expected = self._proof(b"dial", mine, theirs, peer, self._me, disk)
-        if not hmac.compare_digest(bytes.fromhex(proof), expected) or hello.get("to") != self._me:
-            raise MalformedMessage(f"{peer!r} does not know the job's token, or means another replica")
-        if peer not in self._peers or peer == self._me:
-            raise MalformedMessage(f"{peer!r} is no other replica of this job")
+        peer, disk, address, meant, nonce, proof = map(str, given)
+        theirs = bytes.fromhex(nonce)
+        expected = self._proof(b"dial", mine, theirs, peer, meant, disk, address)
+        if not hmac.compare_digest(bytes.fromhex(proof), expected):
+            raise MalformedMessage(f"{peer!r} does not know the job's token")
+        if meant != self._me or peer == self._me:
+            if (peer, meant) not in self._misdirected:  # the caller retries until it learns of a removal
+                logger.warning("connection for another replica refused replica=%s from=%s to=%s", self._me, peer, meant)
+            self._misdirected.add((peer, meant))
+            return None
         _write_frame(writer, self._proof(b"accept", mine, theirs, peer, self._me))
-        return peer, DiskId(disk)
+        return _Caller(CoordinatorId(peer), DiskId(disk), address)
 
-    async def _hold_inward(
-        self, peer: CoordinatorId, disk: DiskId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    async def _hold_inward(self, caller: _Caller, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        peer, disk, address = caller
         who = peer, disk  # a replaced replica may still run and dial; that must not affect its successor's link
         if (old := self._inward.get(who)) is not None:
             old.transport.abort()  # its dialler has abandoned it
-        self._inward[who] = writer
+        self._inward[who], self._callers[peer] = writer, address
+        self._update_diallers()
         self._connected(peer)
         try:
             while True:
@@ -228,12 +264,18 @@ class Transport:
         finally:
             if self._inward.get(who) is writer:
                 del self._inward[who]
+                if not self._is_calling(peer):
+                    del self._callers[peer]
+                    self._update_diallers()
         self._reset(peer)
 
     # ---- both --------------------------------------------------------------------------------------------------------
 
+    def _is_calling(self, peer: CoordinatorId) -> bool:
+        return any(peer == one for one, _ in self._inward)
+
     def _connected(self, peer: CoordinatorId) -> None:
-        if peer in self._outward and any(peer == one for one, _ in self._inward):
+        if peer in self._outward and self._is_calling(peer):
             logger.info("peer connected replica=%s peer=%s", self._me, peer)
             self._on_connected(peer)
 
@@ -241,10 +283,8 @@ class Transport:
         logger.info("peer connection reset replica=%s peer=%s", self._me, peer)
         self._on_reset(peer)
 
-    def _proof(
-        self, side: bytes, acceptors: bytes, diallers: bytes, dialler: str, acceptor: str, disk: str = ""
-    ) -> bytes:
-        parts = (side, acceptors, diallers, dialler.encode(), acceptor.encode(), disk.encode())
+    def _proof(self, side: bytes, acceptors: bytes, diallers: bytes, *claims: str) -> bytes:
+        parts = (side, acceptors, diallers, *(claim.encode() for claim in claims))
         return hmac.digest(self._token, b"".join(_LENGTH.pack(len(part)) + part for part in parts), "sha256")
 
 

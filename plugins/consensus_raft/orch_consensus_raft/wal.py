@@ -44,7 +44,8 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.filesystem import flush_folder
 
-FORMAT = 2
+FORMAT = 3
+FIXED_FORMAT = 2  # the format of earlier releases whose configurations have only voters
 UNNAMED_FORMAT = 1  # the format of earlier releases, without disk ids and configurations
 REWRITE_BYTES = 4 * 1024 * 1024  # a file is rewritten when it is larger than this ...
 REWRITE_FACTOR = 8  # ... and larger than this many times its size after the last rewrite
@@ -238,7 +239,7 @@ class WriteAheadLog:
             header: dict[str, Any] = json.loads(body)
         except ValueError as error:
             raise self._damage("its first record is no header") from error
-        if header.get("format") not in (UNNAMED_FORMAT, FORMAT):
+        if header.get("format") not in (UNNAMED_FORMAT, FIXED_FORMAT, FORMAT):
             raise ConfigurationError(
                 f"{self.path} has format {header.get('format')}; this program reads {FORMAT}: use the one that wrote it"
             )

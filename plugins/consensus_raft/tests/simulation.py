@@ -32,6 +32,7 @@ from orch_consensus_raft.events import (
     PeerReset,
     Persist,
     Persisted,
+    Postpone,
     Proposal,
     Received,
     Refuse,
@@ -168,7 +169,7 @@ class History:
         self.committed: dict[int, Term] = {0: Term(0)}
         self._documents: dict[int, Committed | None] = {0: None}
         self._configurations = dict[int, Configuration | None]()
-        self.configuration: Configuration = {}  # the newest that is committed
+        self.configuration = Configuration()  # the newest that is committed
         self._commits: list[tuple[Term, int]] = []  # in which term what was committed
 
     @property
@@ -363,7 +364,7 @@ class RaftCluster:
     @property
     def is_whole(self) -> bool:
         """Whether the committed configuration lists every replica's current disk."""
-        return self.history.configuration == {me: process.disk.name for me, process in self.processes.items()}
+        return self.history.configuration.voters == {me: process.disk.name for me, process in self.processes.items()}
 
     def replace(self, me: CoordinatorId) -> None:
         """Ask every current leader to replace the disk of `me`, as an operator would."""
@@ -432,7 +433,7 @@ class RaftCluster:
                 case Accept():
                     if isinstance(event, Proposal):
                         process.accepted[effect.index] = event.document
-                case Refuse():
+                case Postpone() | Refuse():
                     pass
                 case Drop():
                     raise InvariantBroken(f"{process.id} met a message that cannot be: {effect.reason}")
@@ -534,7 +535,11 @@ class RaftCluster:
 
     def _replace_lost(self) -> None:
         """Request the replacement of a lost disk or, in some fault mixes, mistakenly of a healthy one."""
-        lost = [me for me, process in self.processes.items() if self.history.configuration.get(me) != process.disk.name]
+        lost = [
+            me
+            for me, process in self.processes.items()
+            if self.history.configuration.voters.get(me) != process.disk.name
+        ]
         if lost or (self.faults.resigns and not self.faults.wipes):
             self.replace(self.draw.choice(lost or self.ids))
 

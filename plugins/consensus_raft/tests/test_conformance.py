@@ -10,7 +10,7 @@ from orch_consensus_raft.replica import RaftReplica
 from orch_core.contracts.consensus import Consensus, ReplicaSpec
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.network import links
-from orch_core.testing.consensus import ConsensusConformance, Replicas
+from orch_core.testing.consensus import ConsensusConformance, MembershipConformance, Replicas
 
 TOKEN = "0123456789abcdef" * 2
 
@@ -26,16 +26,24 @@ class RaftReplicas(Replicas):
         self.ids = tuple(CoordinatorId(f"c{number}") for number in range(count))
         self._folder = folder
         self._reserved = {me: reserve() for me in self.ids}
-        self._peers = {me: f"{self.host}:{one.getsockname()[1]}" for me, one in self._reserved.items()}
         self._made: dict[CoordinatorId, RaftReplica] = {}
 
     def make(self, replica: CoordinatorId) -> Consensus:
         listener = links.reserve("{}:{}".format(*self._reserved[replica].getsockname()))
+        joins = replica not in self.ids
+        peers = {one: self._address(one) for one in ((replica,) if joins else self.ids)}
         spec = ReplicaSpec(
-            replica, self._peers, self._folder / replica, TOKEN, listener=listener, tls_token=self.tls_token
+            replica, peers, self._folder / replica, TOKEN, listener, tls_token=self.tls_token, joins=joins
         )
         self._made[replica] = RaftReplica(spec)
         return self._made[replica]
+
+    def reserve(self, replica: CoordinatorId, *, at: CoordinatorId | None = None) -> str:
+        self._reserved[replica] = self._reserved[at] if at else reserve()
+        return self._address(replica)
+
+    def _address(self, replica: CoordinatorId) -> str:
+        return f"{self.host}:{self._reserved[replica].getsockname()[1]}"
 
     async def kill(self, replica: CoordinatorId) -> None:
         self._made[replica].abort()
@@ -61,13 +69,13 @@ def reserve() -> socket.socket:
     return one
 
 
-class TestRaft(ConsensusConformance):
+class TestRaft(ConsensusConformance, MembershipConformance):
     @pytest.fixture
     def make_replicas(self, tmp_path: Path) -> Callable[[int], Replicas]:
         return lambda count: RaftReplicas(tmp_path, count)
 
 
-class TestRaftOverTls(ConsensusConformance):
+class TestRaftOverTls(ConsensusConformance, MembershipConformance):
     @pytest.fixture
     def make_replicas(self, tmp_path: Path) -> Callable[[int], Replicas]:
         return lambda count: EncryptedReplicas(tmp_path, count)

@@ -65,7 +65,7 @@ def test_replicas_that_meet_for_the_first_time_elect_one(table: Callable) -> Non
     three = table(3, begun=False)
     three.meet(0, 1, 2)
     assert [node.role for node in three.nodes.values()] == [Role.LEADER, Role.FOLLOWER, Role.FOLLOWER]
-    assert three[2].log.configuration == {me: f"{me}'s first" for me in three.ids}
+    assert three[2].log.configuration.voters == {me: f"{me}'s first" for me in three.ids}
 
 
 def test_a_first_start_waits_for_all_and_names_who_is_missing(table: Callable) -> None:
@@ -82,7 +82,7 @@ def test_a_lone_replica_needs_nobody(table: Callable) -> None:
     one = table(1, begun=False)
     one.wait(0, 0.1)
     assert any(isinstance(effect, Lead) for _, effect in one.news)
-    assert one.disks[C0].read().snapshot.configuration == {C0: "c0's first"}
+    assert one.disks[C0].read().snapshot.configuration.voters == {C0: "c0's first"}
 
 
 @pytest.mark.parametrize("crashed", [0, 1, 2])
@@ -106,7 +106,7 @@ def test_what_was_heard_before_a_connection_broke_is_not_written_down(table: Cal
     three.wipe(1)
     three.meet(0, 1, 2)
     assert three[0].role is Role.LEADER
-    assert three[0].log.configuration[C1] == "c1's next"
+    assert three[0].log.configuration.voters[C1] == "c1's next"
 
 
 def test_a_replica_that_never_started_and_one_that_lost_its_disk_begin_no_second_job(table: Callable) -> None:
@@ -161,7 +161,7 @@ def test_a_refused_replica_gets_the_log_and_counts_for_no_commit(table: Callable
 
 def test_a_disk_that_lost_its_log_is_refused_by_replicas_whose_logs_are_older_than_names(table: Callable) -> None:
     three = table(3)
-    assert set(three[0].log.configuration.values()) == {UNNAMED}
+    assert set(three[0].log.configuration.voters.values()) == {UNNAMED}
     three.wipe(1)
     three.meet(0, 1)
     assert three[1].refused == (C1,)
@@ -175,7 +175,7 @@ def test_an_empty_replica_counts_after_its_old_disk_was_given_up(table: Callable
     three = table(3)
     replaced(three)
     talk(three, 0.2)
-    assert three[0].log.base.configuration == {C0: UNNAMED, C1: "c1's next", C2: UNNAMED}
+    assert three[0].log.base.configuration.voters == {C0: UNNAMED, C1: "c1's next", C2: UNNAMED}
     assert (three[0].refused, three[1].refused) == ((), ())
     commit(three, b"without c2", 0, 1)
     assert documents(three[0]) == b"without c2"
@@ -189,10 +189,10 @@ def test_a_disk_may_be_given_up_before_the_next_one_is_there(table: Callable) ->
     talk(three, SILENT_S + 0.2, 0, 2)
     three.feed(0, Replace(three[0].term, C1))
     three.deliver(0, 2)
-    assert three[0].log.base.configuration[C1] == NO_DISK
+    assert three[0].log.base.configuration.voters[C1] == NO_DISK
     three.wipe(1)
     talk(three, 0.3)
-    assert three[0].log.base.configuration[C1] == "c1's next"
+    assert three[0].log.base.configuration.voters[C1] == "c1's next"
 
 
 def test_a_replica_that_was_given_up_by_mistake_comes_back_with_its_disk(table: Callable) -> None:
@@ -202,7 +202,7 @@ def test_a_replica_that_was_given_up_by_mistake_comes_back_with_its_disk(table: 
     three.feed(0, Replace(three[0].term, C1))
     three.deliver(0, 2)
     talk(three, 0.3)
-    assert three[0].log.base.configuration == dict.fromkeys(three.ids, UNNAMED)
+    assert three[0].log.base.configuration.voters == dict.fromkeys(three.ids, UNNAMED)
 
 
 def test_a_late_reply_of_the_old_disk_does_not_put_it_back(table: Callable) -> None:
@@ -211,9 +211,9 @@ def test_a_late_reply_of_the_old_disk_does_not_put_it_back(table: Callable) -> N
     late = AppendReply(three[0].term, True, three[0].log.base.index)
     three.deliver(0, 2)
     three.feed(0, Received(C1, late, UNNAMED))
-    assert three[0].log.configuration[C1] == NO_DISK
+    assert three[0].log.configuration.voters[C1] == NO_DISK
     talk(three, 0.3)
-    assert three[0].log.configuration[C1] == "c1's next"
+    assert three[0].log.configuration.voters[C1] == "c1's next"
 
 
 def test_a_replaced_disk_that_lives_on_disturbs_nobody(table: Callable) -> None:
@@ -248,17 +248,17 @@ def test_4_2_1_a_new_disk_is_put_in_when_it_has_the_log_and_campaigns_after_that
     three = table(3)
     replaced(three)
     three.deliver(0, 2)
-    assert three[0].log.base.configuration[C1] == NO_DISK
+    assert three[0].log.base.configuration.voters[C1] == NO_DISK
     three.wait(1, 1.0)
     assert three[1].role is Role.FOLLOWER
     assert not any(isinstance(message, VoteRequest) for sender, _, message in three.wire if sender == C1)
     three.feed(0, Received(C1, AppendReply(three[0].term, True, 1), DiskId("c1's next")))
-    assert three[0].log.configuration[C1] == NO_DISK
+    assert three[0].log.configuration.voters[C1] == NO_DISK
 
 
 @pytest.mark.parametrize(
     ("which", "reason"),
-    [(C1, "has just answered"), (C0, "leads"), (CoordinatorId("c7"), "began with c0, c1, c2")],
+    [(C1, "has just answered"), (C0, "leads"), (CoordinatorId("c7"), "has c0, c1, c2")],
 )
 def test_who_cannot_be_dead_is_not_replaced(table: Callable, which: CoordinatorId, reason: str) -> None:
     three = table(3)

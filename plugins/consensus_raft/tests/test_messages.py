@@ -7,7 +7,10 @@ from hypothesis import strategies as st
 from orch_consensus_raft.messages import (
     Append,
     AppendReply,
+    Configuration,
     Entry,
+    Handover,
+    Introduction,
     Message,
     Snapshot,
     VoteReply,
@@ -19,6 +22,7 @@ from orch_core.contracts.consensus import Committed
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Term
 
+GROWN = Configuration({"c0": "d0"}, frozenset({"c1"}), {"c0": "n0:1", "c1": "n1:1"}, group=5)
 EXAMPLES: tuple[Message, ...] = (
     VoteRequest(Term(3), 7, Term(2), pre=True),
     VoteReply(Term(3), False, pre=True),
@@ -26,6 +30,10 @@ EXAMPLES: tuple[Message, ...] = (
     Append(Term(3), 7, Term(2), (Entry(Term(2), None), Entry(Term(3), b""), Entry(Term(3), b"x" * 99)), 6, False),
     Append(Term(3), 7, Term(2), (), 7, True, Snapshot(7, Term(2), Committed(b"whole", Term(1), 5))),
     Append(Term(3), 0, Term(0), (), 0, True, Snapshot(0, Term(0), None)),
+    Append(Term(3), 7, Term(2), (Entry(Term(3), None, GROWN),), 7, True, Snapshot(7, Term(2), None, GROWN), group=5),
+    VoteRequest(Term(3), 7, Term(2), pre=False, group=5),
+    Introduction({"c0": "d0"}),
+    Handover(Term(3), "c1", group=5),
 )
 
 

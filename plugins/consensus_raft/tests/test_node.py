@@ -607,8 +607,9 @@ def test_a_lone_replica_leads_at_once() -> None:
 # ---- what comes from outside -----------------------------------------------------------------------------------------
 
 
-def test_a_stranger_is_dropped() -> None:
-    effects = follower().handle(Received(CoordinatorId("x"), heartbeat(term=9)), 0.01)
+def test_a_leader_of_another_group_is_dropped() -> None:
+    foreign = dataclasses.replace(heartbeat(term=9), group=1)
+    effects = follower(entries=entries(1)).handle(Received(CoordinatorId("x"), foreign), 0.01)
     assert [type(effect) for effect in effects] == [Drop]
 
 

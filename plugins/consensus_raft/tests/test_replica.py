@@ -291,7 +291,7 @@ def test_a_killed_replica_keeps_no_connection_however_new_it_is(tmp_path: Path, 
     async def scenario() -> None:
         ours, theirs = (RaftReplica(spec)._transport for spec in specs(tmp_path, 2))
         await theirs.start(UNNAMED)
-        dialling = asyncio.create_task(ours._dial(B))
+        dialling = asyncio.create_task(ours._dial(B, ours._peers[B]))
         for _ in range(turns):  # of the loop: each finds the connection in another state
             await asyncio.sleep(0)
         theirs.abort()

@@ -12,7 +12,7 @@ import pytest
 
 from orch_consensus_raft.events import Effect, Event, Lead, Persist
 from orch_consensus_raft.founding import Founding
-from orch_consensus_raft.messages import NO_DISK, Append, Configuration, VoteRequest
+from orch_consensus_raft.messages import NO_DISK, Append, Configuration, Disks, VoteRequest
 from orch_consensus_raft.node import Node, Role
 from orch_core.contracts.ids import CoordinatorId, Term
 from simulation import ELECTIONS, LOSSES, Faults, InvariantBroken, run_seed
@@ -111,7 +111,7 @@ class FoundsWithAMajority(Node):
 
 
 class _Hasty(Founding):
-    def next(self, written: Configuration) -> Configuration | None:
+    def next(self, written: Disks) -> Disks | None:
         heard = {peer: disk for peer, (disk, known) in self._heard.items() if not known.get(self._me)}
         enough = 2 * (len(heard) + 1) > len(self._others) + 1
         return (

@@ -13,7 +13,7 @@ import pytest
 
 from orch_consensus_raft import wal
 from orch_consensus_raft.events import Persist
-from orch_consensus_raft.messages import NOTHING, UNNAMED, DiskId, Entry, HardState, Saved, Snapshot
+from orch_consensus_raft.messages import NOTHING, UNNAMED, Configuration, DiskId, Entry, HardState, Saved, Snapshot
 from orch_consensus_raft.wal import WriteAheadLog
 from orch_core.contracts.consensus import Committed
 from orch_core.contracts.errors import ConfigurationError
@@ -79,7 +79,8 @@ def test_an_entry_without_a_document_is_not_an_empty_document(tmp_path: Path) ->
 
 def test_configurations_are_read_again(tmp_path: Path) -> None:
     log, saved = opened(tmp_path)
-    one, other = ({ME: saved.disk, CoordinatorId("c1"): DiskId(disk)} for disk in ("a", ""))
+    one = Configuration({ME: saved.disk, CoordinatorId("c1"): DiskId("")}, group=2**64 - 1)
+    other = Configuration({ME: saved.disk}, frozenset({CoordinatorId("c2")}), {ME: "n0:1", CoordinatorId("c2"): "n2:1"})
     entry, snapshot = Entry(Term(2), None, other), Snapshot(4, Term(2), None, one)
     log.write([Persist(1, True, HardState(Term(2)), snapshot, 5, (entry,), ())], saved)
     found = reopened(log, tmp_path)
@@ -101,6 +102,22 @@ WITHOUT_A_TERM = """
     74017a0a000000000000003445c825f6ffd24ac5000000000000000000000000000000000000010000000000000000000000000000000000
     00000000000000010000000000000000
 """
+# Format 2, from before membership changes: a configuration in the snapshot, and one in an entry.
+WITHOUT_LEARNERS = """
+    f052616674017a0a000000000000002abfc71895088f62227b22666f726d6174223a20322c20226f776e6572223a20226330222c20226469
+    736b223a20226430227df052616674017a0a0000000000000077aa1d35dc3d8c46bb00000000000000020000000000000000000001000000
+    0000000004000000000000000202000000187b226330223a20226430222c20226331223a20226431227d0000000000000005000000000000
+    00010000000000000002020000001a000000167b226330223a20226430222c20226331223a2022227d
+"""
+
+
+def test_a_log_from_before_membership_changes_opens_with_its_voters(tmp_path: Path) -> None:
+    (tmp_path / "raft.log").write_bytes(bytes.fromhex(WITHOUT_LEARNERS))
+    log, saved = opened(tmp_path)
+    assert saved.disk == "d0"
+    assert saved.snapshot == Snapshot(4, Term(2), None, Configuration({"c0": "d0", "c1": "d1"}))
+    assert saved.entries == (Entry(Term(2), None, Configuration({"c0": "d0", "c1": ""})),)
+    assert reopened(log, tmp_path) == saved
 
 
 def test_a_log_from_before_disks_had_names_opens_with_all_that_it_held(tmp_path: Path) -> None:

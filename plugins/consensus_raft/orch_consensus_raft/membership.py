@@ -1,0 +1,125 @@
+"""Membership changes: the configuration that follows a request to add, promote, remove or replace a replica.
+
+**One change at a time** (thesis 4.1). A configuration takes effect as soon as it is in a replica's log, and differs
+from its predecessor by at most one voter, so their majorities overlap. A leader begins a change only when the previous
+one is committed, and so is an entry of its own term. Without the second rule, two leaders could each make a different
+change to the same configuration, and the majorities of those two need not overlap.
+
+**Learners** (thesis 4.2.1) receive the state but count for nothing, and do not campaign. It is the candidate that
+decides whose vote counts, by its own configuration. Every replica answers every candidate and follows every leader,
+because its log may lack the entry that added the sender, or the entry that promoted the replica itself.
+
+**Only voters receive uncommitted entries.** All others receive snapshots, which are no larger. A replica that does not
+campaign must not have the newest log: it would refuse its vote to a candidate that still counts it as a voter, and a
+majority of running replicas could be left without a leader.
+
+**Removal.** A leader never removes itself, so it is always a voter of its own configuration. A removed replica lacks
+the committed entry that removed it, so it cannot win a pre-vote and never raises its term again. A leader ignores its
+replies, which may carry a higher term from earlier, and answers its requests with the snapshot, which ends its
+campaigns.
+
+**Leadership transfer** (thesis 3.10). The leader continues to commit until the successor has confirmed that it holds
+the log and no entry is uncommitted. It then steps down and sends `Handover` to the voters, which ends their leases. The
+successor starts an ordinary pre-vote at once. No message overrides a lease or skips the pre-vote, so a delayed
+`Handover` cannot depose a leader.
+
+**Groups.** Two groups can have the same token and know the same replica id: a job may found a new group after losing
+its quorum, and a sole founder that has lost its disk founds another. Their logs are unrelated, although indices and
+terms coincide. Each configuration therefore carries the id of its group, and a replica that has a log drops requests
+from other groups.
+"""
+
+from collections.abc import Mapping, Set
+from dataclasses import dataclass, replace
+from typing import assert_never
+
+from orch_consensus_raft.events import AddLearner, Change, Promote, Refuse, Remove, Replace
+from orch_consensus_raft.messages import NO_DISK, Configuration, DiskId
+from orch_core.contracts.ids import CoordinatorId
+
+
+@dataclass(frozen=True, slots=True)
+class Contacts:
+    """A leader's knowledge of the other replicas, on which it bases a membership change."""
+
+    leader: CoordinatorId
+    responding: Set[CoordinatorId]  # voters that have answered within an election timeout, from the listed disk
+    caught_up: Mapping[CoordinatorId, DiskId]  # replicas that have answered as recently, and keep up with the commits
+    maybe_alive: Set[CoordinatorId]  # voters whose listed disk has not been silent for long enough to be given up
+
+
+@dataclass(slots=True)
+class Succession:
+    """A leadership transfer in progress, which is abandoned at `until` by the logical clock."""
+
+    successor: CoordinatorId
+    index: int  # the leader's last index when the transfer began
+    until: float
+    confirmed: bool = False  # since then, the successor has acknowledged `index`
+
+
+def decide(configuration: Configuration, change: Change, contacts: Contacts) -> Configuration | Refuse:
+    """Return the configuration after `change`, which is equal to `configuration` if the change was already made."""
+    match change:
+        case AddLearner():
+            return _add_learner(configuration, change)
+        case Promote():
+            return _promote(configuration, change.replica, contacts)
+        case Remove():
+            return _remove(configuration, change.replica, contacts)
+        case Replace():
+            return _give_up_disk(configuration, change.replica, contacts)
+        case _:
+            assert_never(change)
+
+
+def _add_learner(configuration: Configuration, change: AddLearner) -> Configuration | Refuse:
+    known = {**configuration.addresses, **change.founders}
+    addresses = {replica: address for replica, address in known.items() if replica in configuration.members}
+    if change.replica not in configuration.members:
+        addresses[change.replica] = change.address
+        return replace(configuration, learners=configuration.learners | {change.replica}, addresses=addresses)
+    if (address := addresses.get(change.replica, change.address)) != change.address:
+        return _refuse(f"{change.replica} is already a replica at {address}: give the one at {change.address} a new id")
+    return configuration
+
+
+def _promote(configuration: Configuration, replica: CoordinatorId, contacts: Contacts) -> Configuration | Refuse:
+    if replica in configuration.voters:
+        return configuration
+    if replica not in configuration.learners:
+        return _refuse(f"{replica} is not a replica of this job: add it as a learner first")
+    if replica not in contacts.caught_up:
+        return _refuse(f"{replica} has not caught up or does not respond: check that it runs, and try again")
+    promoted = configuration.with_voter(replica, contacts.caught_up[replica])
+    return _if_available(promoted, {contacts.leader, replica, *contacts.responding}, f"promoting {replica}")
+
+
+def _remove(configuration: Configuration, replica: CoordinatorId, contacts: Contacts) -> Configuration | Refuse:
+    if replica == contacts.leader:
+        return _refuse(f"{replica} is the leader: transfer the leadership before removing it")
+    if replica not in configuration.voters:
+        return configuration.without(replica)
+    return _if_available(configuration.without(replica), {contacts.leader, *contacts.responding}, f"removing {replica}")
+
+
+def _give_up_disk(configuration: Configuration, replica: CoordinatorId, contacts: Contacts) -> Configuration | Refuse:
+    if replica == contacts.leader:
+        return _refuse(f"{replica} leads, so it is not dead")
+    if replica not in configuration.voters:
+        return _refuse(f"{replica} is no voter of this job, which has {', '.join(sorted(configuration.voters))}")
+    if replica in contacts.maybe_alive:
+        return _refuse(f"{replica} has just answered: to replace it, stop it first")
+    return configuration.with_voter(replica, NO_DISK)
+
+
+def _if_available(configuration: Configuration, responding: Set[CoordinatorId], action: str) -> Configuration | Refuse:
+    """Return `configuration` if a majority of its voters respond, as it cannot be committed or undone otherwise."""
+    silent = sorted(configuration.voters.keys() - responding)
+    if len(configuration.voters) - len(silent) >= configuration.majority:
+        return configuration
+    return _refuse(f"{action} would leave no majority: first restart or remove the silent {', '.join(silent)}")
+
+
+def _refuse(reason: str) -> Refuse:
+    return Refuse(reason, leads=True)
