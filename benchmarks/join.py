@@ -67,14 +67,21 @@ class Join:
 
 
 def instrumented() -> str:
+    """Return the source of the digits example, changed to log each of its passes and applied steps.
+
+    In a loop over `run.loader`, the code before the backward pass runs once per shard, and the code after it once per
+    step.
+    """
     text = EXAMPLE.read_text()
-    for line, extra in (
-        ("loss.backward()", 'mark("pass", run.step)'),
-        ("optimizer.zero_grad()", 'mark("step", run.step)'),
+    for pattern, replacement in (
+        (r"^( +)loss\.backward\(\)", r'\1mark("pass", run.step)\n\g<0>'),
+        (r"^( +)optimizer\.step\(\).*", r'\g<0>\n\1mark("step", run.step)'),
+        (r"\nif __name__", MARK),
     ):
-        indent = text[: text.index(line)].rpartition("\n")[2]
-        text = text.replace(f"{line}\n", f"{line}\n{indent}{extra}\n", 1)
-    return text.replace("\nif __name__", MARK, 1)
+        text, count = re.subn(pattern, replacement, text, flags=re.MULTILINE)
+        if count != 1:
+            raise RuntimeError(f"{pattern} matches {count} lines of {EXAMPLE}, not one: update instrumented()")
+    return text
 
 
 def marks(folder: Path, worker: str) -> list[tuple[str, int, float, int]]:
