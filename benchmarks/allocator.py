@@ -20,7 +20,7 @@ import psutil
 from orch_core.agent.spawn.environment import LARGE_MODELS
 from orch_core.testing.live import LiveJob
 
-SCRIPT = Path(__file__).parent / "workloads" / "wide.py"
+SCRIPT = Path(__file__).parent / "workloads" / "large_mlp.py"
 WARM_STEPS = 3
 AS_IT_IS = {"GLIBC_TUNABLES": ":".join(part for part in LARGE_MODELS.split(":") if ".malloc." not in part)}
 

@@ -3,7 +3,7 @@
     python benchmarks/checkpoint.py [--short] [--rounds 2] [--seconds 40] [--pairs 2] [--json] [--output FILE]
 
 Two workers train 25 million parameters with AdamW (300 MB of state) and save after every tenth step
-(`workloads/saving.py`):
+(`workloads/checkpoint_methods.py`):
 
     orch         orch run --checkpoint-every
     torch_save   DistributedDataParallel; the first process calls torch.save, the others wait for it
@@ -51,7 +51,7 @@ from orch_core.protocol.checkpoint.parts import Writers
 from orch_core.testing.live import LiveJob
 from orch_core.worker.checkpoint.storage_format import Part, load, write
 
-SCRIPT = Path(__file__).parent / "workloads" / "saving.py"
+SCRIPT = Path(__file__).parent / "workloads" / "checkpoint_methods.py"
 WORKERS, EVERY = 2, 10
 WARM_STEPS = 3
 AROUND = 5  # steps, from the one in which a state is saved

@@ -24,7 +24,7 @@ from typing import Any
 from orch_core.local import syscalls
 from orch_core.testing.live import HANG_S, POLL_S, LiveJob, members
 
-WORKLOAD = Path(__file__).parent / "workloads" / "timeline.py"
+WORKLOAD = Path(__file__).parent / "workloads" / "log_step_times.py"
 VICTIM = "w1"
 CALM_S = 0.3  # between a replacement's membership and its end
 

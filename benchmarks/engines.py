@@ -30,7 +30,7 @@ from clusters import ENGINES, Engine, is_installed
 from orch_core.testing.netns import Hosts, why_not
 from tests.support.launched import Launched, members
 
-SCRIPT = Path(__file__).parent / "workloads" / "starting.py"
+SCRIPT = Path(__file__).parent / "workloads" / "log_step_hosts.py"
 KUBERNETES = Path(sys.prefix) / "kubernetes" / "bin"  # where `make engines` puts it
 HANG_S, LOOK_S = 120.0, 0.1
 NOT_HERE = 77

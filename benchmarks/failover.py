@@ -32,7 +32,7 @@ def disturbed(folder: Path, workers: int, kills: int, env: dict[str, str]) -> tu
     (folder / "t").mkdir(parents=True)
     at, took = [], []
     with LiveJob(
-        folder, HERE / "workloads" / "timeline.py", workers=workers, env={**env, "TIMELINE": str(folder / "t")}
+        folder, HERE / "workloads" / "log_step_times.py", workers=workers, env={**env, "TIMELINE": str(folder / "t")}
     ) as job:
         job.wait_step(10)
         for _ in range(kills):

@@ -17,7 +17,7 @@ from typing import Any
 
 from orch_core.testing.live import LiveJob
 
-SCRIPT = Path(__file__).parent / "workloads" / "uneven.py"
+SCRIPT = Path(__file__).parent / "workloads" / "one_slow_worker.py"
 
 
 def run(folder: Path, workers: int, deal: str, env: dict[str, str]) -> tuple[float, str]:

@@ -1,8 +1,8 @@
 """A gate that lets running programs take turns on the machine, a fraction of a second each.
 
 A shared machine's speed changes from second to second, and a program takes several seconds to start. So all programs
-start once, and each waits at its gate while another trains. The client is `Turns` in `workloads/side_by_side.py`, which
-receives a number of steps and replies with their times.
+start once, and each waits at its gate while another trains. The client is `Turns` in
+`workloads/plain_ddp_orch_loops.py`, which receives a number of steps and replies with their times.
 """
 
 import json

@@ -188,7 +188,7 @@ def widen(folder: Path, joins: int) -> dict[str, Any]:
     """Scale a job with a large model from one worker to two and back `joins` times, and return the cost of joining."""
     folder.mkdir(parents=True)
     (folder / "marks").mkdir()
-    script = Path(__file__).parent / "workloads" / "wide.py"
+    script = Path(__file__).parent / "workloads" / "large_mlp.py"
     calm, copies, waited, slowest = [], [], [], []
     state = np.ones(75_000_000, np.float32)
     copy = np.full_like(state, 0)  # touch the pages before timing

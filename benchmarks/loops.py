@@ -17,7 +17,7 @@ from pathlib import Path
 
 from orch_core.testing.live import LiveJob
 
-SCRIPT = Path(__file__).parent / "workloads" / "alternating.py"
+SCRIPT = Path(__file__).parent / "workloads" / "loader_vs_explicit_loops.py"
 HANG_S = 600.0
 
 

@@ -3,8 +3,8 @@
     python benchmarks/paramserver.py [--pairs 5] [--seconds 2] [--workers CORES] [--kills 20] [--joins 3] [--json]
 
 Part 1 measures the speed and memory of `--sync=paramserver` with one owner per parameter, with two, and with a
-dedicated server, relative to `--sync=allreduce` with as many workers (`workloads/side_by_side.py`). A speed of 1.1
-means 1.1 times as many steps per second. `state` is the mean optimizer state per worker, excluding servers.
+dedicated server, relative to `--sync=allreduce` with as many workers (`workloads/plain_ddp_orch_loops.py`). A speed of
+1.1 means 1.1 times as many steps per second. `state` is the mean optimizer state per worker, excluding servers.
 
 Part 2 kills a server, and measures the workers' longest pause around the kill and while its copies are rebuilt.
 
@@ -27,7 +27,7 @@ from recovery import HERE, longest_gap, timeline
 
 from orch_core.testing.live import LiveJob, members
 
-SCRIPT = HERE / "workloads" / "side_by_side.py"
+SCRIPT = HERE / "workloads" / "plain_ddp_orch_loops.py"
 KINDS = {
     "one owner": ["--sync", "paramserver", "--sync-opt", "copies=1"],
     "two owners": ["--sync", "paramserver"],
@@ -77,7 +77,9 @@ def kill_servers(folder: Path, options: argparse.Namespace) -> dict[str, Any]:
     env = {"EPOCHS": "100000", "TIMELINE": str(folder / "t"), "OMP_NUM_THREADS": "1"}
     gaps, later, steps = [], [], []
     everybody = options.workers + 1
-    with LiveJob(folder, HERE / "workloads" / "timeline.py", workers=options.workers, options=chosen, env=env) as job:
+    with LiveJob(
+        folder, HERE / "workloads" / "log_step_times.py", workers=options.workers, options=chosen, env=env
+    ) as job:
         for _ in range(options.kills):
             job.wait_settled(everybody)
             time.sleep(2 * CALM_S)
@@ -104,7 +106,7 @@ def join(folder: Path, joins: int, chosen: list[str]) -> float:
     """Let a worker join `joins` times, and return the median megabytes of state that it received."""
     (folder / "marks").mkdir(parents=True)
     env = {"JOIN_MARKS": str(folder / "marks"), "ORCH_LOG": "INFO"}
-    with LiveJob(folder, HERE / "workloads" / "wide.py", workers=1, shards=4, options=chosen, env=env) as job:
+    with LiveJob(folder, HERE / "workloads" / "large_mlp.py", workers=1, shards=4, options=chosen, env=env) as job:
         job.wait_step(3)
         for _ in range(joins):
             job.orch("scale", "2")

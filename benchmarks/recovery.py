@@ -43,7 +43,7 @@ def calm(folder: Path, workers: int, env: dict[str, str]) -> tuple[float, float,
     """Run an undisturbed job, and return its longest gap, median step time and weights hash."""
     (folder / "t").mkdir(parents=True)
     ended = run_job(
-        folder, HERE / "workloads" / "timeline.py", workers=workers, env={**env, "TIMELINE": str(folder / "t")}
+        folder, HERE / "workloads" / "log_step_times.py", workers=workers, env={**env, "TIMELINE": str(folder / "t")}
     )
     assert ended.code == 0 and ended.summary, ended.output[-3000:]
     times = [t[5:] for t in timeline(folder / "t").values()]  # the first steps warm up
@@ -59,7 +59,7 @@ def disturbed(
     options = ["--max-restarts", "1000", "--transport", transport]
     with LiveJob(
         folder,
-        HERE / "workloads" / "timeline.py",
+        HERE / "workloads" / "log_step_times.py",
         workers=workers,
         options=options,
         env={**env, "TIMELINE": str(folder / "t")},

@@ -60,7 +60,7 @@ TASKS = {
         "test_bits_per_byte",
         re.compile(r"never seen: (\S+) bits per byte"),
     ),
-    "mlp-1m": Task((str(HERE / "workloads" / "side_by_side.py"), "orch", "mlp-1m", "96", "15", ".")),
+    "mlp-1m": Task((str(HERE / "workloads" / "plain_ddp_orch_loops.py"), "orch", "mlp-1m", "96", "15", ".")),
 }
 
 

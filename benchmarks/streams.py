@@ -32,7 +32,7 @@ def output(folder: Path, script: str, *arguments: object, **options: Any) -> str
 
 def speeds(width: int, folder: Path, options: argparse.Namespace) -> dict[str, float]:
     print(f"steps, width {width}", file=sys.stderr)
-    output(folder, "streamed.py", width, options.epochs, folder / "medians", workers=options.workers)
+    output(folder, "stream_vs_map_dataset.py", width, options.epochs, folder / "medians", workers=options.workers)
     steps = json.loads((folder / "medians").read_text())
     ours = steps.pop("stream")
     ratios = {name: [o / m for o, m in zip(theirs, ours, strict=True)] for name, theirs in steps.items()}
@@ -41,8 +41,8 @@ def speeds(width: int, folder: Path, options: argparse.Namespace) -> dict[str, f
 
 def resume(by: str, folder: Path, samples: int) -> dict[str, Any]:
     print(f"resuming by {by}", file=sys.stderr)
-    output(folder, "counting.py", by, samples, workers=1)
-    said = output(folder, "counting.py", by, samples + 10_000, workers=1, options=["--resume"])
+    output(folder, "number_stream.py", by, samples, workers=1)
+    said = output(folder, "number_stream.py", by, samples + 10_000, workers=1, options=["--resume"])
     [(first, seconds)] = re.findall(r"sample (\d+) after ([\d.]+) s", said)
     return {"by": by, "first_sample": int(first), "seconds": float(seconds)}
 

@@ -36,7 +36,7 @@ from orch_core.local import proc
 from orch_core.testing.live import LiveJob
 from orch_core.testing.otlp import Receiver
 
-SCRIPT = Path(__file__).parent / "workloads" / "steady.py"
+SCRIPT = Path(__file__).parent / "workloads" / "endless_mlp.py"
 WARM_STEPS = 100  # skipped, to exclude one-time costs
 STEPS_LEFT = 0.97  # with the dashboard, of those without it
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")

@@ -13,10 +13,10 @@
     whole         the same, but the DataLoader reads a TensorDataset by whole batches
 
 All train the same model on the same data with the same global batch and one thread per worker
-(`workloads/side_by_side.py`). A speed of 1.25 means 1.25 times the other contestant's steps per second. It is the
-median over the pairs, and `middle` is the interquartile range. A turn's speed is that of its median step. Memory is the
-ratio of a worker's peak usage. Contestants stay alive while they wait (`gate.py`), so orch's agents and coordinators
-slow all of them equally.
+(`workloads/plain_ddp_orch_loops.py`). A speed of 1.25 means 1.25 times the other contestant's steps per second. It is
+the median over the pairs, and `middle` is the interquartile range. A turn's speed is that of its median step. Memory is
+the ratio of a worker's peak usage. Contestants stay alive while they wait (`gate.py`), so orch's agents and
+coordinators slow all of them equally.
 
 `--only` takes names of workloads and contestants. `orch run` tunes malloc for large models (GLIBC_TUNABLES). If you set
 that variable, it applies to all contestants.
@@ -42,7 +42,7 @@ from gate import Gate, Turn
 from orch_core.testing.live import LiveJob
 from orch_core.testing.parent import end_with_parent
 
-SCRIPT = Path(__file__).parent / "workloads" / "side_by_side.py"
+SCRIPT = Path(__file__).parent / "workloads" / "plain_ddp_orch_loops.py"
 WORKLOADS = ("mlp-4k", "mlp-100k", "mlp-1m", "mlp-25m", "digits", "bytegpt")
 ORDER = (
     "ddp-passes",

@@ -189,7 +189,9 @@ def orch(workers: int) -> Start:
     def start(folder: Path, marks: Path) -> Iterator[Training]:
         env = {"TIMELINE": str(marks), "EPOCHS": "1000000"}
         options = ["--max-restarts", "1000"]
-        with LiveJob(folder, WORKLOADS / "timeline.py", workers=workers, shards=None, options=options, env=env) as job:
+        with LiveJob(
+            folder, WORKLOADS / "log_step_times.py", workers=workers, shards=None, options=options, env=env
+        ) as job:
             yield Orch(job)
 
     return start

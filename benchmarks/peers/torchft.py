@@ -47,7 +47,7 @@ FORKED = ("-c", IMPORTED, "--run-path", "--start-method", "fork", "--monitor-int
 
 def torchft(python: str, workers: int, *, best: bool) -> Start:
     replica, lighthouse = BEST if best else AS_SHIPPED
-    script = str(WORKLOADS / "replica.py")
+    script = str(WORKLOADS / "torchft_training.py")
     torchrun = (python, *(FORKED if best else ("-m", "torch.distributed.run")))
 
     @contextmanager

@@ -42,7 +42,13 @@ def torchrun(workers: int, *, best: bool) -> Start:
             programs.start(
                 *(BEST if best else AS_SHIPPED),
                 *("--standalone", "--local-addr", "127.0.0.1", "--max-restarts", "1000"),
-                *("--nproc-per-node", str(workers), str(WORKLOADS / "elastic.py"), f"{fast}/snapshot.pt", EVERY),
+                *(
+                    "--nproc-per-node",
+                    str(workers),
+                    str(WORKLOADS / "torchrun_training.py"),
+                    f"{fast}/snapshot.pt",
+                    EVERY,
+                ),
             )
             yield programs
 

@@ -5,10 +5,10 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from orch_core.adapters import changes, merging, outcomes
-from orch_core.adapters.changes import APPEND, COPIED_BYTES, SENT_BYTES, Changes, Snapshot
-from orch_core.adapters.objects import Path, Table, shown
-from orch_core.adapters.outcomes import Outcome
+from orch_core.adapters import merging, object_changes, partial_batch_results
+from orch_core.adapters.object_changes import APPEND, COPIED_BYTES, SENT_BYTES, Changes, Snapshot
+from orch_core.adapters.partial_batch_results import Outcome
+from orch_core.adapters.script_variables import Path, Table, shown
 from orch_core.adapters.training import Training
 
 RANGES = 4  # of batches for each shard, so that little is computed again after a death
@@ -45,16 +45,20 @@ def share(
         found = []
         for number, inputs in zip(numbers, load(loader, [batches[number] for number in numbers]), strict=True):
             before = Snapshot(training.objects, COPIED_BYTES if number > numbers.start else FIRST_COPIED_BYTES)
-            buffers = [(buffer, changes.Saved(buffer.tensor, FIRST_COPIED_BYTES)) for buffer in named_buffers]
-            results = changes.detached(dict(evaluate(inputs, number)))
-            changed = changes.sendable(before.changes(), SENT_BYTES)
+            buffers = [(buffer, object_changes.Saved(buffer.tensor, FIRST_COPIED_BYTES)) for buffer in named_buffers]
+            results = object_changes.detached(dict(evaluate(inputs, number)))
+            changed = object_changes.sendable(before.changes(), SENT_BYTES)
             before.restore(changed)
             moved = [
                 (buffer, saved) for buffer, saved in buffers if buffer.tensor is not saved.value or not saved.is_intact
             ]
             for buffer, saved in moved:
                 buffer.put(saved.before)
-            if moved or not changes.can_send(results, float("inf")) or not _is_known(before.table, changed, lists):
+            if (
+                moved
+                or not object_changes.can_send(results, float("inf"))
+                or not _is_known(before.table, changed, lists)
+            ):
                 return None
             found.append((results, changed))
         return found
@@ -65,9 +69,11 @@ def share(
         training.shares_evaluations = False
         return None
     start = Snapshot(training.objects)
-    rules = outcomes.declared_rules(start.table)[1]
+    rules = partial_batch_results.declared_rules(start.table)[1]
     found = [Outcome(None, *row) for rows in ranges for row in rows or ()]
-    return outcomes.in_sequence(found, start, lambda parts: merging.merge(parts, rules, [merging.LAST], lambda _: None))
+    return partial_batch_results.in_sequence(
+        found, start, lambda parts: merging.merge(parts, rules, [merging.LAST], lambda _: None)
+    )
 
 
 def load(loader: Any, batches: Sequence[Sequence[int]]) -> Iterator[Any]:
@@ -78,12 +84,12 @@ def load(loader: Any, batches: Sequence[Sequence[int]]) -> Iterator[Any]:
 
 
 def _is_known(table: Table, changed: Changes, lists: Collection[Path]) -> bool:
-    rules = outcomes.declared_rules(table)[1]
+    rules = partial_batch_results.declared_rules(table)[1]
 
     def is_known(path: Path, operation: str, value: Any) -> bool:
         if operation == APPEND:
             return path[:-1] in lists or path[:-1] in table.metrics
         is_cleared_cache = path[:-1] in table.metrics and path[-1] == "_computed" and value is None
-        return is_cleared_cache or (shown(path) in rules and operation != changes.UNSENDABLE)
+        return is_cleared_cache or (shown(path) in rules and operation != object_changes.UNSENDABLE)
 
     return all(is_known(path, *change) for path, change in changed.items())

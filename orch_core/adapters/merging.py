@@ -1,8 +1,8 @@
 """Rules that make one value out of the values that several parts of a batch have produced.
 
-No rule is assumed. :mod:`orch_core.adapters.trial` computes a batch both whole and in parts, and keeps for each value
-the rules that reproduce the whole. A value is anything that a pass produces besides its gradient: a change of the
-script's objects, a logged number, an output of `training_step`.
+No rule is assumed. :mod:`orch_core.adapters.batch_split_trial` computes a batch both whole and in parts, and keeps for
+each value the rules that reproduce the whole. A value is anything that a pass produces besides its gradient: a change
+of the script's objects, a logged number, an output of `training_step`.
 """
 
 import functools
@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from orch_core.adapters.changes import is_equal
+from orch_core.adapters.object_changes import is_equal
 
 SAMPLES = "samples"
 #: What a loss or a logged mean may be a mean over. Without padding all are equivalent, and the first one is used.

@@ -19,15 +19,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from orch_core.adapters import changes, liveness
-from orch_core.adapters.changes import SENT_BYTES, Snapshot
-from orch_core.adapters.evidence import Division
-from orch_core.adapters.objects import SCALARS, Variables, scope_name, scopes_of, script_frames
-from orch_core.adapters.outcomes import Outcome, Piece
+from orch_core.adapters import object_changes, variable_liveness
+from orch_core.adapters.object_changes import SENT_BYTES, Snapshot
+from orch_core.adapters.partial_batch_results import Outcome, Piece
+from orch_core.adapters.script_variables import SCALARS, Variables, scope_name, scopes_of, script_frames
 from orch_core.adapters.training import MicroBatchLoader, Training, undoable
+from orch_core.adapters.trial_results import Division
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.worker.internals import frames, loop_body
-from orch_core.worker.loops.iterations import Iterations, IterationStage, _Iteration
+from orch_core.worker.loops.loader_loop import Iterations, IterationStage, _Iteration
 
 Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
 
@@ -161,14 +161,14 @@ class OwnLoop(Iterations):
             self._places = places
         results = {name: value for name, (_, _, value) in places.items()} | self._deferred
         loss = None if self._loss is None else float(self._loss.detach())
-        changed = changes.sendable(self._before.changes(scopes), SENT_BYTES)
-        self._observed = Outcome(loss, changes.detached(results), changed)
+        changed = object_changes.sendable(self._before.changes(scopes), SENT_BYTES)
+        self._observed = Outcome(loss, object_changes.detached(results), changed)
 
     def _read_later(self, loop: FrameType, helpers: Sequence[FrameType]) -> Iterator[tuple[str, Slot]]:
         """Yield the values that the pass has computed and that the script reads after its backward pass."""
         assert self._body is not None
         assert self._before is not None
-        accesses = liveness.read_later(loop, self._body.frame.f_code)
+        accesses = variable_liveness.read_later(loop, self._body.frame.f_code)
         yield from _places("", loop, [access for access in accesses if access[0] in self._temporaries])
         known = {id(entry.value) for entry in self._before.table.entries.values()} if helpers else set()
         for frame in helpers:
@@ -177,7 +177,7 @@ class OwnLoop(Iterations):
                 name for name, value in own.items() if callable(value) or id(value) in known or _is_context(value)
             }
             others -= {name for name, value in own.items() if type(value) in SCALARS}
-            accesses = liveness.read_later(frame)
+            accesses = variable_liveness.read_later(frame)
             yield from _places(
                 f" in {frame.f_code.co_name}()", frame, [one for one in accesses if one[0] not in others]
             )
@@ -316,12 +316,12 @@ class OwnLoop(Iterations):
                 self._calls[name](value)
             elif name in self._places:
                 holder, key, own = self._places[name]
-                if isinstance(own, Tensor) or not changes.is_equal(own, value):
+                if isinstance(own, Tensor) or not object_changes.is_equal(own, value):
                     holder[key] = value.to(own.device) if isinstance(own, Tensor) else value
         self._places, self._merged = {}, Outcome()
 
 
-def _places(where: str, frame: FrameType, accesses: Sequence[liveness.Access]) -> Iterator[tuple[str, Slot]]:
+def _places(where: str, frame: FrameType, accesses: Sequence[variable_liveness.Access]) -> Iterator[tuple[str, Slot]]:
     """Yield a display name and a (container, key, value) triple for each value in `frame` that `accesses` read.
 
     A mutable mapping yields one triple for each item. `where` is appended to each name.

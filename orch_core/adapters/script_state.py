@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from orch_core.adapters import changes
-from orch_core.adapters.changes import BIND, COPIED_BYTES, OVERWRITE, REMOVE, UNSENDABLE, Changes, Snapshot
-from orch_core.adapters.objects import COLLECTIONS, MANY, SCALARS, Entry, Kind, Path, ScriptObjects, shown
+from orch_core.adapters import object_changes
+from orch_core.adapters.object_changes import BIND, COPIED_BYTES, OVERWRITE, REMOVE, UNSENDABLE, Changes, Snapshot
+from orch_core.adapters.script_variables import COLLECTIONS, MANY, SCALARS, Entry, Kind, Path, ScriptObjects, shown
 from orch_core.worker.state.variables import LoopVariables
 
 TEMPORARY_BYTES = 64 << 10  # the last loss is worth sending, the last logits are not
@@ -42,7 +42,9 @@ class ScriptState:
         """Record the objects as they are when training begins."""
         entries = self._objects.table(complete=True).entries
         self._initial = {path: (_fingerprint(entry), id(entry.value)) for path, entry in entries.items()}
-        self._small = {path: changes.detached(entry.value) for path, entry in entries.items() if _is_small(entry)}
+        self._small = {
+            path: object_changes.detached(entry.value) for path, entry in entries.items() if _is_small(entry)
+        }
 
     def begin_loop(self) -> None:
         """Record what the code before an epoch's first batch has created. A new worker runs that code, too.
@@ -83,10 +85,10 @@ class ScriptState:
             fingerprint, identity = self._initial.get(path, (None, 0))
             if (present := _fingerprint(entry)) != fingerprint:
                 defaults += [path] if self._set_up.get(path) == present else []
-                operation, value = changes.change_to(entry)
+                operation, value = object_changes.change_to(entry)
                 original = entry if held is None else held.table.entries.get(path, entry)
                 is_in_place = operation == BIND and id(original.value) == identity
-                can_send = changes.can_send(value, self._limit(path))
+                can_send = object_changes.can_send(value, self._limit(path))
                 found[path] = (OVERWRITE if is_in_place else operation, value) if can_send else (UNSENDABLE, None)
         return {"changes": found, "defaults": defaults}
 
@@ -102,7 +104,7 @@ class ScriptState:
         touched = (self._loaded | self._objects.changing) & self._small.keys()
         wanted = {path: (OVERWRITE, self._small[path]) for path in touched} | state["changes"]
         self._loaded |= wanted.keys()
-        lost = changes.apply(table, {path: change for path, change in wanted.items() if path not in own})
+        lost = object_changes.apply(table, {path: change for path, change in wanted.items() if path not in own})
         # Reading a variable that was never set fails by itself. Only stale values need a message.
         self._lost = [path for path in lost if path[:2] in self._initial and path[:2] not in self._objects.temporaries]
 
@@ -153,8 +155,8 @@ def listed(paths: Collection[Path]) -> str:
 
 
 def _is_small(entry: Entry) -> bool:
-    is_long = isinstance(entry.value, (*COLLECTIONS, dict)) and len(entry.value) > changes.NESTED_ITEMS
-    return entry.kind is Kind.VALUE and not is_long and changes.can_send(entry.value, TEMPORARY_BYTES)
+    is_long = isinstance(entry.value, (*COLLECTIONS, dict)) and len(entry.value) > object_changes.NESTED_ITEMS
+    return entry.kind is Kind.VALUE and not is_long and object_changes.can_send(entry.value, TEMPORARY_BYTES)
 
 
 def _fingerprint(entry: Entry) -> Any:
@@ -166,9 +168,15 @@ def _fingerprint(entry: Entry) -> Any:
 def _summary(value: Any) -> Any:
     """Return something small that changes when the plain value does. Large values are sampled."""
     if isinstance(value, Tensor):  # a change through `.data` does not count as a version
-        return value.shape, changes.version_of(value), changes.checksum(value, sampled=value.numel() > COPIED_BYTES)
+        return (
+            value.shape,
+            object_changes.version_of(value),
+            object_changes.checksum(value, sampled=value.numel() > COPIED_BYTES),
+        )
     if isinstance(value, np.ndarray):
-        return value.shape, changes.checksum(value, sampled=isinstance(value, np.memmap) or value.nbytes > 64 << 20)
+        return value.shape, object_changes.checksum(
+            value, sampled=isinstance(value, np.memmap) or value.nbytes > 64 << 20
+        )
     if isinstance(value, list | tuple | deque | dict):
         items = value.values() if isinstance(value, dict) else value
         is_flat = len(value) <= MANY * MANY and all(type(item) in (int, float) for item in islice(items, 3))

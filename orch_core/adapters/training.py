@@ -21,16 +21,16 @@ from typing import Any
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from orch_core.adapters import changes, loaders, merging, outcomes
-from orch_core.adapters.changes import SENT_BYTES, UNSENDABLE, Snapshot
-from orch_core.adapters.evidence import FIRST_TRIALS, Division, Evidence, Span, graph_checksum
+from orch_core.adapters import loaders, merging, object_changes, partial_batch_results
+from orch_core.adapters.batch_split_trial import RunPieces, Sandbox, Trial
 from orch_core.adapters.loaders import IndexedMicroBatches, StreamMicroBatches
 from orch_core.adapters.merging import ADD, CONCATENATE, MEANS, SAMPLES, Parts
-from orch_core.adapters.objects import Path, ScriptObjects, is_own, scopes_of
-from orch_core.adapters.outcomes import Outcome, Piece
-from orch_core.adapters.reports import MissedReports
+from orch_core.adapters.object_changes import SENT_BYTES, UNSENDABLE, Snapshot
+from orch_core.adapters.partial_batch_results import Outcome, Piece
 from orch_core.adapters.script_state import ScriptState, listed
-from orch_core.adapters.trial import RunPieces, Sandbox, Trial
+from orch_core.adapters.script_variables import Path, ScriptObjects, is_own, scopes_of
+from orch_core.adapters.tracker_reports import MissedReports
+from orch_core.adapters.trial_results import FIRST_TRIALS, Division, Evidence, Span, graph_checksum
 from orch_core.worker.loops.iterables import Batch
 from orch_core.worker.run import Run, current
 from orch_core.worker.state.carried import Carried
@@ -75,7 +75,7 @@ class Training:
         self.run, self.session, self.ranks = run, run._session, ranks_of(run)
         self.objects = ScriptObjects(scopes_of(frame))
         self.state, self.reports = ScriptState(self.objects), MissedReports(self.session)
-        self.count: Callable[[Any], Mapping[str, float]] = outcomes.count_tokens
+        self.count: Callable[[Any], Mapping[str, float]] = partial_batch_results.count_tokens
         self.weigh_rank: Callable[[Sequence[Piece]], float] = lambda pieces: 1.0
         self.declared: dict[str, list[str]] = {}
         self.merges_results = True
@@ -263,9 +263,9 @@ class Training:
                 try:
                     loss, results = compute(piece, pieces)
                 finally:
-                    changed = changes.sendable(before.changes(), SENT_BYTES)
+                    changed = object_changes.sendable(before.changes(), SENT_BYTES)
                     undone.append((before, [*changed] if is_trial else undoable(changed)))
-                found.append(Outcome(loss, changes.detached(dict(results)), changed, piece.counts))
+                found.append(Outcome(loss, object_changes.detached(dict(results)), changed, piece.counts))
                 if not is_chained:
                     before.restore(undone.pop()[1])
         finally:
@@ -293,7 +293,9 @@ class Training:
         self._graphs = set()
 
     def _sendable(self, results: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: value if changes.can_send(value, SENT_BYTES) else UNSENDABLE for name, value in results.items()}
+        return {
+            name: value if object_changes.can_send(value, SENT_BYTES) else UNSENDABLE for name, value in results.items()
+        }
 
     def _without_unsendable(self, results: dict[str, Any]) -> dict[str, Any]:
         for name in [name for name, value in results.items() if isinstance(value, str) and value == UNSENDABLE]:
@@ -325,9 +327,9 @@ class Training:
             one.loss is not None and not one.results for own in parts.values() for one in own
         )
         if division is Division.NONE or is_plain:
-            return [outcomes.summed(parts[number]) for number in sorted(parts)]
+            return [partial_batch_results.summed(parts[number]) for number in sorted(parts)]
         start = Snapshot(self.objects)
-        part_rules, sequence_rules = outcomes.declared_rules(start.table)
+        part_rules, sequence_rules = partial_batch_results.declared_rules(start.table)
         part_rules = _preferring(self.evidence.part_rules, part_rules | self.declared)
         sequence_rules = _preferring(self.evidence.sequence_rules, sequence_rules)
         for own in parts.values() if self.merges_results else ():
@@ -336,9 +338,10 @@ class Training:
                 self._doubt(name)
         merge_parts = self._merger(part_rules, (*MEANS, ADD, CONCATENATE))
         whole = [
-            outcomes.joined(parts[number], start, merge_parts, results=self.merges_results) for number in sorted(parts)
+            partial_batch_results.joined(parts[number], start, merge_parts, results=self.merges_results)
+            for number in sorted(parts)
         ]
-        return outcomes.in_sequence(whole, start, self._merger(sequence_rules, (ADD, merging.LAST)))
+        return partial_batch_results.in_sequence(whole, start, self._merger(sequence_rules, (ADD, merging.LAST)))
 
     def _merger(self, known: Mapping[str, Sequence[str]], fallback: Sequence[str]) -> Callable[[Parts], Any]:
         return lambda parts: merging.merge(parts, known, fallback, self._doubt)
@@ -351,7 +354,7 @@ class Training:
 
     def apply(self, outcome: Outcome) -> None:
         """Apply the changes recorded in `outcome` to the script's objects, and warn about any that fail."""
-        if outcome.changes and (failed := changes.apply(self.objects.table(), outcome.changes)):
+        if outcome.changes and (failed := object_changes.apply(self.objects.table(), outcome.changes)):
             self.warn(
                 f"{listed([path for path in failed if path[:-1] not in failed])} is set while the loss is computed, "
                 f"but cannot be sent to other workers: each worker has what its own samples have left there",
@@ -369,7 +372,8 @@ class Training:
     def trial_samples(self) -> list[list[Any]]:
         """Return the samples of the step's first one or two micro-batches if a trial is due, otherwise an empty list.
 
-        A trial tests whether a batch may be divided (see :mod:`.trial`). Call this method before the step's passes.
+        A trial tests whether a batch may be divided (see :mod:`.batch_split_trial`). Call this method before the step's
+        passes.
         """
         loader, evidence, step = self._loader, self.evidence, self.run.step
         assert loader is not None
@@ -438,7 +442,7 @@ class Training:
         self.shares_evaluations = state["shares_evaluations"]
 
 
-def undoable(changed: changes.Changes) -> list[Path]:
+def undoable(changed: object_changes.Changes) -> list[Path]:
     """Return the changed paths to undo after a pass: all but those of, or inside, objects that cannot be sent.
 
     Other workers could not apply such an object's changes, so it stays as the pass has left it.

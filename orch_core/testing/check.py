@@ -26,8 +26,8 @@ from torch import Tensor
 from orch_core import plugins
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.sync import GradientSync
-from orch_core.testing.observed import Broken, RuleBroken, author_of, line_of, raised_in
 from orch_core.testing.sync import SyncSuite, traffic
+from orch_core.testing.sync_rule_tracer import Broken, RuleBroken, author_of, line_of, raised_in
 
 LIMIT_S = 30.0  # per check, which normally takes a second or two
 

@@ -8,8 +8,8 @@ Example::
         def make(self):
             return TopK(k=0.1)
 
-A broken rule raises :class:`~orch_core.testing.observed.RuleBroken`, with the line of code that breaks it. `orch
-plugins check` runs the same tests without pytest.
+A broken rule raises :class:`~orch_core.testing.sync_rule_tracer.RuleBroken`, with the line of code that breaks it.
+`orch plugins check` runs the same tests without pytest.
 
 A :class:`Cluster` is a job without scripts, processes or coordinators: real gradient reducers, one thread each,
 connected by real sockets. It uses the shard assignment that the test gives, moves state, kills members in the middle of
@@ -35,7 +35,7 @@ from orch_core.dataplane.tensors.model_buffers import BufferLayout
 from orch_core.dataplane.wire.group import Group, Link
 from orch_core.dataplane.wire.tcp import Kind
 from orch_core.local.peer_memory import Window, reach
-from orch_core.testing.observed import Broken, Gradients, Observation, RuleBroken, observe
+from orch_core.testing.sync_rule_tracer import Broken, Gradients, Observation, RuleBroken, observe
 
 T = TypeVar("T")
 

@@ -27,7 +27,7 @@ from orch_core.dataplane.tensors.model_buffers import BufferLayout
 from orch_core.local.crash_note import NoteWriter
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.worker import accelerator, script_errors
-from orch_core.worker.checkpoint.saved_files import FileSaver
+from orch_core.worker.checkpoint.run_save import FileSaver
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
 from orch_core.worker.loops.collectives import Gathering
 from orch_core.worker.loops.loops import ONE_TRAINING, Loops

@@ -14,7 +14,7 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     "orch_core/testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
     "plugins/check/orch_check/sandbox/overlay.py": {"socket"},  # brings up the loopback interface of a sandbox
     "orch_core/worker/internals/rank_patches.py": {"bind"},  # inspect.Signature.bind
-    "plugins/integration_lightning/orch_integration_lightning/logged.py": {"bind"},  # inspect.Signature.bind
+    "plugins/integration_lightning/orch_integration_lightning/log_replay.py": {"bind"},  # inspect.Signature.bind
     "orch_core/testing/netns.py": {"socket"},  # asks the kernel for its interfaces
 }
 OPENS = {

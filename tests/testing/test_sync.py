@@ -14,8 +14,8 @@ import torch
 
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 from orch_core.testing import check
-from orch_core.testing.observed import RuleBroken
 from orch_core.testing.sync import AllReduce, SyncSuite
+from orch_core.testing.sync_rule_tracer import RuleBroken
 
 
 class HiddenState(GradientSync):

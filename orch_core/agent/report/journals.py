@@ -19,8 +19,8 @@ from orch_core import telemetry
 from orch_core.contracts.ids import WorkerId
 from orch_core.local.journal import SIZE, Reader, StepRecord
 from orch_core.local.shared_memory import Shared
+from orch_core.step_spans import Piece, alone, clock_offset_ns, cut, lasted, spans_of, traced
 from orch_core.telemetry import PastSpan, Sender, WorkerInstruments
-from orch_core.timeline import Piece, alone, clock_offset_ns, cut, lasted, spans_of, traced
 
 PHASE = "orch.phase"
 

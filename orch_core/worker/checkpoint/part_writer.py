@@ -11,12 +11,12 @@ from orch_core.contracts.ids import WorkerId
 from orch_core.protocol.checkpoint.parts import News, are_gone, left_to, why_given_up
 from orch_core.worker.checkpoint import cost_metrics
 from orch_core.worker.checkpoint.cleanup import CheckpointCleanup, NoRoom
-from orch_core.worker.checkpoint.notices import warnings
 from orch_core.worker.checkpoint.policy import Policy
 from orch_core.worker.checkpoint.reporter import CheckpointReporter
 from orch_core.worker.checkpoint.schedule import SaveSchedule
 from orch_core.worker.checkpoint.storage_format import Part, complete, missing, write
 from orch_core.worker.checkpoint.store_connection import StoreConnection
+from orch_core.worker.checkpoint.user_warnings import warnings
 from orch_core.worker.checkpoint.write_queue import Amendment, QueuedPart, WriteQueue
 
 PATIENCE_S = 60.0  # the wait for other members' parts, or ten times as long as this member's part took if that is more

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from orch_core.protocol.exit_phrases import how_it_ended
-from orch_core.worker import forks
+from orch_core.worker import close_on_fork
 from orch_core.worker.internals import rank_patches
 
 _COUNT = struct.Struct("<I")
@@ -119,11 +119,11 @@ def start(number: int, serve: Callable[[socket.socket], None]) -> Process:
         pid = os.fork()
     if pid:
         theirs.close()
-        forks.watch(ours)  # a later child must not keep this one's end open
+        close_on_fork.watch(ours)  # a later child must not keep this one's end open
         return Process(number, pid, ours)
     try:
         ours.close()
-        forks.follow_parent(parent)
+        close_on_fork.follow_parent(parent)
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles the terminal's Ctrl-C
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         torch.set_num_threads(1)

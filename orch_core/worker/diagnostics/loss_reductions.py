@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from orch_core.worker.diagnostics.provenance import script_line
+from orch_core.worker.diagnostics.cross_pass_gradients import script_line
 from orch_core.worker.internals import torch_private
 from orch_core.worker.state.packing import tensors_in
 

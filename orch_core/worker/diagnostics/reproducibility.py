@@ -27,7 +27,7 @@ from orch_core.dataplane.wire.tcp import bytes_of
 from orch_core.protocol.checkpoint.parts import News
 from orch_core.protocol.worker.stepper import REHEARSED
 from orch_core.worker import accelerator
-from orch_core.worker.diagnostics.provenance import LeftoverStorage, Observer, Provenance
+from orch_core.worker.diagnostics.cross_pass_gradients import LeftoverStorage, Observer, Provenance
 from orch_core.worker.internals import torch_private
 from orch_core.worker.state.packing import tensors_in
 from orch_core.worker.state.prepared import Prepared

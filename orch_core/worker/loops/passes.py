@@ -20,7 +20,7 @@ from torch import Generator, Tensor
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.local.journal import DATA, FORWARD, SYNC
 from orch_core.worker.data.samples import FEW, NO_SHARD, ShardSamples
-from orch_core.worker.loops.guard import LoopGuard
+from orch_core.worker.loops.call_checks import LoopGuard
 from orch_core.worker.loops.position import AnyLoader, LoopPosition
 from orch_core.worker.seeds import pass_seed, seed_all
 from orch_core.worker.state.prepared import Prepared
@@ -28,7 +28,7 @@ from orch_core.worker.step.driver import StepDriver
 from orch_core.worker.step.stopwatch import LOSS, Stopwatch
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.partial_values import PartialValues
+    from orch_core.worker.loops.per_shard_warnings import PartialValues
     from orch_core.worker.session import Session
 
 

@@ -26,8 +26,8 @@ from orch_core.worker.data.samples import FEW, NO_SHARD, ShardSamples
 from orch_core.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_core.worker.internals import rank_patches
 from orch_core.worker.seeds import seed_of
-from orch_core.worker.streams import comparisons, libraries, splitting
-from orch_core.worker.streams.copies import parts_of
+from orch_core.worker.streams import lane_count_dependence, library_workarounds, repeatability_checks
+from orch_core.worker.streams.lane_copies import parts_of
 from orch_core.worker.streams.order import StreamOrder
 from orch_core.worker.streams.reader import Answer, Request, collate
 from orch_core.worker.streams.readers import Readers
@@ -133,7 +133,10 @@ class StreamLoader:
         steady = self._batching.drop_last and bool(self._steps.carried.names)
         batching = replace(self._batching, steady=steady, pairs=self._has_batch_norm())
         parts, plain = parts_of(self.dataset), self._stream.plain_lanes
-        self._why_one_lane, self._why_plain_lanes = libraries.why_one_lane(parts), splitting.why_plain_lanes(parts)
+        self._why_one_lane, self._why_plain_lanes = (
+            library_workarounds.why_one_lane(parts),
+            lane_count_dependence.why_plain_lanes(parts),
+        )
         lanes_each = 0 if self._why_one_lane or self._why_plain_lanes else plain
         self.order = StreamOrder(self._steps, epoch, turn, batching, lanes_each, 1 if self._why_one_lane else plain)
 
@@ -219,15 +222,15 @@ class StreamLoader:
         job as not reproducible.
         """
         if len({finding.opening for finding in findings if finding.opening}) > 1:
-            if comparisons.repeats_itself(replace(self._stream, lanes=count)):
-                raise ConfigurationError(comparisons.DEPENDS_ON_WORKER.format(name=self._stream.name))
+            if repeatability_checks.repeats_itself(replace(self._stream, lanes=count)):
+                raise ConfigurationError(repeatability_checks.DEPENDS_ON_WORKER.format(name=self._stream.name))
             self._steps.exactness.found = OTHER_SAMPLES
 
     def _choose_lanes(self, count: int, reports: Sequence[Report], findings: Sequence[Finding]) -> int:
         """Return how many lanes the loop gets, after a first survey of `count` lanes."""
         why = max((finding.why_plain_lanes for finding in findings), default="")
         if not any(report.seen for report in reports):
-            why = splitting.EMPTY
+            why = lane_count_dependence.EMPTY
         if why and count > self._stream.plain_lanes:
             self._why_plain_lanes = why
             return self._stream.plain_lanes
@@ -248,7 +251,7 @@ class StreamLoader:
         if answers and _is_unread(batch.before):
             opening = 0
             if not self._is_compared:
-                opening = answers[0].opening if 0 in answers else comparisons.read_opening(readers.stream)
+                opening = answers[0].opening if 0 in answers else repeatability_checks.read_opening(readers.stream)
                 self._is_compared = True
             finding = Finding(opening, max(answer.why_plain_lanes for answer in answers.values()))
             self._steps.work.found.append(msgspec.json.encode(finding).decode())
@@ -274,7 +277,7 @@ class StreamLoader:
             )
         if not self.length and count > self._stream.plain_lanes and name not in self._counted and self._steps.is_first:
             self._counted.add(name)
-            if warning := comparisons.compare_count(replace(self._stream, lanes=count), seen):
+            if warning := repeatability_checks.compare_count(replace(self._stream, lanes=count), seen):
                 self._warn_once(warning)
         if progress.batches > UNEVEN * batches_in(progress.read, size) + self._stream.processes + 1:
             self._warn_once(

@@ -24,8 +24,8 @@ from orch_core.worker.internals import rank_patches
 from orch_core.worker.internals.worker_info import LaneInfo, WorkerInfo, swap_worker_info
 from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.state.carried import decode, encode
-from orch_core.worker.streams import libraries, splitting
-from orch_core.worker.streams.copies import check_apart, copy_of, parts_of
+from orch_core.worker.streams import lane_count_dependence, library_workarounds
+from orch_core.worker.streams.lane_copies import check_apart, copy_of, parts_of
 
 STATES_LIMIT = 16 << 20  # characters for all lanes together, because states are sent in a barrier
 
@@ -63,10 +63,10 @@ class Source:
         self._stream, self._lane = stream, lane
         self._dataset = copy_of(stream.dataset)
         parts = parts_of(self._dataset)
-        libraries.make_repeatable(parts, stream.seed, stream.epoch)
-        libraries.fit_to_lane(parts, lane, stream.lanes, stream.plain_lanes)
-        self._maps = splitting.BatchedMaps(parts if stream.lanes > stream.plain_lanes else ())
-        self.why_no_state = libraries.why_no_state(parts)
+        library_workarounds.make_repeatable(parts, stream.seed, stream.epoch)
+        library_workarounds.fit_to_lane(parts, lane, stream.lanes, stream.plain_lanes)
+        self._maps = lane_count_dependence.BatchedMaps(parts if stream.lanes > stream.plain_lanes else ())
+        self.why_no_state = library_workarounds.why_no_state(parts)
         self._seed = (seed_of("lanes", stream.seed) >> 2) + lane  # some data sets subtract the id, for a common seed
         info = WorkerInfo(id=lane, num_workers=stream.lanes, seed=self._seed, dataset=self._dataset)
         self._info = LaneInfo(info) if stream.processes or stream.lanes > 1 else None
@@ -126,8 +126,12 @@ class Source:
     def why_plain_lanes(self) -> str:
         """The reason, found while reading, why the stream must not have more lanes than in a DataLoader, or ""."""
         if self._maps.change_rows:
-            return splitting.REGROUPS
-        return splitting.SPLIT_TWICE if self._info and splitting.is_split_twice(self._info.splitters) else ""
+            return lane_count_dependence.REGROUPS
+        return (
+            lane_count_dependence.SPLIT_TWICE
+            if self._info and lane_count_dependence.is_split_twice(self._info.splitters)
+            else ""
+        )
 
     @cached_property
     def knows_its_lane(self) -> bool:
@@ -138,7 +142,9 @@ class Source:
         if self._info is None or self._stream.lanes == 1 or not self._info.asked:
             return False
         parts = parts_of(self._stream.dataset)
-        chains = [part for part in parts if isinstance(part, ChainDataset) or libraries.is_webdataset_mix(part)]
+        chains = [
+            part for part in parts if isinstance(part, ChainDataset) or library_workarounds.is_webdataset_mix(part)
+        ]
         return all(self._splits(inner) for chain in chains for inner in chain.datasets)
 
     def _splits(self, dataset: Any) -> bool:
@@ -155,7 +161,7 @@ class Source:
         """
         stream = self._stream
         check_apart(stream.dataset, self._dataset)
-        if not (stream.processes or has_state(self._dataset) or libraries.is_webdataset(self._dataset)):
+        if not (stream.processes or has_state(self._dataset) or library_workarounds.is_webdataset(self._dataset)):
             now = vars(self._dataset)
             for name in [name for name, was in vars(stream.dataset).items() if _has_moved(was, now.get(name))][:1]:
                 yield (

@@ -58,7 +58,7 @@ from orch_core.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
 from orch_core.protocol.worker.stepper import Instructions
 from orch_core.rpc.stream import LeaderStream
-from orch_core.worker import forks
+from orch_core.worker import close_on_fork
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.peers import Listener, Peers
 from orch_core.worker.view.recovery_clock import RecoveryClock
@@ -184,7 +184,7 @@ class ControlThread:
         peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token)
         self._peers = peers
         peers.start()
-        forks.watch_ports(split(address)[1] for address in setting.coordinators)
+        close_on_fork.watch_ports(split(address)[1] for address in setting.coordinators)
         if self._signals is not None:
             loop.add_reader(self._signals.fileno(), self._signalled)
         self._started.set()
@@ -467,7 +467,7 @@ class ControlThread:
     async def _listen(self, stream: LeaderStream) -> None:
         async for update in stream.updates():
             if stream.leader is not None:
-                forks.watch_ports([split(stream.leader)[1]])  # the leader may be at a new address
+                close_on_fork.watch_ports([split(stream.leader)[1]])  # the leader may be at a new address
             try:
                 if update.progress and not self._announced:
                     self._bridge.stands_at = codec.decode(Progress, update.progress).step

@@ -29,7 +29,7 @@ from orch_core.local.peer_memory import Neighbour, Window, reach
 from orch_core.network import links
 from orch_core.network.hosts import leaves_host, to_listen_on
 from orch_core.protocol.worker.member import Hello
-from orch_core.worker.view.probe import ANSWER, Probe
+from orch_core.worker.view.reachability_probe import ANSWER, Probe
 from orch_core.worker.view.state_sender import Feeds
 
 CONNECT_S, REDIAL_S = 0.2, 0.02

@@ -17,7 +17,7 @@ REPLACEMENT = "w0.2"
 #: Identifies an optimizer step on every worker, also on one that has missed earlier steps: the number of steps that
 #: the job has made (-1 outside of training), and the number of earlier optimizer steps at that number.
 Position = tuple[int, int]
-Sketch = list[float]  # a random projection of a tensor: see probe/sketch.py
+Sketch = list[float]  # a random projection of a tensor: see probe/tensor_sketch.py
 
 
 @dataclass(frozen=True, slots=True)

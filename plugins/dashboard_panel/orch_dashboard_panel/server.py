@@ -24,8 +24,8 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.network import links
 from orch_dashboard_panel.access_control import Guard, is_loopback, page_token
 from orch_dashboard_panel.api import create_app
-from orch_dashboard_panel.board import Board
 from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
+from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.history import FILE as HISTORY
 from orch_dashboard_panel.job import Job
 from orch_dashboard_panel.otlp_ports import OtlpPorts

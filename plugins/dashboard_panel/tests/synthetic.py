@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from orch_dashboard_panel.board import Board
+from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job import Job
 from orch_dashboard_panel.metric_names import Kind, Labels, Metric
 from orch_dashboard_panel.pages.page_cache import cache_folder

@@ -17,13 +17,13 @@ from starlette.websockets import WebSocketDisconnect
 from orch_dashboard_panel import selector_hints
 from orch_dashboard_panel.access_control import COOKIE, Guard, cookie_value, page_token
 from orch_dashboard_panel.api import create_app
-from orch_dashboard_panel.board import Board
+from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.insights import Insight
 from orch_dashboard_panel.job import Job, JobError
+from orch_dashboard_panel.live_feed import QUEUE_LIMIT, TOPICS_LIMIT, VIEWERS_LIMIT, Feed, StreamError
 from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.rules import read
 from orch_dashboard_panel.store import Event, Phase, Span
-from orch_dashboard_panel.stream import QUEUE_LIMIT, TOPICS_LIMIT, VIEWERS_LIMIT, Feed, StreamError
 
 NOW = 1_800_000_000.0
 TOKEN = "0123456789abcdef"

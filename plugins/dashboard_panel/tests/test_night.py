@@ -11,8 +11,8 @@ from browser import CHROMIUM, MISSING, Tab, chromium
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
 from orch_demo.command import load, play
+from orch_demo.scenario_context import Stage
 from orch_demo.scenarios.night import NAME, Start
-from orch_demo.stage import Stage
 
 
 @pytest.mark.live

@@ -14,7 +14,7 @@ from opentelemetry.proto.common.v1.common_pb2 import AnyValue, KeyValue
 from starlette.testclient import TestClient
 
 from orch_dashboard_panel.api import create_app
-from orch_dashboard_panel.board import Board
+from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.history import FILE, STEPS_AT_ONCE
 from orch_dashboard_panel.job import Job
 

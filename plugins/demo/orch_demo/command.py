@@ -12,7 +12,7 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from orch_demo.stage import Scenario, Stage
+    from orch_demo.scenario_context import Scenario, Stage
 
 NAMES = ("baseline", "scaling", "faults", "partition", "efficiency", "storm", "night")
 REPORTS = "orch-demo"  # in the current folder
@@ -50,7 +50,7 @@ def _run(name: str | None, folder: Path | None, *, dashboard: bool, short: bool)
         return 0
     if name not in scenarios:
         raise ConfigurationError(f"there is no demo {name!r}: choose one of {', '.join(scenarios)}")
-    from orch_demo.stage import Stage
+    from orch_demo.scenario_context import Stage
 
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)  # so that the demo's processes are always cleaned up

@@ -16,7 +16,7 @@ from orch_core.testing import netns
 from orch_core.testing.live import Hung
 from orch_demo import step_log
 from orch_demo.job import ENDLESS, SCRIPT, SEED, START_S, Status, events_of, of_the_user
-from orch_demo.relays import Relays
+from orch_demo.network_relays import Relays
 
 HOSTS = ("a", "b", "c")
 JOB, DESK = "split", "desk"

@@ -18,7 +18,7 @@ from orch_core.local.atomic import write_atomically
 from orch_demo.charts import Chart
 from orch_demo.claims import Claim
 from orch_demo.narration import width
-from orch_demo.stage import Scenario, Stage
+from orch_demo.scenario_context import Scenario, Stage
 
 PAGE = Path(__file__).with_name("page.html")
 

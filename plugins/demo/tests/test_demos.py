@@ -7,7 +7,7 @@ import pytest
 
 from orch_core.testing import netns
 from orch_demo.command import NAMES, load, play
-from orch_demo.stage import Stage
+from orch_demo.scenario_context import Stage
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
 

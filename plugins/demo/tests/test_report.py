@@ -10,7 +10,7 @@ import pytest
 from orch_demo import report
 from orch_demo.charts import Bar, Bars, Chart, Lanes, Lines, Mark, Scale, Series, Span
 from orch_demo.claims import Claim
-from orch_demo.stage import Scenario, Stage
+from orch_demo.scenario_context import Scenario, Stage
 
 SCENARIO = Scenario("mine", "A <demo>", "It does & shows things.", 5, lambda stage: None)
 CHARTS: list[Chart] = [

@@ -24,11 +24,11 @@ import torch
 from orch_core import adapters
 from orch_core.adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, say
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_lightning import logged, refused
+from orch_integration_lightning import log_replay, unsupported_settings
 from orch_integration_lightning.batches import Placeholder, TrainBatches
 from orch_integration_lightning.epochs import JobEpochs
-from orch_integration_lightning.files import Files
-from orch_integration_lightning.kept import Callbacks, Counters, Results, load_earlier_metrics
+from orch_integration_lightning.trainer_checkpoints import Files
+from orch_integration_lightning.trainer_state import Callbacks, Counters, Results, load_earlier_metrics
 from orch_integration_lightning.validation import Row, SharedBatches
 
 OUTPUT, STOPS = "the output of training_step()", "trainer.should_stop"
@@ -155,14 +155,14 @@ class OnOrch:
 
     def setup(self, trainer: Any) -> None:
         if trainer.state.fn == "fit":
-            refused.check_version(importlib.import_module(self.framework.partition(".")[0]).__version__)
-            refused.check(trainer, self.lightning_module)
+            unsupported_settings.check_version(importlib.import_module(self.framework.partition(".")[0]).__version__)
+            unsupported_settings.check(trainer, self.lightning_module)
             self._replace(self.lightning_module, "_on_before_batch_transfer", self._before_transfer)
             self.training = Training(self.run, sys._getframe())
             self.training.merges_results = not self.training.ranks
         super().setup(trainer)  # type: ignore[misc]
         if trainer.state.fn == "fit":
-            refused.check_optimizers(self.optimizers)
+            unsupported_settings.check_optimizers(self.optimizers)
         self.files = Files(self.run, trainer.checkpoint_callbacks, lambda: self.is_shared)
 
     def process_dataloader(self, dataloader: Any) -> Any:
@@ -285,7 +285,7 @@ class OnOrch:
         self.training.apply(outcome)
         is_followed = given.number + 1 < len(self._outcomes) and self.overrides(*BATCH_HOOKS)
         self._applied = Snapshot(self.training.objects) if is_followed else None
-        shown = logged.replay(self.lightning_module, outcome, outcome.parts if self.training.ranks else ())
+        shown = log_replay.replay(self.lightning_module, outcome, outcome.parts if self.training.ranks else ())
         self.run.log(**{"loss as logged" if name == "loss" else name: value for name, value in shown.items()})
         trainer.should_stop = trainer.should_stop or any(one.results.get(STOPS) for one in outcome.parts or [outcome])
         if outcome.loss is None:
@@ -326,7 +326,7 @@ class OnOrch:
         """Run forward and backward for one piece. The hooks around the backward pass run later, for the whole batch."""
         module, trainer, inputs = self.lightning_module, self._trainer, self.moved(piece.inputs)
         rest, stopped = tuple(index + piece.micro_batch for index in rest[:1]), trainer.should_stop
-        with logged.recorded(module, inputs) as results:
+        with log_replay.recorded(module, inputs) as results:
             output = super().training_step(inputs, *rest)  # type: ignore[misc]
             loss = output.get("loss") if isinstance(output, Mapping) else output
             if loss is not None:
@@ -367,7 +367,7 @@ class OnOrch:
     def validation_step(self, given: Any, *rest: Any) -> Any:
         if isinstance(given, Row):
             self.training.apply(given.outcome)
-            logged.replay(self.lightning_module, replace(given.outcome, counts={"samples": given.size}))
+            log_replay.replay(self.lightning_module, replace(given.outcome, counts={"samples": given.size}))
             return None
         self.step_arguments = rest
         return super().validation_step(given, *rest)  # type: ignore[misc]

@@ -6,7 +6,7 @@ import inspect
 import os
 from typing import Any
 
-from orch_integration_lightning import refused
+from orch_integration_lightning import unsupported_settings
 from orch_integration_lightning.strategy import OnOrch, strategy_of
 
 
@@ -23,7 +23,7 @@ def adopt(framework: str) -> None:
     @functools.wraps(plain_init)
     def make(self: Any, *args: Any, strategy: Any = "auto", plugins: Any = None, **options: Any) -> None:
         if not isinstance(strategy, OnOrch):
-            refused.check_strategy(strategy)
+            unsupported_settings.check_strategy(strategy)
             strategy = strategy_of(framework)()
         strategy.devices = count(options.pop("devices", "auto")) * int(options.pop("num_nodes", 1))
         given = plugins if isinstance(plugins, list | tuple) else [plugins]

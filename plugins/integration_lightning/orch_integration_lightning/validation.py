@@ -14,7 +14,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Sequenti
 
 from orch_core import adapters
 from orch_core.adapters import Outcome
-from orch_integration_lightning import logged
+from orch_integration_lightning import log_replay
 
 if TYPE_CHECKING:
     from orch_integration_lightning.strategy import OnOrch
@@ -80,7 +80,7 @@ class SharedBatches:
         index, *others = strategy.step_arguments or (None,)
         try:
             inputs = strategy.moved(inputs, *others)
-            with logged.recorded(module, inputs) as results:
+            with log_replay.recorded(module, inputs) as results:
                 strategy.validation_step(inputs, *(() if index is None else (position + 1, *others)))
         finally:
             module._current_fx_name = hook

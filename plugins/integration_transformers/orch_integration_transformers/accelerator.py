@@ -24,7 +24,7 @@ from torch.utils.data import IterableDataset
 from orch_core import Run, adapters
 from orch_core.adapters import is_own_module, say
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_transformers import processes, refused_loops
+from orch_integration_transformers import processes, unsupported_accelerate
 from orch_integration_transformers.loop_source import is_for_main, reader_of
 from orch_integration_transformers.own_loops import OwnLoops, check_readers
 from orch_integration_transformers.ranks import CountsRanks, mix_in
@@ -43,10 +43,10 @@ def adopt() -> None:
         if sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] in FRAMEWORKS:
             _plain_init(self, *args, **options)
             return
-        refused_loops.check_accelerator(options, os.environ)
+        unsupported_accelerate.check_accelerator(options, os.environ)
         run = adapters.start()
         _plain_init(self, *args, **options)
-        refused_loops.check_device(self.device, run.device)
+        unsupported_accelerate.check_device(self.device, run.device)
         mix_in(self, OnOrch)
         self._attach(run)
 
@@ -201,7 +201,7 @@ class OnOrch(CountsRanks, Accelerator):
     def backward(self, loss: Tensor, **options: Any) -> None:
         loop = self.loops.loop
         if loop is None:
-            raise ConfigurationError(refused_loops.BACKWARD)
+            raise ConfigurationError(unsupported_accelerate.BACKWARD)
         super().backward(loss, **options)
         self.loops.counted = None
 

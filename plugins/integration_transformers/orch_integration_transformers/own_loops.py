@@ -19,7 +19,7 @@ from torch.utils.data import IterableDataset
 from orch_core import Run
 from orch_core.adapters import EarlierVariables, Generators, MicroBatchLoader, OwnLoop, Training, readers, say
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_integration_transformers import loop_source, refused_loops
+from orch_integration_transformers import loop_source, unsupported_accelerate
 from orch_integration_transformers.epochs import OtherLoops, Sized, Watch, tracked
 from orch_integration_transformers.loop_source import Reader
 from orch_integration_transformers.ranks import batches_of_ranks
@@ -112,7 +112,7 @@ class OwnLoops:
         """Start the job's next epoch for a script that has no `for` loop over epochs. Return False if none is left."""
         assert reader.loop is not None
         if self._implicit is None:
-            refused_loops.check_outer_loops([loop for loop in reader.around if loop not in self._tracked])
+            unsupported_accelerate.check_outer_loops([loop for loop in reader.around if loop not in self._tracked])
             self._begin(frame, reader.loop, 0)
             assert self.training is not None
             self._implicit = self.training.epochs(ENDLESS)
@@ -185,7 +185,7 @@ class OwnLoops:
         assert self.training is not None
         if id(loader) not in self._loaders:
             ranks, is_first = self.training.ranks, any(loader is one for one in self._first_loaders)
-            refused_loops.check_data(loader, per_worker_batches=bool(ranks))
+            unsupported_accelerate.check_data(loader, per_worker_batches=bool(ranks))
             ours = self.training.loader(
                 loader
                 if loader.batch_sampler is not None or isinstance(loader.dataset, IterableDataset)
@@ -217,7 +217,7 @@ class OwnLoops:
 def check_readers(iterator: object) -> None:
     """Raise ConfigurationError if `itertools.cycle` reads the iterator: it would repeat the first epoch's batches."""
     if any(isinstance(reader, cycle) for reader in readers(iterator)):
-        raise ConfigurationError(refused_loops.CYCLE)
+        raise ConfigurationError(unsupported_accelerate.CYCLE)
 
 
 def _is_accelerates(value: object) -> bool:

@@ -21,13 +21,13 @@ from transformers.trainer_callback import CallbackHandler
 from orch_core import adapters
 from orch_core.adapters import EarlierState, Training, say
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_transformers import processes, refused, trl_metrics
+from orch_integration_transformers import processes, trl_metrics, unsupported_settings
 from orch_integration_transformers.evaluation import CLOCKED, Evaluates
-from orch_integration_transformers.kept import OWN, Callbacks, Counters, History
 from orch_integration_transformers.ranks import CountsRanks, mix_in
 from orch_integration_transformers.steps import Placeholder, Steps, TrainLoader
+from orch_integration_transformers.trainer_state import OWN, Callbacks, Counters, History
 
-#: Attributes of the Trainer that are no state of the script's, or that :mod:`.kept` restores.
+#: Attributes of the Trainer that are no state of the script's, or that :mod:`.trainer_state` restores.
 IGNORED: tuple[str, ...] = (*OWN, "state", "control", "_tr_loss", "is_in_train", "current_gradient_accumulation_steps")
 IGNORED += ("train_dataset", "eval_dataset", "_eval_dataloaders", "_signature_columns", "accelerator")
 
@@ -183,7 +183,7 @@ class OnOrch(Evaluates):
     def _train_on_orch(
         self, frame: FrameType, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **options: Any
     ) -> Any:
-        refused.check(self, trial)
+        unsupported_settings.check(self, trial)
         run = adapters.start()
         training = Training(run, frame)
         steps = Steps(self, super(), training)

@@ -11,7 +11,7 @@ from accelerate.state import PartialState
 from transformers import Trainer
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_transformers import loop_source, processes, refused, refused_loops
+from orch_integration_transformers import loop_source, processes, unsupported_accelerate, unsupported_settings
 from orch_integration_transformers.epochs import OtherLoops
 
 
@@ -40,19 +40,19 @@ class Groups(Trainer):
 )
 def test_what_cannot_work_is_refused_in_a_sentence(made, trial, why):
     with pytest.raises(ConfigurationError, match=f"^the Trainer cannot train on orch: {why}[^.]*$"):
-        refused.check(made, trial)
+        unsupported_settings.check(made, trial)
 
 
 def test_another_version_of_transformers_is_refused():
-    refused.check_version("5.4.0")
-    refused.check_version("5.27.9")
+    unsupported_settings.check_version("5.4.0")
+    unsupported_settings.check_version("5.27.9")
     for version in ("4.57.6", "5.28.0"):
         with pytest.raises(ConfigurationError, match=f"transformers {version} was not tried"):
-            refused.check_version(version)
+            unsupported_settings.check_version(version)
 
 
 def test_an_ordinary_trainer_is_not_refused():
-    refused.check(trainer(), None)
+    unsupported_settings.check(trainer(), None)
 
 
 @pytest.mark.parametrize(
@@ -61,8 +61,8 @@ def test_an_ordinary_trainer_is_not_refused():
 )
 def test_a_model_that_is_shared_out_is_refused_in_a_sentence(options, environment):
     with pytest.raises(ConfigurationError, match=r"^Accelerate cannot train on orch with \w+: it shares a model out"):
-        refused_loops.check_accelerator(options, environment)
-    refused_loops.check_accelerator({"cpu": True, "fsdp_plugin": None}, {})
+        unsupported_accelerate.check_accelerator(options, environment)
+    unsupported_accelerate.check_accelerator({"cpu": True, "fsdp_plugin": None}, {})
 
 
 def test_what_only_the_main_process_does_is_known(monkeypatch):

@@ -51,7 +51,7 @@ class Recorder:
             self.note("16 bits")
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
-        from orch_check.probe.sketch import sketch
+        from orch_check.probe.tensor_sketch import sketch
 
         if not process_name() or job.in_pass():
             return
@@ -64,7 +64,7 @@ class Recorder:
 
     def _after_step(self, optimizer: Any, *_: Any) -> None:
         """Record a step. Gradients are read only now, because a closure computes them within the step."""
-        from orch_check.probe.sketch import sketch
+        from orch_check.probe.tensor_sketch import sketch
 
         if not process_name() or job.in_pass():
             return

@@ -9,7 +9,7 @@ import signal
 import sys
 from pathlib import Path
 
-from orch_check.sandbox import OVERLAY, READ_ONLY, UNAVAILABLE, landlock, libc, overlay, shadow
+from orch_check.sandbox import OVERLAY, READ_ONLY, UNAVAILABLE, directory_copy, landlock, libc, overlay
 from orch_check.trace import FIRST_PID
 
 PR_SET_PDEATHSIG = 1
@@ -20,7 +20,7 @@ def main(mode: str, folder: str, network: str, *command: str) -> None:
         if mode == OVERLAY:
             overlay.enter(Path(folder), command, network=network == "on")
         else:
-            shadow.enter(Path(folder))
+            directory_copy.enter(Path(folder))
         if mode == READ_ONLY:
             landlock.allow_writes_only_in([folder, "/dev", "/proc"])
     except OSError as error:

@@ -17,7 +17,7 @@ from orch_dashboard_panel.api.live import API
 from orch_dashboard_panel.api.metrics import BadQuery
 from orch_dashboard_panel.api.post_queries import PostedQueries
 from orch_dashboard_panel.api.shared_types import REFUSED, TOKEN, Json
-from orch_dashboard_panel.board import Board
+from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.receiver import routes
 
 

@@ -10,7 +10,7 @@ from orch_dashboard_panel.api.shared_types import (
     Json,
     Limit,
 )
-from orch_dashboard_panel.board import Board
+from orch_dashboard_panel.dashboard_state import Board
 
 
 def router(board: Board) -> APIRouter:

@@ -9,7 +9,7 @@ from orch_dashboard_panel import export
 from orch_dashboard_panel.api.shared_types import (
     Json,
 )
-from orch_dashboard_panel.board import Board
+from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.store import Event, Span
 
 _VIEW_EVENT: Final = re.compile(r"view (?P<number>\d+): (?P<members>[^(]+) \((?P<reason>.*)\)", re.DOTALL)

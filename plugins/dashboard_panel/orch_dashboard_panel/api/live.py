@@ -10,8 +10,8 @@ from fastapi.responses import PlainTextResponse
 from starlette.websockets import WebSocketDisconnect
 
 from orch_dashboard_panel import export
-from orch_dashboard_panel.board import Board
-from orch_dashboard_panel.stream import StreamError, Viewer, encode
+from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.live_feed import StreamError, Viewer, encode
 
 API = "/api/v1"
 MESSAGE_LIMIT = 64 * 1024  # characters of a viewer's message

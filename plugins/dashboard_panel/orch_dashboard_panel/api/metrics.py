@@ -22,7 +22,7 @@ from orch_dashboard_panel.api.shared_types import (
     seconds_or,
 )
 from orch_dashboard_panel.api.steps import Mark, marked
-from orch_dashboard_panel.board import Board
+from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.promql import Matrix, QueryError, Row, evaluate, parse
 from orch_dashboard_panel.promql.evaluate import select
 from orch_dashboard_panel.promql.syntax import Kind, Selector

@@ -9,7 +9,7 @@ from fastapi.responses import StreamingResponse
 
 from orch_dashboard_panel import export
 from orch_dashboard_panel.api.shared_types import LATEST_S, MISSING, Moment, seconds_or
-from orch_dashboard_panel.board import Board
+from orch_dashboard_panel.dashboard_state import Board
 
 NAMES_LIMIT = 100
 NOTHING: Final = (

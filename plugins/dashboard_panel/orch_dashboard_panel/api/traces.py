@@ -17,8 +17,8 @@ from orch_dashboard_panel.api.shared_types import (
     Moment,
     seconds_or,
 )
-from orch_dashboard_panel.board import Board
 from orch_dashboard_panel.checkpoints import checkpoints
+from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.incidents import incidents
 
 

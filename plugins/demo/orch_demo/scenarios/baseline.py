@@ -4,7 +4,7 @@ import time
 
 from orch_demo.charts import Lines, Series
 from orch_demo.claims import Claim
-from orch_demo.stage import Scenario, Stage
+from orch_demo.scenario_context import Scenario, Stage
 from orch_demo.step_log import Entry, speed
 
 WORKERS = 3

@@ -15,7 +15,7 @@ from orch_core import plugins
 from orch_demo import amdahl
 from orch_demo.charts import Bar, Bars, Lines, Series
 from orch_demo.claims import Claim
-from orch_demo.stage import Scenario, Stage
+from orch_demo.scenario_context import Scenario, Stage
 from orch_demo.step_log import Entry, speed
 
 SYNCS = {"allreduce": "all-reduce", "paramserver": "parameter server"}

@@ -18,13 +18,13 @@ import click
 
 from orch_core import plugins
 from orch_core.testing.live import LiveJob, members
-from orch_demo import disk
+from orch_demo import fillable_disk
 from orch_demo.charts import Lines, Series
 from orch_demo.claims import Claim
-from orch_demo.disk import SmallDisk
+from orch_demo.corruptible_dataset import Samples
+from orch_demo.fillable_disk import SmallDisk
 from orch_demo.job import SCRIPT, SEED, Job, of_the_user
-from orch_demo.samples import Samples
-from orch_demo.stage import Scenario, Stage
+from orch_demo.scenario_context import Scenario, Stage
 
 NAME, WORKERS = "night", 3
 CALM_S = 75.0  # between two failures
@@ -41,7 +41,7 @@ def play(stage: Stage) -> None:
     samples = Samples(folder / "samples")
     for name in SCRIPTS:
         shutil.copy(SCRIPT.with_name(name), folder)
-    missing = disk.why_not()
+    missing = fillable_disk.why_not()
     with nullcontext() if missing else SmallDisk(folder / "disk", DISK) as small:
         if missing:
             stage.say(f"Tonight the disk does not get full, because {missing}.")

@@ -6,7 +6,7 @@ from typing import Any
 from orch_demo.charts import Lanes, Lines, Series
 from orch_demo.claims import Claim
 from orch_demo.multi_host_job import HOSTS, Site, network
-from orch_demo.stage import Scenario, Stage
+from orch_demo.scenario_context import Scenario, Stage
 from orch_demo.step_log import speeds
 from orch_demo.worker_timelines import lives
 

@@ -6,7 +6,7 @@ from itertools import pairwise
 from orch_demo.charts import Lanes, Lines, Series
 from orch_demo.claims import Claim
 from orch_demo.job import Job
-from orch_demo.stage import Scenario, Stage
+from orch_demo.scenario_context import Scenario, Stage
 from orch_demo.step_log import longest_pause, speeds
 from orch_demo.worker_timelines import shares
 

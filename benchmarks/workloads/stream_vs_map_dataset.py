@@ -1,6 +1,6 @@
 """Workload of streams.py, which trains on three forms of the same data in turn and records median step times.
 
-streamed.py WIDTH EPOCHS FILE
+stream_vs_map_dataset.py WIDTH EPOCHS FILE
 """
 
 import json
@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
-from side_by_side import mlp, noise
+from plain_ddp_orch_loops import mlp, noise
 from torch.utils.data import Dataset, IterableDataset, get_worker_info
 
 import orch_core

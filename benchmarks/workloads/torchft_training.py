@@ -1,7 +1,7 @@
-"""The training of timeline.py with torchft: one replica, or the lighthouse (benchmarks/peers/torchft.py).
+"""The training of log_step_times.py with torchft: one replica, or the lighthouse (benchmarks/peers/torchft.py).
 
-    replica.py train '{"number": 0, "replicas": 3, ...}'
-    replica.py lighthouse '{"port_file": "...", "min_replicas": 2, ...}'
+    torchft_training.py train '{"number": 0, "replicas": 3, ...}'
+    torchft_training.py lighthouse '{"port_file": "...", "min_replicas": 2, ...}'
 
 The script runs in its own environment, without orch. A replica logs when it applied or discarded each step.
 

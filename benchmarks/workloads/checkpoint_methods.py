@@ -1,6 +1,6 @@
 """Workload of checkpoint.py: one training that saves its state with orch, torch.save or async_save.
 
-    saving.py {orch,torch_save,async_save} SECONDS FOLDER
+    checkpoint_methods.py {orch,torch_save,async_save} SECONDS FOLDER
 
 The model has 25 million parameters with AdamW, or 300 MB of state. With `torch_save`, rank 0 writes the state every
 tenth step and the others wait for it in the next step. With `async_save`, all ranks use PyTorch's distributed
@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from side_by_side import SEED, classify, mlp, noise
+from plain_ddp_orch_loops import SEED, classify, mlp, noise
 from torch import nn
 
 WIDTH, BATCH = 2490, 32  # small, so that there are many steps

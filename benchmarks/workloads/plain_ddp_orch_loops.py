@@ -1,6 +1,6 @@
 """Workload of throughput.py: one training, written for plain PyTorch, DistributedDataParallel and orch.
 
-    side_by_side.py {plain,whole,ddp,ddp-passes,orch,orch-loader} WORKLOAD BATCH SECONDS FOLDER
+    plain_ddp_orch_loops.py {plain,whole,ddp,ddp-passes,orch,orch-loader} WORKLOAD BATCH SECONDS FOLDER
 
 All variants use the same model, data, optimizer, seed and global batch. Each process writes its steps' end times and
 its peak memory to FOLDER. If FOLDER contains a gate socket, the process runs in turns instead: see `../gate.py`.

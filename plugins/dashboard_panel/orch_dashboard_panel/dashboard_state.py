@@ -24,13 +24,13 @@ from orch_dashboard_panel.history import FILE, History
 from orch_dashboard_panel.insight_queries import Figures
 from orch_dashboard_panel.insights import Insight, compute, keep_clock_offsets
 from orch_dashboard_panel.job import Job
+from orch_dashboard_panel.live_feed import METRIC, Feed
 from orch_dashboard_panel.notify import Grouping, Sender
 from orch_dashboard_panel.otlp import Intake
 from orch_dashboard_panel.rule_reloader import FILE as RULES_FILE
 from orch_dashboard_panel.rule_reloader import RuleBook
 from orch_dashboard_panel.rules import RuleError
 from orch_dashboard_panel.store import Event, Logged, Phase, Span, Store, Value
-from orch_dashboard_panel.stream import METRIC, Feed
 
 TICK_S = 0.25
 INSIGHTS_S = 10.0

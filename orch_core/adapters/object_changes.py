@@ -13,7 +13,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from orch_core.adapters.objects import COLLECTIONS, SCALARS, Entry, Kind, Path, ScriptObjects, Table, new_dictionary
+from orch_core.adapters.script_variables import (
+    COLLECTIONS,
+    SCALARS,
+    Entry,
+    Kind,
+    Path,
+    ScriptObjects,
+    Table,
+    new_dictionary,
+)
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.worker.state.packing import Packer, copied
 

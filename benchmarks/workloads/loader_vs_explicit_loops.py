@@ -1,6 +1,6 @@
 """Workload of loops.py, which alternates epochs of ordinary and explicit loops and records their step times.
 
-alternating.py WIDTH EPOCHS FILE
+loader_vs_explicit_loops.py WIDTH EPOCHS FILE
 """
 
 import json
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 import torch.nn.functional as F
-from side_by_side import mlp, noise
+from plain_ddp_orch_loops import mlp, noise
 from torch.utils.data import TensorDataset
 
 import orch_core

@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from orch_core.adapters import changes
+from orch_core.adapters import object_changes
 from orch_core.worker.session import Session
 
 MOST = 10_000  # reports; older ones are dropped
@@ -34,9 +34,9 @@ class MissedReports:
     def record(self, report: Any) -> None:
         """Record a report that the framework is about to send to its trackers."""
         self.catch_up()
-        if changes.can_send(report, REPORT_BYTES):
+        if object_changes.can_send(report, REPORT_BYTES):
             self._made = self._count = self._count + 1
-            self._reports.append((self._count, changes.detached(report)))
+            self._reports.append((self._count, object_changes.detached(report)))
 
     def after_exchange(self) -> None:
         if self._session.steps.has_main:

@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from orch_core.adapters import changes
-from orch_core.adapters.changes import APPEND, BIND, OVERWRITE, Changes, Snapshot
+from orch_core.adapters import object_changes
 from orch_core.adapters.merging import ADD, LAST, MEANS, SAMPLES, Parts
-from orch_core.adapters.objects import Path, Table, shown
+from orch_core.adapters.object_changes import APPEND, BIND, OVERWRITE, Changes, Snapshot
+from orch_core.adapters.script_variables import Path, Table, shown
 
 _DECLARED = {"dim_zero_sum": ADD, "dim_zero_max": "max", "dim_zero_min": "min"}  # reductions of torchmetrics
 _BATCH_VALUE = "_forward_cache"
@@ -85,7 +85,7 @@ def value_in(outcome: Outcome, path: Path, operation: str, before: Any) -> Any:
     `before` is the value that the path had before the outcome was computed.
     """
     if path not in outcome.changes:
-        return [] if operation == APPEND else changes.detached(before)
+        return [] if operation == APPEND else object_changes.detached(before)
     own, value = outcome.changes[path]
     return [*(before or ()), *value] if own == APPEND and operation != APPEND else value
 

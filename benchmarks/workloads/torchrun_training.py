@@ -1,6 +1,6 @@
-"""The training of timeline.py with DistributedDataParallel, for torchrun (benchmarks/peers/torchrun.py).
+"""The training of log_step_times.py with DistributedDataParallel, for torchrun (benchmarks/peers/torchrun.py).
 
-    elastic.py SNAPSHOT EVERY
+    torchrun_training.py SNAPSHOT EVERY
 
 After a death torchrun restarts all workers, which resume from the snapshot that rank 0 writes every EVERY steps. Each
 worker logs when it applied each step.

@@ -1,4 +1,4 @@
-"""The accumulated results of trials (see :mod:`.trial`), and the division of a batch among shards that they allow."""
+"""The accumulated results of :mod:`.batch_split_trial`, and the division of a batch among shards that they allow."""
 
 import zlib
 from collections.abc import Collection, Sequence

@@ -1,6 +1,6 @@
 """Workload of streams.py, which reads an endless stream of numbers and prints the wait for its first samples.
 
-counting.py {state,count} SAMPLES
+number_stream.py {state,count} SAMPLES
 """
 
 import sys

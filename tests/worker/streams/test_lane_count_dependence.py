@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from orch_core.worker.streams import comparisons
+from orch_core.worker.streams import repeatability_checks
 from orch_core.worker.streams.reader import OPENING
 from tests.worker.loops import threaded_job
 from tests.worker.loops.threaded_job import Job, door, joins, strategy
@@ -224,7 +224,7 @@ def test_a_split_that_loses_nothing_keeps_its_lanes(alone, capsys):
 
 
 def test_a_stream_that_is_too_long_to_count_is_named_unless_it_is_a_librarys(alone, capsys, monkeypatch):
-    monkeypatch.setattr(comparisons, "COUNT_FOR_S", -1)
+    monkeypatch.setattr(repeatability_checks, "COUNT_FOR_S", -1)
     batches_of(alone(shards=3), EqualParts(47), 6)
     assert "had 45 samples together, and orch could not count" in capsys.readouterr().err
     check(alone, capsys, rows(), "")

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_demo import disk
-from orch_demo.disk import SmallDisk
+from orch_demo import fillable_disk
+from orch_demo.fillable_disk import SmallDisk
 
 
-@pytest.mark.skipif(disk.why_not() is not None, reason=str(disk.why_not()))
+@pytest.mark.skipif(fillable_disk.why_not() is not None, reason=str(fillable_disk.why_not()))
 def test_it_is_really_full_until_somebody_tidies_up(tmp_path: Path):
     place = tmp_path / "disk"
     with SmallDisk(place, 2**20) as small:
@@ -28,11 +28,11 @@ def test_it_is_really_full_until_somebody_tidies_up(tmp_path: Path):
     assert {one.name: one.read_text() for one in place.iterdir()} == {"mine": "kept", "more": "fits"}
 
 
-@pytest.mark.skipif(disk.why_not() is not None, reason=str(disk.why_not()))
+@pytest.mark.skipif(fillable_disk.why_not() is not None, reason=str(fillable_disk.why_not()))
 def test_it_ends_with_who_has_made_it_even_if_that_is_killed(tmp_path: Path):
     place = tmp_path / "disk"
     program = (
-        "import os, sys; from pathlib import Path; from orch_demo.disk import SmallDisk\n"
+        "import os, sys; from pathlib import Path; from orch_demo.fillable_disk import SmallDisk\n"
         "with SmallDisk(Path(sys.argv[1]), 2**20): os.kill(os.getpid(), 9)"
     )
     assert subprocess.run([sys.executable, "-c", program, str(place)], check=False).returncode == -9
@@ -44,4 +44,4 @@ def test_it_ends_with_who_has_made_it_even_if_that_is_killed(tmp_path: Path):
 
 def test_without_root_it_says_so(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    assert disk.why_not() == "only root can make a small disk"
+    assert fillable_disk.why_not() == "only root can make a small disk"

@@ -1,6 +1,6 @@
 """Workload of engines.py, which logs the time and host of each step.
 
-starting.py {plain,orch} FOLDER
+log_step_hosts.py {plain,orch} FOLDER
 """
 
 import os

@@ -14,13 +14,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from orch_core.adapters import merging, outcomes
-from orch_core.adapters.changes import BIND, OVERWRITE, SENT_BYTES, UNSENDABLE, Snapshot, can_send
+from orch_core.adapters import merging, partial_batch_results
 from orch_core.adapters.determinism import EXACT, ConstantRandomness
-from orch_core.adapters.evidence import FIRST_TRIALS, Evidence
 from orch_core.adapters.merging import LAST, PART_RULES, SAMPLES, SEQUENCE_RULES, Parts
-from orch_core.adapters.objects import shown
-from orch_core.adapters.outcomes import Outcome, Piece
+from orch_core.adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, UNSENDABLE, Snapshot, can_send
+from orch_core.adapters.partial_batch_results import Outcome, Piece
+from orch_core.adapters.script_variables import shown
+from orch_core.adapters.trial_results import FIRST_TRIALS, Evidence
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.worker.seeds import seed_all
 from orch_core.worker.session import Session
@@ -223,11 +223,11 @@ def _in_parts(start: Snapshot, runs: Sequence[_Run]) -> Compare:
 
     def compare(reference: Sequence[Outcome]) -> Iterator[Comparison]:
         (whole,) = reference
-        for values in outcomes.result_parts(parts):
+        for values in partial_batch_results.result_parts(parts):
             yield values, whole.results.get(values.name), PART_RULES
-        for path, operation, values in outcomes.changed_parts(parts, start):
-            if not outcomes.is_derived(start.table, path):
-                yield values, outcomes.value_in(whole, path, operation, start.before(path)), PART_RULES
+        for path, operation, values in partial_batch_results.changed_parts(parts, start):
+            if not partial_batch_results.is_derived(start.table, path):
+                yield values, partial_batch_results.value_in(whole, path, operation, start.before(path)), PART_RULES
         yield from _missing(whole, parts)
 
     return compare
@@ -239,14 +239,14 @@ def _in_sequence(start: Snapshot, runs: Sequence[_Run]) -> Compare:
 
     def compare(reference: Sequence[Outcome]) -> Iterator[Comparison]:
         last = reference[-1]
-        for values in outcomes.result_parts(singles[-1:]):
+        for values in partial_batch_results.result_parts(singles[-1:]):
             yield values, last.results.get(values.name), [LAST]
         for path, (operation, value) in singles[-1].changes.items():
             before, own, changer = start.before(path), [value], last
             if operation in (BIND, OVERWRITE):
                 own = [one.changes[path][1] for one in singles if path in one.changes]
                 changer = next((one for one in reversed(reference) if path in one.changes), last)
-            whole = outcomes.value_in(changer, path, operation, before)
+            whole = partial_batch_results.value_in(changer, path, operation, before)
             yield Parts(shown(path), own, before, ()), whole, SEQUENCE_RULES
         yield from _missing(last, singles[-1:])
 

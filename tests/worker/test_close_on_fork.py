@@ -6,7 +6,7 @@ import sys
 import textwrap
 
 from orch_core.network import links
-from orch_core.worker import forks
+from orch_core.worker import close_on_fork
 
 
 def connected():
@@ -32,7 +32,7 @@ def fork_and_hold():
 
 def test_a_forked_child_does_not_keep_a_watched_connection_open():
     server, near, far = connected()
-    forks.watch(near)
+    close_on_fork.watch(near)
     pid = fork_and_hold()
     try:
         near.close()
@@ -63,7 +63,7 @@ def test_a_forked_child_does_not_keep_a_dialled_connection_open():
 
 def test_a_forked_child_does_not_keep_a_connection_to_a_coordinators_port_open():
     server, near, far = connected()
-    forks.watch_ports([server.getsockname()[1]])
+    close_on_fork.watch_ports([server.getsockname()[1]])
     pid = fork_and_hold()
     try:
         near.close()
@@ -79,11 +79,11 @@ def test_a_forked_child_does_not_keep_a_connection_to_a_coordinators_port_open()
 def test_a_child_follows_its_killed_parent():
     program = """
         import os, signal
-        from orch_core.worker import forks
+        from orch_core.worker import close_on_fork
         parent = os.getpid()
         ready, tell = os.pipe()
         if os.fork() == 0:
-            forks.follow_parent(parent)
+            close_on_fork.follow_parent(parent)
             os.write(tell, b"x")
             signal.pause()
         os.read(ready, 1)

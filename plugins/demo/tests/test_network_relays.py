@@ -10,7 +10,7 @@ import pytest
 
 from orch_core import network
 from orch_core.network import links
-from orch_demo.relays import Relays
+from orch_demo.network_relays import Relays
 
 SILENT_S = 0.3
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
-from orch_core.worker.streams.libraries import is_webdataset, is_webdataset_mix, name_of
+from orch_core.worker.streams.library_workarounds import is_webdataset, is_webdataset_mix, name_of
 
 LIBRARIES = frozenset({"datasets", "webdataset"})
 
