@@ -227,9 +227,11 @@ def test_a_metric_is_named(alone, capfd, call, body):
 
 
 def test_a_total_that_differs_from_plain_pythons_is_named_by_one_worker(alone, capfd):
-    train = script("run.evaluate()", "total += len(x)", "result = total", "global result")
+    train = script("run.evaluate()", "total += len(x)", "totals[run] = total")
+    totals = train.__globals__["totals"] = {}
     train(alone(shards=1))
-    assert (train.__globals__["result"], warnings(capfd)) == (12, [])
+    assert ([*totals.values()], warnings(capfd)) == ([12], [])
+    totals.clear()
     Job(["w0.1", "w1.1"], script=lambda run, _: train(run)).finish()
-    assert train.__globals__["result"] < 12
+    assert (len(totals), sum(totals.values())) == (2, 12)  # the split depends on the workers' speeds, and may be 0 + 12
     assert len(warnings(capfd)) == 1
