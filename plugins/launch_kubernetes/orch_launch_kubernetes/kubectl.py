@@ -12,6 +12,11 @@ OF_LIBRARY = re.compile(r"[EIW]\d{4} ")  # debug lines from kubectl's logging li
 OPENING = re.compile(r"^(error|Error from server( \(\w+\))?): ")
 NO_CLUSTER = re.compile(r"[Uu]nable to connect|connection to the server|[Tt]imeout|timed out|deadline exceeded")
 NO_USER = re.compile(r"Unauthorized|must be logged in")
+NO_OBJECT = "Error from server (NotFound): "
+
+
+class NotFound(ConfigurationError):
+    """An error for a request about an object that the cluster does not have."""
 
 
 class Kubectl:
@@ -44,8 +49,7 @@ class Kubectl:
         except subprocess.TimeoutExpired as error:
             raise _error("timeout") from error
         if done.returncode:
-            message = (line for line in done.stderr.splitlines() if not OF_LIBRARY.match(line))
-            raise _error(OPENING.sub("", next(message, "nothing")))
+            raise _error(next((line for line in done.stderr.splitlines() if not OF_LIBRARY.match(line)), "nothing"))
         return done.stdout
 
     def start(self, *words: str) -> subprocess.Popen[bytes]:
@@ -59,7 +63,10 @@ class Kubectl:
         )
 
 
-def _error(message: str) -> OrchError:
+def _error(line: str) -> OrchError:
+    message = OPENING.sub("", line)
+    if line.startswith(NO_OBJECT):
+        return NotFound(f"kubectl says: {message}")
     if NO_CLUSTER.search(message):
         return Unreachable(
             f"the cluster does not answer kubectl ({message}): choose another with --on-opt context=NAME"

@@ -1,28 +1,33 @@
 """The Kubernetes launcher, which runs each agent as the pod of a separate Job.
 
-All state lives in the cluster: an agent that has ended stays there until its output has been read. A restarted command
-therefore finds all agents again.
+All state lives in the cluster. The job's Secret holds what is needed to start agents, and an agent that has ended stays
+until the submitting host has read its output. A restarted command, or a launcher in a pod, therefore finds everything.
 """
 
+import base64
 import hashlib
+import json
 import os
 import re
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from urllib.parse import urlsplit
 
-from orch_core.contracts.errors import OrchError
+from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
-from orch_launch_kubernetes import manifests, pods
-from orch_launch_kubernetes.kubectl import Kubectl
-from orch_launch_kubernetes.log import Log
-from orch_launch_kubernetes.manifests import TOKEN
+from orch_launch_kubernetes import access, manifests, pods
+from orch_launch_kubernetes.kubectl import Kubectl, NotFound
+from orch_launch_kubernetes.manifests import GRACE, JOIN, POD, STOP_DEADLINE_S, TOKEN, Manifest
+from orch_launch_kubernetes.outputs import LAST_WORDS_S, Outputs
 from orch_launch_kubernetes.pods import Agent
 
 ASK_S, NEVER = 3.0, float("-inf")
-LAST_WORDS_S = 2.0  # for the rest of an ended agent's output
+RETRY_S = 300.0  # how long the kubelet may try to start a container after its first failure
+LAST_LINES = 20  # how much of an ended agent's output a launcher in a pod reads
 PREFIX_SIZE = 40  # maximum for an agent name's prefix; Kubernetes allows 63 characters and adds a suffix for the pod
 HOME = "ORCH_HOME"  # a local folder, which does not exist in the image
 PULLED = "their image is being pulled, which can take minutes"
@@ -36,14 +41,19 @@ class Kubernetes(Launcher):
 
     def __init__(self, options: Mapping[str, str], agent: AgentCommand) -> None:
         manifests.check(options)
-        self._kubectl = Kubectl([f"--{name}={options[name]}" for name in ("context", "namespace") if name in options])
-        self._options, self._pod = options, manifests.pod(options, self._kubectl)
+        self._kubectl = _kubectl(options, "context", "namespace")
+        self._options = options
         environment = {name: value for name, value in agent.environment.items() if name != HOME}
         self._agent = replace(agent, environment=environment)
         self._prefix = re.sub(r"[^a-z0-9]+", "-", agent.job.lower())[:PREFIX_SIZE].strip("-")
-        self._logs: dict[str, Log] = {}
+        self._outputs = Outputs(self._kubectl, agent.outputs)
+        self._has_taken_over = False
         self._known: Mapping[str, Agent] = {}
+        self._failing_since: dict[str, float] = {}
+        self._released: set[str] = set()  # ended agents that need no further request
         self._asked_at = NEVER
+        if "template" not in options:  # a template is read only when it is needed, because other hosts lack the file
+            self._pod = manifests.pod(options, self._kubectl, self._agent)
 
     def room(self, workers: int) -> int:
         """Return the default number of workers per agent: one for each GPU of a pod, and at least one."""
@@ -61,13 +71,50 @@ class Kubernetes(Launcher):
                 return urlsplit(found[0]).hostname or found[0]
         return os.environ.get("KUBERNETES_SERVICE_HOST", "")  # set if this process runs in a pod
 
+    def default_grace_s(self) -> float:
+        return float(self._pod["spec"][GRACE])
+
+    def take_over(self) -> None:
+        """Use this pod's service account, and the pod manifest and variables in the job's Secret."""
+        kubectl = _kubectl(self._options, "namespace")
+        try:
+            secret = json.loads(kubectl.run("get", "secret", self._secret, "--output=json"))
+        except ConfigurationError as error:
+            raise ConfigurationError(
+                f"this pod cannot read the job's Secret, so it needs --on-opt service-account=NAME with the role in "
+                f"the README of orch-launch-kubernetes: {error}"
+            ) from error
+        access.check(kubectl, secret["metadata"]["namespace"])
+        values = {key: base64.b64decode(value).decode() for key, value in secret["data"].items()}
+        self._pod = json.loads(values[POD])
+        environment = {name: value for name, value in values.items() if name not in (TOKEN, JOIN, POD)}
+        self._agent = replace(self._agent, environment=environment)
+        self._kubectl, self._outputs = kubectl, Outputs(kubectl, self._agent.outputs, LAST_LINES)
+        self._has_taken_over = True
+
     def start(self, count: int, workers: int) -> None:
         self._asked_at = NEVER
-        text = self._manifests(self._secret, {TOKEN: self._token(), **self._agent.environment}, count, workers)
-        self._kubectl.run("apply", "--server-side", "--field-manager=orch", "--filename=-", text=text)
+        argv = self._agent.argv("", workers)
+        addresses = argv[argv.index("--join") + 1].split(",")
+        items = self._jobs(self._secret, count, workers)
+        if self._has_taken_over:  # this never creates the Secret, which the submitting host may just have deleted
+            self.coordinators_moved(addresses)
+        else:
+            values = {TOKEN: self._token(), JOIN: _lines(addresses), POD: json.dumps(self._pod)}
+            items.insert(0, manifests.secret(self._secret, {**values, **self._agent.environment}))
+        text = manifests.together(items, self._options.get("namespace"))
+        self._kubectl.run("apply", "--server-side", "--force-conflicts", "--field-manager=orch", "-f-", text=text)
+
+    def coordinators_moved(self, addresses: Sequence[str]) -> None:
+        """Write the addresses into the job's Secret, which agents read as their `--join` file."""
+        try:
+            self._patch("secret", self._secret, {"stringData": {JOIN: _lines(addresses)}})
+        except NotFound:
+            if self._has_taken_over:
+                raise  # otherwise no agent has been started yet
 
     def agents(self) -> Mapping[str, AgentState]:
-        if time.monotonic() - self._asked_at >= ASK_S or any(log.has_ended for log in self._logs.values()):
+        if time.monotonic() - self._asked_at >= ASK_S or self._outputs.has_news:
             self._look()
             self._asked_at = time.monotonic()
         return {name: agent.state for name, agent in self._known.items() if agent.state is not None}
@@ -81,9 +128,16 @@ class Kubernetes(Launcher):
         return pods.newest(events, waiting) or (PULLED if any(agent.pod for agent in waiting.values()) else "")
 
     def stop(self, name: str) -> None:
-        """Delete an agent's Job. Its pod gets SIGTERM, and SIGKILL after the grace period, which is 30 s by default."""
+        """Have Kubernetes send an agent SIGTERM, and SIGKILL after the pod's grace period.
+
+        Deleting a pod deletes its output. Only the submitting host, which follows that output, may do so.
+        """
         self._asked_at = NEVER
-        self._delete("jobs", name)
+        agent = self._list().get(name) if self._has_taken_over else None
+        if agent is not None and agent.has_output:
+            self._expire(agent.pod)
+        else:
+            self._delete("jobs", name)
 
     def is_dead(self, name: str) -> bool:
         """Return whether an agent that is no longer listed is certainly dead, which holds for all names of this
@@ -95,15 +149,26 @@ class Kubernetes(Launcher):
 
     def preview(self, count: int, workers: int) -> str:
         """Return the manifests that `start` would apply, with each secret value replaced by its key in upper case."""
-        hidden = {name: name.upper() for name in (TOKEN, *self._agent.environment)}
-        return self._manifests(self._prefix, hidden, count, workers)
+        hidden = {name: name.upper() for name in (TOKEN, JOIN, POD, *self._agent.environment)}
+        items = [manifests.secret(self._prefix, hidden), *self._jobs(self._prefix, count, workers)]
+        return manifests.together(items, self._options.get("namespace"))
+
+    def collect(self) -> None:
+        self._outputs.collect(self._list())
+
+    def detach(self) -> None:
+        self._outputs.close(0.0)
 
     def close(self) -> None:
-        self._delete("jobs", manifests.selector(self._secret))
-        self._delete("secrets", self._secret)
-        for log in self._logs.values():
-            log.close(LAST_WORDS_S)
-        self._logs.clear()
+        try:
+            self._delete("jobs", manifests.selector(self._secret))
+            self._delete("secrets", self._secret)
+        finally:
+            self._outputs.close(LAST_WORDS_S)
+
+    @cached_property
+    def _pod(self) -> Manifest:
+        return manifests.pod(self._options, self._kubectl, self._agent)
 
     @property
     def _secret(self) -> str:
@@ -116,42 +181,57 @@ class Kubernetes(Launcher):
     def _token(self) -> str:
         return self._agent.token_file.read_text().strip()
 
-    def _manifests(self, secret: str, values: Mapping[str, str], count: int, workers: int) -> str:
+    def _jobs(self, secret: str, count: int, workers: int) -> list[Manifest]:
         names = [f"{self._prefix}-{secrets.token_hex(3)}" for _ in range(count)]
-        jobs = [manifests.job(name, secret, self._pod, self._agent, workers) for name in names]
-        return manifests.together([manifests.secret(secret, values), *jobs], self._options.get("namespace"))
+        return [manifests.job(name, secret, self._pod, self._agent, workers) for name in names]
 
     def _delete(self, *what: str) -> None:
         self._kubectl.run("delete", *what, "--ignore-not-found", "--wait=false")
 
-    # ---------------------------------------------------------------- what there is
+    def _patch(self, kind: str, name: str, change: Manifest) -> None:
+        self._kubectl.run("patch", kind, name, "--type=merge", f"--patch={json.dumps(change)}")
+
+    def _expire(self, pod: str) -> None:
+        """End a pod gracefully, and keep it and its output in the cluster."""
+        with suppress(NotFound):
+            self._patch("pod", pod, {"spec": {"activeDeadlineSeconds": STOP_DEADLINE_S}})
+
+    # ---------------------------------------------------------------- the agents in the cluster
+
+    def _list(self) -> Mapping[str, Agent]:
+        return pods.agents(self._kubectl.run("get", "jobs,pods", manifests.selector(self._secret), "--output=json"))
 
     def _look(self) -> None:
-        """Refresh the agents' states, follow running agents' output, and delete ended ones after reading theirs."""
-        selected = manifests.selector(self._secret)
-        found = pods.agents(self._kubectl.run("get", "jobs,pods", selected, "--output=json"))
-        for name, agent in found.items():
-            if agent.state is AgentState.RUNNING:
-                self._follow(name, agent.pod)
-        for name in self._logs.keys() - found.keys():
-            self._logs.pop(name).close(LAST_WORDS_S)
-        ended = {name: agent for name, agent in found.items() if agent.state is None}
+        """Refresh the agents' states, copy their output, and release what ended agents hold."""
+        self._known = {name: self._unless_hopeless(name, agent) for name, agent in self._list().items()}
+        self._outputs.update(self._known)
+        ended = {name: one for name, one in self._known.items() if one.state is None and name not in self._released}
+        if self._has_taken_over:  # the submitting host has yet to read their output
+            done = [name for name, agent in ended.items() if not agent.has_output]
+        else:
+            done = [name for name in ended if self._outputs.is_complete(name)]
+        if done:
+            self._delete("jobs", *done)
+        self._released.update(done)
         for name, agent in ended.items():
-            self._read_rest(name, agent)
-        if ended:
-            self._delete("jobs", *ended)
-        self._known = found
+            if agent.holds_node and self._has_taken_over:
+                self._expire(agent.pod)
+                self._released.add(name)
+            elif agent.holds_node and name not in done and self._outputs.is_unreadable(name):
+                self._delete("jobs", name)
+                self._released.add(name)
 
-    def _follow(self, name: str, pod: str) -> None:
-        log = self._logs.get(name)
-        if log is None or log.has_ended:
-            self._logs[name] = Log(self._kubectl, pod, self._agent.outputs / f"{name}.out")
+    def _unless_hopeless(self, name: str, agent: Agent) -> Agent:
+        """Return `agent`, as ended if its container has failed to start for RETRY_S."""
+        if not agent.is_failing:
+            return agent
+        failing_s = time.monotonic() - self._failing_since.setdefault(name, time.monotonic())
+        return replace(agent, state=None) if failing_s >= RETRY_S else agent
 
-    def _read_rest(self, name: str, agent: Agent) -> None:
-        output = self._agent.outputs / f"{name}.out"
-        log = self._logs.pop(name, None)
-        if agent.pod and (log is None or not log.close(LAST_WORDS_S)):
-            Log(self._kubectl, agent.pod, output).close(LAST_WORDS_S)
-        if agent.why:
-            with output.open("a") as file:
-                file.write(f"orch: {agent.why}.\n")
+
+def _kubectl(options: Mapping[str, str], *names: str) -> Kubectl:
+    return Kubectl([f"--{name}={options[name]}" for name in names if name in options])
+
+
+def _lines(addresses: Sequence[str]) -> str:
+    return "".join(f"{address}\n" for address in addresses)

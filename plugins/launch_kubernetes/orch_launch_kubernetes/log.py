@@ -1,14 +1,18 @@
 """Copying of a pod's output to a local file, without duplicate lines across broken connections and restarts.
 
 Kubernetes timestamps each line to the nanosecond. The file's modification time is set to the timestamp of its last
-line, and copying resumes after that time.
+line, and copying resumes after that time. A lock on the file keeps a second process from copying at the same time.
 """
 
+import fcntl
 import os
 import re
 import threading
+import time
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import IO
 
 from orch_launch_kubernetes.kubectl import Kubectl
 
@@ -17,28 +21,34 @@ SECOND = 1_000_000_000
 
 
 class Log:
-    """A background copy of a pod's output to a file, which runs until the pod ends or :meth:`close` is called.
+    """A background copy of a pod's output to a file, which runs until the output ends or :meth:`close` is called.
 
-    If the copy ends too early (`has_ended`), a new Log for the same file resumes it.
+    `options` are for `kubectl logs`, such as --follow. If the copy ends too early, a new Log for the same file resumes
+    it. The constructor raises BlockingIOError if another Log is writing to the file.
     """
 
-    def __init__(self, kubectl: Kubectl, pod: str, path: Path) -> None:
-        self._path = path
-        self._seen = path.stat().st_mtime_ns if path.exists() and path.stat().st_size else 0
-        since = datetime.fromtimestamp(self._seen // SECOND, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        self._kubectl = kubectl.start(
-            "logs", pod, "--container=orch", "--follow", "--timestamps", f"--since-time={since}"
-        )
+    def __init__(self, kubectl: Kubectl, pod: str, path: Path, options: Sequence[str] = ()) -> None:
+        self._file = _locked(path)
+        try:
+            self._seen = _position(self._file)
+            since = datetime.fromtimestamp(self._seen // SECOND, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+            self._kubectl = kubectl.start(
+                "logs", pod, "--container=orch", "--timestamps", f"--since-time={since}", *options
+            )
+        except BaseException:
+            self._file.close()
+            raise
+        self.progress_at = time.monotonic()  # when the last line arrived
         self._thread = threading.Thread(target=self._copy, name=f"log of {pod}", daemon=True)
         self._thread.start()
 
-    @property
-    def has_ended(self) -> bool:
+    def has_ended(self, timeout_s: float = 0.0) -> bool:
+        """Wait up to `timeout_s` for the copy to end, and return whether it has."""
+        self._thread.join(max(0.0, timeout_s))
         return not self._thread.is_alive()
 
-    def close(self, patience_s: float = 0.0) -> bool:
-        """Wait up to `patience_s` for the output to end, stop copying, and return whether all output was read."""
-        self._thread.join(patience_s)
+    def close(self) -> bool:
+        """Stop copying, and return whether kubectl had delivered all output."""
         if self._thread.is_alive():
             self._kubectl.kill()
             self._thread.join()
@@ -46,12 +56,45 @@ class Log:
 
     def _copy(self) -> None:
         assert self._kubectl.stdout is not None
-        with self._kubectl.stdout as lines, self._path.open("ab", buffering=0) as file:
+        with self._kubectl.stdout as lines, self._file as file:
             for line in lines:
+                self.progress_at = time.monotonic()
+                if not line.endswith(b"\n") and self._kubectl.wait():
+                    return  # the connection broke in this line, and the next copy gets all of it
                 stamp = STAMP.match(line)
                 if stamp is not None and (printed_at := _nanoseconds(stamp)) > self._seen:
-                    file.write(line[stamp.end() :])
-                    os.utime(file.fileno(), ns=(printed_at, printed_at))
+                    _append(file, line[stamp.end() :].removesuffix(b"\n") + b"\n", printed_at)
+
+
+def add_note(path: Path, text: str) -> None:
+    """Append a message to an output file, unless it is the file's last line. Copying still resumes where it stopped.
+
+    Raises BlockingIOError if a Log is writing to the file.
+    """
+    line = f"orch: {text}.\n".encode()
+    with _locked(path) as file:
+        if os.pread(file.fileno(), len(line), max(0, file.tell() - len(line))) != line:
+            _append(file, line, _position(file))
+
+
+def _locked(path: Path) -> IO[bytes]:
+    file = path.open("a+b", buffering=0)
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        file.close()
+        raise
+    return file
+
+
+def _position(file: IO[bytes]) -> int:
+    status = os.fstat(file.fileno())
+    return status.st_mtime_ns if status.st_size else 0
+
+
+def _append(file: IO[bytes], line: bytes, position: int) -> None:
+    file.write(line)
+    os.utime(file.fileno(), ns=(position, position))
 
 
 def _nanoseconds(stamp: re.Match[bytes]) -> int:

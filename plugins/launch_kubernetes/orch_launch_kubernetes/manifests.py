@@ -5,7 +5,9 @@ second pod. orch decides how to replace a lost agent, and need not wait until Ku
 """
 
 import json
+import math
 from collections.abc import Mapping, Sequence
+from pathlib import PurePosixPath
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
@@ -14,8 +16,13 @@ from orch_launch_kubernetes.kubectl import Kubectl
 
 CONTAINER = "orch"
 PART, OF = "app.kubernetes.io/name", "app.kubernetes.io/instance"  # labels
-TOKEN, FOLDER = "token", "/run/orch"  # a key of the Secret, and where it is mounted
-KEPT_S = 24 * 3600  # how long an ended Job is kept if nothing deletes it
+TOKEN, JOIN, FOLDER = "token", "coordinators", "/run/orch"  # keys of the Secret, and where they are mounted
+POD = "pod"  # the Secret's key for the shared pod manifest, which launchers in pods read instead of the options
+SHARED_MEMORY = "/dev/shm"  # has 64 MB by default, which is too little for NCCL and for a DataLoader's workers
+SCRATCH = "/orch"  # the working directory of agents that receive the script, unless the user chooses one
+GRACE, GRACE_S = "terminationGracePeriodSeconds", 30  # a field of a pod, and its default in Kubernetes
+STOP_DEADLINE_S = 1  # an activeDeadlineSeconds that has passed, which ends a pod and keeps its output
+KEPT_S = 7 * 24 * 3600  # how long an ended Job is kept if nothing deletes it
 GONE_S = 10  # how long after a node is marked lost its pods are evicted, including those that never started
 LOST = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 
@@ -48,11 +55,11 @@ def check(options: Mapping[str, str]) -> None:
             raise ConfigurationError(f"--on-opt {name}= is empty: it should be {name}={OPTIONS.get(name, 'NUMBER')}")
 
 
-def pod(options: Mapping[str, str], kubectl: Kubectl) -> Manifest:
+def pod(options: Mapping[str, str], kubectl: Kubectl, agent: AgentCommand) -> Manifest:
     """Return the pod manifest that all agents share, without the command.
 
-    The user's template overrides the other options. Raises ConfigurationError if there is no image, or if an option or
-    the template is invalid.
+    The user's template overrides the other options, except `--grace`. Raises ConfigurationError if there is no image,
+    or if an option or the template is invalid.
     """
     made: Manifest = {"apiVersion": "v1", "kind": "Pod", "spec": _spec(options)}
     if "template" in options:
@@ -62,6 +69,15 @@ def pod(options: Mapping[str, str], kubectl: Kubectl) -> Manifest:
         raise ConfigurationError(
             "--on kubernetes needs an image that has orch and all that the script imports: --on-opt image=NAME"
         )
+    spec, container = made["spec"], _container(made)
+    spec[GRACE] = spec.get(GRACE, GRACE_S) if agent.grace_s is None else math.ceil(agent.grace_s)
+    mounted = {PurePosixPath(mount["mountPath"]) for mount in container.get("volumeMounts", [])}
+    if PurePosixPath(SHARED_MEMORY) not in mounted and not spec.get("hostIPC"):
+        _mount(made, "orch-shm", SHARED_MEMORY, {"emptyDir": {"medium": "Memory"}})
+    if agent.sends_script and "workingDir" not in container:  # the image's own may be read-only
+        container["workingDir"] = SCRATCH
+        if PurePosixPath(SCRATCH) not in mounted:
+            _mount(made, "orch-work", SCRATCH, {"emptyDir": {}})
     return made
 
 
@@ -69,27 +85,28 @@ def job(name: str, secret: str, pod: Manifest, agent: AgentCommand, workers: int
     """Return the Job manifest that runs the agent `name`, based on the shared manifest `pod`."""
     made: Manifest = json.loads(json.dumps(pod))
     container = _container(made)
-    container["command"] = ["python3", *agent.argv(name, workers)[1:], "--token-file", f"{FOLDER}/{TOKEN}"]
+    files = ["--token-file", f"{FOLDER}/{TOKEN}", "--join", f"{FOLDER}/{JOIN}"]  # the last --join counts
+    container["command"] = ["python3", *agent.argv(name, workers)[1:], *files]
     variables = [_variable(variable, secret) for variable in agent.environment]
     container["env"] = [*variables, *container.get("env", [])]
     container.setdefault("resources", {}).setdefault("requests", {}).setdefault("cpu", str(workers))
-    container["volumeMounts"] = [*container.get("volumeMounts", []), {"name": TOKEN, "mountPath": FOLDER}]
-    mounted = {"secretName": secret, "items": [{"key": TOKEN, "path": TOKEN}]}
-    made["spec"]["volumes"] = [*made["spec"].get("volumes", []), {"name": TOKEN, "secret": mounted}]
+    items = [{"key": key, "path": key} for key in (TOKEN, JOIN)]
+    _mount(made, TOKEN, FOLDER, {"secret": {"secretName": secret, "items": items}})
     made["spec"].setdefault("affinity", {}).setdefault("podAntiAffinity", _apart(secret))
     metadata = made.get("metadata", {})
-    template = {"metadata": {**metadata, "labels": {**metadata.get("labels", {}), **_labels(secret)}}}
+    labels = {**metadata.get("labels", {}), **_labels(secret)}  # also for the Job, where queues such as Kueue read them
     spec = {
         "backoffLimit": 0,
         "ttlSecondsAfterFinished": KEPT_S,
-        "template": {**template, "spec": made["spec"]},
+        "template": {"metadata": {**metadata, "labels": labels}, "spec": made["spec"]},
     }
-    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": _metadata(name, secret), "spec": spec}
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name, "labels": labels}, "spec": spec}
 
 
 def secret(name: str, values: Mapping[str, str]) -> Manifest:
-    """Return the Secret manifest for `values`: the token, and environment variables, which may be secret, too."""
-    return {"apiVersion": "v1", "kind": "Secret", "metadata": _metadata(name, name), "stringData": dict(values)}
+    """Return the Secret manifest for `values`: TOKEN, JOIN, POD, and environment variables, which may be secret."""
+    metadata = {"name": name, "labels": _labels(name)}
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": dict(values)}
 
 
 def together(manifests: Sequence[Manifest], namespace: str | None) -> str:
@@ -147,8 +164,9 @@ def _variable(name: str, secret: str) -> Manifest:
     return {"name": name, "valueFrom": {"secretKeyRef": {"name": secret, "key": name}}}
 
 
-def _metadata(name: str, secret: str) -> Manifest:
-    return {"name": name, "labels": _labels(secret)}
+def _mount(pod: Manifest, name: str, path: str, source: Manifest) -> None:
+    pod["spec"].setdefault("volumes", []).append({"name": name, **source})
+    _container(pod).setdefault("volumeMounts", []).append({"name": name, "mountPath": path})
 
 
 def _labels(secret: str) -> Mapping[str, str]:

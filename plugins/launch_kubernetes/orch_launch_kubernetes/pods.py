@@ -1,15 +1,24 @@
 """Parsing of kubectl's JSON output into the states of a job's agents and the reasons for them."""
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from orch_core.contracts.launch import AgentState
+from orch_launch_kubernetes.manifests import CONTAINER, STOP_DEADLINE_S
 
 JOB_NAME = "job-name"  # the label of a Job's pods, since the first version of Jobs
-NO_IMAGE = ("ErrImageNeverPull", "ImagePullBackOff", "InvalidImageName")
-HOPELESS = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
+NO_IMAGE = ("ErrImageNeverPull", "InvalidImageName")
+# The kubelet tries again after these, and some causes pass: a registry's rate limit, a slow cache of Secrets.
+PULL_FAILED = ("ErrImagePull", "ImagePullBackOff")
+START_FAILED = ("CreateContainerConfigError", "CreateContainerError", "RunContainerError")
+MISSING = re.compile(  # how registries and container runtimes report that an image or a permission is missing
+    r"not ?found|manifest unknown|name unknown|does not exist|no match for platform|no matching manifest"
+    r"|unauthorized|authorization failed|authentication required|no basic auth|denied|forbidden",
+    re.IGNORECASE,
+)
 GENERIC_REASONS = ("Completed", "Error")  # the agent's own output is more informative
 
 Object = Mapping[str, Any]
@@ -20,8 +29,11 @@ class Agent:
     """An agent's state as Kubernetes reports it. `why` explains why it is pending or has ended, or is "" if unknown."""
 
     state: AgentState | None  # None if the agent has ended or will never start
-    pod: str = ""  # "" if there is no pod, or it will never start
+    pod: str = ""  # "" if there is no pod
     why: str = ""
+    has_output: bool = False  # its container has started
+    is_failing: bool = False  # it is pending because its container failed to start, and the kubelet will try again
+    holds_node: bool = False  # it has ended, but its pod has not, because another container runs
 
 
 def agents(text: str) -> Mapping[str, Agent]:
@@ -51,34 +63,41 @@ def _without_pod(job: Object) -> Agent:
 
 
 def _of(pod: Object) -> Agent:
+    """Return the state of the agent's own container. A pod runs for as long as any container does, such as a proxy."""
     name, status = pod["metadata"]["name"], pod["status"]
-    match status.get("phase"):
-        case "Succeeded" | "Failed":
-            return Agent(None, name, _end(status))
-        case "Pending":
-            return _pending(pod, name)
-    return Agent(AgentState.RUNNING, name)
+    state: Object = next((one["state"] for one in _containers(status) if one["name"] == CONTAINER), {})
+    if status.get("phase") in ("Succeeded", "Failed"):
+        return Agent(None, name, _end(pod), has_output="waiting" not in state and bool(state))
+    if "terminated" in state:
+        return Agent(None, name, _end(pod), has_output=True, holds_node=True)
+    if "running" in state:
+        return Agent(AgentState.RUNNING, name, has_output=True)
+    return _pending(pod, name)
 
 
 def _pending(pod: Object, name: str) -> Agent:
     if "deletionTimestamp" in pod["metadata"]:
-        return Agent(None, why=f"its host {pod['spec'].get('nodeName', '')} is lost, or its pod was deleted")
+        return Agent(None, name, f"its host {pod['spec'].get('nodeName', '')} is lost, or its pod was deleted")
     for container in _containers(pod["status"]):
-        waiting = container["state"].get("waiting", {})
+        waiting, image = container["state"].get("waiting", {}), container["image"]
         reason, message = waiting.get("reason"), _sentence(waiting.get("message"))
-        if reason in NO_IMAGE:
+        if reason in NO_IMAGE or reason in PULL_FAILED:
             advice = "check its name, and whether it needs --on-opt pull-secret=NAME"
-            return Agent(None, why=f"the image {container['image']} cannot be pulled ({message}): {advice}")
-        if reason in HOPELESS:
-            return Agent(None, why=f"its container cannot start: {message or reason}")
+            why = f"the image {image} cannot be pulled ({message}): {advice}"
+            if reason in NO_IMAGE or MISSING.search(message.replace(image, "")):
+                return Agent(None, name, why)
+            return Agent(AgentState.PENDING, name, why, is_failing=True)
+        if reason in START_FAILED:
+            return Agent(AgentState.PENDING, name, f"its container cannot start: {message or reason}", is_failing=True)
     conditions = (one for one in pod["status"].get("conditions", []) if one["type"] == "PodScheduled")
     why = next((one.get("message", "") for one in conditions), "")
     return Agent(AgentState.PENDING, name, _sentence(why.partition(". ")[0]))
 
 
-def _end(status: Object) -> str:
+def _end(pod: Object) -> str:
     """Return why a pod has ended, such as eviction, lack of memory or a missing program, or "" for an ordinary exit."""
-    if status.get("reason"):
+    status = pod["status"]
+    if status.get("reason") and pod["spec"].get("activeDeadlineSeconds") != STOP_DEADLINE_S:
         return _sentence(f"{status['reason']}: {status.get('message', '')}")
     for container in _containers(status):
         ended = container["state"].get("terminated", {})

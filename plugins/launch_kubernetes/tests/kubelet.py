@@ -49,6 +49,7 @@ class Pod:
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self.process, self.lines, self.reported, self.dies_at = process, list[bytes](), False, 0.0
+        self.mounted_at = time.monotonic()
         self.changed = threading.Condition()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
@@ -116,12 +117,16 @@ class Kubelet:
             if leaves:
                 self._forget(pod)
             elif pod["spec"]["containers"][0]["image"] == NO_IMAGE:
-                waiting = {"reason": "ImagePullBackOff", "message": f'Back-off pulling image "{NO_IMAGE}"'}
+                waiting = {"reason": "ImagePullBackOff", "message": f'Back-off pulling image "{NO_IMAGE}": not found'}
                 self._report(pod, "Pending", {"waiting": waiting})
             else:
                 self._pods[name] = self._started(pod)
                 self._report(pod, "Running", {"running": {"startedAt": None}})
-        elif found.has_ended():
+            return
+        if time.monotonic() - found.mounted_at > BEAT_S and not found.reported:
+            self._mount_secrets(pod)
+            found.mounted_at = time.monotonic()
+        if found.has_ended():
             if not found.reported:
                 code = found.process.returncode
                 ended = {"exitCode": code if code >= 0 else 128 - code, "reason": "Error" if code else "Completed"}
@@ -129,19 +134,22 @@ class Kubelet:
                 found.reported = True
             if leaves:
                 self._forget(pod)
-        elif leaves and not found.dies_at:
+        elif (leaves or "activeDeadlineSeconds" in pod["spec"]) and not found.dies_at:
             found.process.terminate()
-            found.dies_at = time.monotonic() + pod["metadata"]["deletionGracePeriodSeconds"]
-        elif leaves and time.monotonic() > found.dies_at:
+            found.dies_at = time.monotonic() + pod["spec"]["terminationGracePeriodSeconds"]
+        elif found.dies_at and time.monotonic() > found.dies_at:
             found.process.kill()
 
     def _started(self, pod: Object) -> Pod:
         spec, container = pod["spec"], pod["spec"]["containers"][0]
         files, names = self._folder / pod["metadata"]["name"], self._folder / "hosts"
         files.mkdir()
-        for secret in [volume["secret"] for volume in spec.get("volumes", []) if "secret" in volume]:
-            for item in secret["items"]:
-                (files / item["path"]).write_text(self._secret(secret["secretName"], item["key"]))
+        self._mount_secrets(pod)
+        empty = {volume["name"] for volume in spec.get("volumes", []) if "emptyDir" in volume}
+        directory = container.get("workingDir", "/")
+        if any(one["name"] in empty and one["mountPath"] == directory for one in container.get("volumeMounts", [])):
+            directory = files.with_name(f"{files.name}-work")
+            directory.mkdir()
         references = {one["name"]: one["valueFrom"]["secretKeyRef"] for one in container.get("env", [])}
         variables = {name: self._secret(found["name"], found["key"]) for name, found in references.items()}
         if "serviceAccountName" in spec:
@@ -153,7 +161,7 @@ class Kubelet:
         return Pod(
             self._host.popen(
                 ["unshare", "--mount", "sh", "-c", MOUNTED, str(files), str(names), *command],
-                cwd=container.get("workingDir", "/"),
+                cwd=directory,
                 env={
                     "PATH": python,
                     "PYTHONPATH": os.environ.get("PYTHONPATH", ""),
@@ -165,6 +173,15 @@ class Kubelet:
                 stderr=subprocess.STDOUT,
             )
         )
+
+    def _mount_secrets(self, pod: Object) -> None:
+        """Write or update the files of a pod's Secrets. They stay as they are if the Secret has been deleted."""
+        files = self._folder / pod["metadata"]["name"]
+        for secret in [volume["secret"] for volume in pod["spec"].get("volumes", []) if "secret" in volume]:
+            data = self._ask("GET", f"/api/v1/namespaces/default/secrets/{secret['secretName']}").get("data")
+            for item in secret["items"] if data else []:
+                (files / "new").write_bytes(base64.b64decode(data[item["key"]]))
+                (files / "new").replace(files / item["path"])
 
     def _secret(self, name: str, key: str) -> str:
         return base64.b64decode(self._ask("GET", f"/api/v1/namespaces/default/secrets/{name}")["data"][key]).decode()
@@ -226,14 +243,15 @@ class Kubelet:
 
             def _answer(self) -> None:
                 url = urlsplit(self.path)
-                pod, since = pods[url.path.split("/")[3]], parse_qs(url.query).get("sinceTime", [""])[0]
+                pod, query = pods[url.path.split("/")[3]], parse_qs(url.query)
+                since = query.get("sinceTime", [""])[0]
                 self.send_response(200)
                 self.end_headers()
-                at = 0
+                at = max(0, len(pod.lines) - int(query["tailLines"][0])) if "tailLines" in query else 0
                 while True:
                     with pod.changed:
                         lines, at = pod.lines[at:], len(pod.lines)
-                        ends = pod.has_ended()
+                        ends = pod.has_ended() or "follow" not in query
                         if not lines and not ends:
                             pod.changed.wait(LOOK_S)
                             continue

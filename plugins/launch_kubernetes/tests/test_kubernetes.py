@@ -1,10 +1,13 @@
 """Tests of the Kubernetes launcher with a fake kubectl, which records its arguments and answers from files."""
 
+import base64
+import fcntl
 import json
 import os
 import shutil
 import stat
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,16 +22,19 @@ from orch_launch_kubernetes.plugin import orch_make_launcher
 TOKEN = "0123456789abcdef0123456789abcdef"
 KUBECTL = """#!/bin/sh
 cd {folder}
-echo "$*" >>typed
+printf '%s\\n' "$*" >>typed
 [ ! -e refusal ] || {{ cat refusal >&2; exit 1; }}
 case "$*" in
 *apply*) cat >applied;;
 *"get jobs,pods"*) cat objects;;
 *"get events"*) cat events;;
 *"get nodes"*) echo 10.0.0.7 10.0.0.8;;
-*logs*) cat log;;
+*"get secret"*) cat secret;;
+*"create --validate"*) cat allowed;;
+*logs*) cat log; [ ! -e broken ];;
 esac
 """
+EXPIRE = '--type=merge --patch={"spec": {"activeDeadlineSeconds": 1}}'
 
 Object = dict[str, Any]
 
@@ -51,6 +57,16 @@ class Site:
 
     def make(self, **options: str) -> Kubernetes:
         return orch_make_launcher("", {"image": "mine", **options}, self.command)
+
+    def successor(self, allowed: str = "true " * 7) -> Kubernetes:
+        """Start an agent from the submitting host, and return a launcher in a pod, which has not taken over yet."""
+        self.make(memory="8Gi").start(1, 1)
+        data = {key: base64.b64encode(text.encode()).decode() for key, text in self.applied()[0]["stringData"].items()}
+        (self.folder / "secret").write_text(json.dumps({"metadata": {"namespace": "lab"}, "data": data}))
+        (self.folder / "allowed").write_text(allowed)
+        (self.folder / "typed").unlink()
+        options = {"context": "laptop", "template": "/only/on/the/laptop.yaml"}
+        return orch_make_launcher("", options, replace(self.command, environment={}, coordinators=lambda: ["b:1"]))
 
     def has(self, *objects: Object) -> None:
         """Set the objects that the fake cluster reports."""
@@ -76,6 +92,7 @@ def job(name: str, **status: object) -> Object:
 
 
 def pod(name: str, phase: str, state: Mapping[str, object] | None = None, **more: Any) -> Object:
+    state = state or {"Running": {"running": {}}, "Succeeded": {"terminated": {}}}.get(phase)
     container = {"name": "orch", "image": "mine", "state": state or {}}
     metadata = {"name": f"{name}-x7k2p", "labels": {"job-name": name}, **more.pop("metadata", {})}
     status = {"phase": phase, "containerStatuses": [container] if state else [], **more}
@@ -87,22 +104,24 @@ def test_each_agent_is_a_job_with_one_pod_and_only_a_secret_has_the_token(site: 
     assert kubernetes.room(16) == 4
     kubernetes.start(2, 4)
     secret, one, other = site.applied()
-    assert secret["stringData"] == {"token": TOKEN, "OTEL_EXPORTER_OTLP_HEADERS": "key=secret"}
+    assert json.loads(secret["stringData"].pop("pod"))["kind"] == "Pod"
+    assert secret["stringData"] == {"token": TOKEN, "coordinators": "a:1\n", "OTEL_EXPORTER_OTLP_HEADERS": "key=secret"}
     assert TOKEN not in json.dumps([one, other]) + "".join(site.typed())
-    assert site.typed() == ["--context=lab apply --server-side --field-manager=orch --filename=-"]
+    assert site.typed() == ["--context=lab apply --server-side --force-conflicts --field-manager=orch -f-"]
     assert one["metadata"]["name"] != other["metadata"]["name"]
     assert one["spec"]["backoffLimit"] == 0
 
     spec = one["spec"]["template"]["spec"]
     container = spec["containers"][0]
     agent = f"python3 -m orch_core.cli.main agent --name {one['metadata']['name']} --workers 4 --join a:1"
-    assert " ".join(container["command"]) == f"{agent} --token-file /run/orch/token"
+    assert " ".join(container["command"]) == f"{agent} --token-file /run/orch/token --join /run/orch/coordinators"
     assert container["resources"] == {
         "requests": {"cpu": "4"},
         "limits": {"nvidia.com/gpu": "4", "memory": "8Gi"},
     }
     assert [one["name"] for one in container["env"]] == ["OTEL_EXPORTER_OTLP_HEADERS"]
-    assert {one["mountPath"] for one in container["volumeMounts"]} == {"/data", "/run/orch"}
+    assert {one["mountPath"] for one in container["volumeMounts"]} == {"/data", "/dev/shm", "/run/orch"}
+    assert {"name": "orch-shm", "emptyDir": {"medium": "Memory"}} in spec["volumes"]
     assert spec["restartPolicy"] == "Never"
 
 
@@ -113,6 +132,8 @@ def test_what_would_be_applied_is_shown(site: Site) -> None:
     assert {item["metadata"]["namespace"] for item in shown["items"]} == {"lab"}
     assert shown["items"][0]["stringData"] == {
         "token": "TOKEN",
+        "coordinators": "COORDINATORS",
+        "pod": "POD",
         "OTEL_EXPORTER_OTLP_HEADERS": "OTEL_EXPORTER_OTLP_HEADERS",
     }
     assert not (site.folder / "typed").exists()
@@ -138,13 +159,14 @@ def test_agents_wait_run_and_end(site: Site) -> None:
     ("found", "said"),
     [
         (
-            pod("a", "Pending", {"waiting": {"reason": "ImagePullBackOff", "message": "no such tag"}}),
-            "the image mine cannot be pulled (no such tag): check its name, and whether it needs --on-opt "
+            pod("a", "Pending", {"waiting": {"reason": "ImagePullBackOff", "message": "mine: not found"}}),
+            "the image mine cannot be pulled (mine: not found): check its name, and whether it needs --on-opt "
             "pull-secret=NAME",
         ),
         (
-            pod("a", "Pending", {"waiting": {"reason": "CreateContainerConfigError", "message": "no user"}}),
-            "its container cannot start: no user",
+            pod("a", "Pending", {"waiting": {"reason": "ErrImagePull", "message": "pull access denied"}}),
+            "the image mine cannot be pulled (pull access denied): check its name, and whether it needs --on-opt "
+            "pull-secret=NAME",
         ),
         (pod("a", "Pending", metadata={"deletionTimestamp": "now"}), "its host n1 is lost, or its pod was deleted"),
         (
@@ -172,7 +194,7 @@ def test_each_line_of_an_agent_comes_once_although_connections_break(site: Site)
     site.has(pod("a", "Running"))
     first = site.make()
     first.agents()
-    first._logs["a"]._thread.join()
+    assert first._outputs._following["a"].has_ended(20)
     assert output.read_text() == "w0 | one\nw0 | two\n"
 
     with log.open("a") as lines:
@@ -183,6 +205,135 @@ def test_each_line_of_an_agent_comes_once_although_connections_break(site: Site)
     assert output.read_text() == "w0 | one\nw0 | two\nw0 | three\n"
     assert "--since-time=2026-01-01T10:00:00Z" in next(line for line in reversed(site.typed()) if "logs" in line)
     first.close()
+
+
+@pytest.mark.parametrize(
+    ("reason", "message"),
+    [
+        ("ErrImagePull", "429 Too Many Requests: You have reached your unauthenticated pull rate limit"),
+        ("ImagePullBackOff", 'Back-off pulling image "mine"'),
+        ("CreateContainerConfigError", "failed to sync secret cache: timed out waiting for the condition"),
+    ],
+)
+def test_the_kubelet_gets_time_to_retry(site: Site, monkeypatch: pytest.MonkeyPatch, reason: str, message: str) -> None:
+    kubernetes = site.make()
+    site.has(pod("a", "Pending", {"waiting": {"reason": reason, "message": message}}))
+    assert kubernetes.agents() == {"a": AgentState.PENDING}
+    assert message in kubernetes.why_pending()
+    assert not any("delete" in line for line in site.typed())
+    monkeypatch.setattr(module, "RETRY_S", 0.0)
+    assert not kubernetes.agents()
+    assert message in (site.folder / "agents" / "a.out").read_text()
+    assert site.typed()[-1].startswith("delete jobs a")
+
+
+def test_an_agent_has_ended_although_its_sidecar_runs(site: Site) -> None:
+    found = pod("a", "Running", {"terminated": {"reason": "Error"}})
+    found["status"]["containerStatuses"].insert(0, {"name": "proxy", "image": "mesh", "state": {"running": {}}})
+    site.has(found)
+    successor = site.successor()
+    successor.take_over()
+    assert not successor.agents()
+    assert site.typed()[-1] == f"patch pod a-x7k2p {EXPIRE}"
+    assert not site.make().agents()
+    assert site.typed()[-1].startswith("delete jobs a")
+
+
+def test_output_is_not_deleted_before_all_of_it_has_been_read(site: Site) -> None:
+    log, output = site.folder / "log", site.folder / "agents" / "a.out"
+    log.write_text("2026-01-01T10:00:00Z one\n2026-01-01T10:00:01Z the summ")
+    (site.folder / "broken").touch()
+    site.has(pod("a", "Failed", {"terminated": {"reason": "OOMKilled"}}))
+    kubernetes = site.make()
+    assert not kubernetes.agents()
+    assert not any("delete" in line for line in site.typed())
+
+    log.write_text(f"{log.read_text()}ary\n")
+    (site.folder / "broken").unlink()
+    assert not kubernetes.agents()
+    assert [line for line in output.read_text().splitlines() if "OOMKilled" not in line] == ["one", "the summary"]
+    assert site.typed()[-1].startswith("delete jobs a")
+
+
+def test_collecting_adds_only_what_is_missing_and_changes_nothing_in_the_cluster(site: Site) -> None:
+    (site.folder / "log").write_text("2026-01-01T10:00:00Z one\n")
+    site.has(pod("a", "Running"), pod("b", "Failed", {"terminated": {"reason": "OOMKilled"}}), pod("c", "Pending"))
+    for _ in range(2):
+        kubernetes = site.make()
+        kubernetes.collect()
+        kubernetes.detach()
+    found = {path.stem: path.read_text() for path in (site.folder / "agents").iterdir()}
+    assert found == {"a": "one\n", "b": "one\norch: its container has ended: OOMKilled.\n"}
+    assert {line.split()[0] for line in site.typed()} == {"get", "logs"}
+    assert not any("--follow" in line for line in site.typed())
+
+
+def test_two_processes_do_not_copy_the_same_output(site: Site) -> None:
+    (site.folder / "log").write_text("2026-01-01T10:00:00Z one\n")
+    site.has(pod("a", "Succeeded"))
+    with (site.folder / "agents" / "a.out").open("w") as other:
+        fcntl.flock(other, fcntl.LOCK_EX)
+        site.make().collect()
+        assert not site.make().agents()
+    assert {line.split()[0] for line in site.typed()} == {"get"}
+
+
+def test_a_pod_starts_agents_without_the_files_of_the_submitting_host(site: Site) -> None:
+    successor = site.successor()
+    successor.take_over()
+    successor.start(1, 1)
+    [made] = site.applied()
+    container = made["spec"]["template"]["spec"]["containers"][0]
+    assert (container["image"], container["resources"]["limits"]) == ("mine", {"memory": "8Gi"})
+    assert [one["name"] for one in container["env"]] == ["OTEL_EXPORTER_OTLP_HEADERS"]
+    assert site.typed()[-2].endswith(r'--patch={"stringData": {"coordinators": "b:1\n"}}')
+    assert not any("laptop" in line for line in site.typed())
+
+
+def test_a_pod_without_the_permissions_does_not_take_over(site: Site) -> None:
+    with pytest.raises(ConfigurationError, match="may not create jobs, patch pods: use --on-opt service-account"):
+        site.successor(allowed="true false true true true true false").take_over()
+
+
+def test_a_launcher_in_a_pod_deletes_no_output(site: Site) -> None:
+    successor = site.successor()
+    successor.take_over()
+    site.has(pod("a", "Running"), pod("b", "Succeeded"), pod("c", "Pending"))
+    assert [*successor.agents()] == ["a", "c"]
+    successor.stop("a")
+    successor.stop("c")
+    successor.detach()
+    changes = [line for line in site.typed() if line.startswith(("patch", "delete"))]
+    assert changes == [f"patch pod a-x7k2p {EXPIRE}", "delete jobs c --ignore-not-found --wait=false"]
+    assert not any("--follow" in line for line in site.typed())
+
+
+def test_addresses_can_move_before_the_first_agent_is_started(site: Site) -> None:
+    (site.folder / "refusal").write_text('Error from server (NotFound): secrets "my-job" not found')
+    site.make().coordinators_moved(["b:1"])
+    (site.folder / "refusal").write_text("Unable to connect to the server")
+    with pytest.raises(Unreachable):
+        site.make().coordinators_moved(["b:1"])
+
+
+@pytest.mark.parametrize(("grace_s", "seconds"), [(None, 30), (119.5, 120)])
+def test_a_pod_has_the_agents_grace_period(site: Site, grace_s: float | None, seconds: int) -> None:
+    site.command = replace(site.command, grace_s=grace_s)
+    site.make().start(1, 1)
+    assert site.applied()[1]["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == seconds
+    assert site.make().default_grace_s() == seconds
+
+
+def test_an_agent_that_receives_the_script_has_a_writable_folder(site: Site) -> None:
+    site.command = replace(site.command, sends_script=True)
+    site.make().start(1, 1)
+    spec = site.applied()[1]["spec"]["template"]["spec"]
+    assert {"name": "orch-work", "mountPath": spec["containers"][0]["workingDir"]} in spec["containers"][0][
+        "volumeMounts"
+    ]
+    assert {"name": "orch-work", "emptyDir": {}} in spec["volumes"]
+    site.make(workdir="/work").start(1, 1)
+    assert site.applied()[1]["spec"]["template"]["spec"]["containers"][0]["workingDir"] == "/work"
 
 
 def test_people_hear_why_no_host_takes_an_agent(site: Site) -> None:
@@ -267,20 +418,27 @@ def test_a_template_has_the_last_word(tmp_path: Path, monkeypatch: pytest.Monkey
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
     template = tmp_path / "pod.yaml"
     template.write_text("""
-metadata: {annotations: {team: vision}}
+metadata: {annotations: {team: vision}, labels: {kueue.x-k8s.io/queue-name: gpus}}
 spec:
+  terminationGracePeriodSeconds: 90
+  volumes: [{name: shm, emptyDir: {medium: Memory, sizeLimit: 1Gi}}]
   tolerations: [{key: nvidia.com/gpu, operator: Exists}]
-  containers: [{name: orch, image: theirs, resources: {requests: {cpu: 500m}}}]
+  containers:
+  - {name: orch, image: theirs, resources: {requests: {cpu: 500m}}, volumeMounts: [{name: shm, mountPath: /dev/shm/}]}
 """)
     options = {"template": str(template), "volume": "data:/data"}
     command = AgentCommand("job", "python", (), "/", tmp_path / "token", tmp_path)
-    made = json.loads(orch_make_launcher("", options, command).preview(1, 2))["items"][1]["spec"]["template"]
+    kubernetes = orch_make_launcher("", options, command)
+    whole = json.loads(kubernetes.preview(1, 2))["items"][1]
+    assert whole["metadata"]["labels"]["kueue.x-k8s.io/queue-name"] == "gpus"
+    assert kubernetes.default_grace_s() == 90
+    made = whole["spec"]["template"]
     assert made["metadata"]["annotations"] == {"team": "vision"}
     assert made["spec"]["tolerations"] == [{"key": "nvidia.com/gpu", "operator": "Exists"}]
     container = made["spec"]["containers"][0]
     assert (container["image"], container["resources"]["requests"]) == ("theirs", {"cpu": "500m"})
-    assert {one["mountPath"] for one in container["volumeMounts"]} == {"/data", "/run/orch"}
+    assert {one["mountPath"] for one in container["volumeMounts"]} == {"/data", "/dev/shm/", "/run/orch"}
 
     template.write_text("spec: [")
     with pytest.raises(ConfigurationError, match="kubectl says"):
-        orch_make_launcher("", options, command)
+        orch_make_launcher("", options, command).preview(1, 2)
