@@ -18,13 +18,12 @@ from orch_core.contracts.address import split
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 
 VARIABLE = "RAY_ADDRESS"
+HEAD = "ORCH_RAY_HEAD"  # set for agents; the address that the user gave may be valid only on the submitting host
 AUTO = "auto"  # Ray finds the cluster of this host
 PROBE_S = 5.0
 ANSWER_S = 60.0
 PATIENCE = {"RAY_gcs_server_request_timeout_seconds": "20"}  # Ray's own timeout, shorter than ANSWER_S
 END_S = 5.0
-
-Call = tuple[str, Mapping[str, Any]]
 
 
 class Driver:
@@ -32,7 +31,7 @@ class Driver:
 
     def __init__(self, address: str) -> None:
         self._address = address
-        self._first: list[Call] = [("connect", {"address": address})]
+        self._first: dict[str, Mapping[str, Any]] = {"connect": {"address": address}}
         self._process: subprocess.Popen[str] | None = None
 
     def ask(self, method: str, **arguments: Any) -> Any:
@@ -44,10 +43,12 @@ class Driver:
             self._start()
         return self._call(method, arguments)
 
-    def begin_with(self, method: str, **arguments: Any) -> None:
-        """Call a method now, and again whenever the helper process is restarted."""
-        self.ask(method, **arguments)
-        self._first.append((method, arguments))
+    def begin_with(self, method: str, **arguments: Any) -> Any:
+        """Call a method now and return its result, and call it again whenever the helper process is restarted."""
+        self._first.pop(method, None)
+        result = self.ask(method, **arguments)
+        self._first[method] = arguments
+        return result
 
     def close(self) -> None:
         """Stop the helper process by closing its input, and kill it if it does not exit in time."""
@@ -73,7 +74,7 @@ class Driver:
             start_new_session=True,  # Ctrl-C is for orch
         )
         try:
-            for method, arguments in self._first:
+            for method, arguments in self._first.items():
                 self._call(method, arguments)
         except BaseException:
             self.close()
@@ -98,6 +99,8 @@ class Driver:
         outcome, result = json.loads(line)
         if outcome == "refused":
             raise ConfigurationError(result)
+        if outcome == "failed":
+            raise Unreachable(result)
         return result
 
 
@@ -108,7 +111,7 @@ def connected(address: str) -> Driver:
     """
     if importlib.util.find_spec("ray") is None:
         raise ConfigurationError("--on ray needs Ray here, in the cluster's version: pip install ray==VERSION")
-    driver = Driver(os.environ.get(VARIABLE) or AUTO if address == AUTO else address)
+    driver = Driver(os.environ.get(HEAD) or (os.environ.get(VARIABLE) or AUTO if address == AUTO else address))
     try:
         driver.ask("neighbour")
     except Unreachable as error:

@@ -1,13 +1,14 @@
 """The Ray launcher, which runs each agent in a named, detached actor.
 
-The actor outlives the command that started it, and a later command finds it again by name.
+The actors outlive the launcher that started them, and any other launcher finds them in the job's Ray namespace. One
+more actor, :mod:`orch_launch_ray.store`, keeps their output.
 """
 
 import hashlib
 import secrets
 import shlex
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
@@ -18,6 +19,8 @@ from orch_launch_ray.request import Request
 PREFIX = "ray-"  # of an agent's name; the suffix is random, because an earlier run's agent may survive on a lost node
 ENDED = "ended"
 SILENT_S = 60.0  # a cluster that has not answered for this long counts as gone
+GRACE_S = 30.0
+EXTRA_S = 10.0  # an agent is killed this long after its grace period
 LOST_S = 180.0  # Ray kills what runs on a lost node, as observed within two minutes of a network failure
 
 
@@ -37,6 +40,13 @@ class Ray(Launcher):
     def neighbour(self) -> str:
         return str(self._driver.ask("neighbour"))
 
+    def default_grace_s(self) -> float:
+        return GRACE_S
+
+    def take_over(self) -> None:
+        if not self._take_up(copies_all=False):
+            raise ConfigurationError("this host is not in the Ray cluster that runs the job")
+
     def start(self, count: int, workers: int) -> None:
         reserved = self._request.reserved(workers)
         if not self._request.waits and not self._ask("has_room", reserved=reserved):
@@ -44,10 +54,18 @@ class Ray(Launcher):
                 f"no node of this Ray cluster has {_listed(reserved)}: ask for less, or add --on-opt wait=yes if the "
                 f"cluster will grow"
             )
-        for _ in range(count):
-            name = f"{PREFIX}{secrets.token_hex(3)}"
-            argv = self._agent.argv(name, workers)
-            self._ask("start", name=name, argv=argv, directory=self._agent.directory, reserved=reserved)
+        command = self._agent
+        kill_s = (GRACE_S if command.grace_s is None else command.grace_s) + EXTRA_S
+        names = [f"{PREFIX}{secrets.token_hex(3)}" for _ in range(count)]
+        agents = {
+            name: [command.argv(name, workers), command.directory, kill_s, command.sends_script] for name in names
+        }
+        argv = command.argv("", workers)
+        settings = self._settings(argv[argv.index("--join") + 1].split(","))
+        self._ask("start", agents=agents, reserved=reserved, settings=settings)
+
+    def coordinators_moved(self, addresses: Sequence[str]) -> None:
+        self._ask("configure", settings=self._settings(addresses))
 
     def agents(self) -> Mapping[str, AgentState]:
         try:
@@ -66,30 +84,50 @@ class Ray(Launcher):
         return name in self._ended or time.monotonic() - self._lost_at.setdefault(name, time.monotonic()) >= LOST_S
 
     def stop(self, name: str) -> None:
-        self._ask("stop", name=name)
+        self._ask("stop", names=[name])
 
     def preview(self, count: int, workers: int) -> str:
         reserved = _listed(self._request.reserved(workers))
         command = shlex.join(self._agent.argv(f"{PREFIX}ID", workers))
         return "\n".join([f"an actor with {reserved}: {command}"] * count)
 
-    def close(self) -> None:
-        self._ask("close")
+    def collect(self) -> None:
+        while self._ask("collect"):
+            pass
+
+    def detach(self) -> None:
         self._driver.close()
+
+    def close(self) -> None:
+        try:
+            self._ask("close")
+        finally:
+            self._driver.close()
 
     def _ask(self, method: str, **arguments: object) -> Any:
         """Call a method of `Cluster`, first selecting this job if that has not happened yet.
 
-        The selection is lazy because the token file is only certain to exist when the first agent is needed. The job's
-        Ray namespace includes a hash of the token, because other users may have a job of the same name.
+        The selection is lazy because the token file is only certain to exist when the first agent is needed.
         """
         if not self._is_taken_up:
-            token = self._agent.token_file.read_text().strip()
-            job = f"orch-{self._agent.job}-{hashlib.sha256(token.encode()).hexdigest()[:8]}"
-            environment = {**self._agent.environment, "ORCH_TOKEN": token}
-            self._driver.begin_with("take_up", job=job, outputs=str(self._agent.outputs), environment=environment)
-            self._is_taken_up = True
+            self._take_up(copies_all=True)
         return self._driver.ask(method, **arguments)
+
+    def _take_up(self, *, copies_all: bool) -> bool:
+        """Select this job in the helper process, and return whether the cluster knows the job.
+
+        The job's Ray namespace includes a hash of the token, because other users may have a job of the same name.
+        """
+        job = f"orch-{self._agent.job}-{hashlib.sha256(self._token().encode()).hexdigest()[:8]}"
+        is_known = self._driver.begin_with("take_up", job=job, outputs=str(self._agent.outputs), copies_all=copies_all)
+        self._is_taken_up = True
+        return bool(is_known)
+
+    def _settings(self, coordinators: Sequence[str]) -> Sequence[object]:
+        return [{**self._agent.environment, "ORCH_TOKEN": self._token()}, coordinators]
+
+    def _token(self) -> str:
+        return self._agent.token_file.read_text().strip()
 
 
 def _listed(reserved: Mapping[str, float]) -> str:

@@ -13,13 +13,15 @@ import pytest
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.launch import AgentCommand, AgentState
 from orch_launch_ray.driver import connected
+from orch_launch_ray.launcher import EXTRA_S
+from orch_launch_ray.placement import Node, choose
 from orch_launch_ray.plugin import orch_make_launcher
 
 FAKE = Path(__file__).parent / "fake"
 TOKEN = "0123456789abcdef"
 AGENT = """#!/bin/sh
-echo "$ORCH_TOKEN $FLAVOUR gpus=$CUDA_VISIBLE_DEVICES $*"
 trap 'echo left; exit' TERM
+echo "$ORCH_TOKEN $FLAVOUR gpus=$CUDA_VISIBLE_DEVICES $*"
 while [ ! -e {folder}/over ]; do sleep 0.02; done
 echo over
 """
@@ -42,11 +44,21 @@ class Site:
         )
 
     def made(self) -> list[tuple[dict[str, object], list[object]]]:
-        """Return the options and arguments of each actor that was created."""
+        """Return the options and arguments of each actor that was created. The first is the store."""
         return [json.loads(line) for line in (self.folder / "made").read_text().splitlines()]
 
+    def actors(self) -> list[str]:
+        """Return the names of the actors that existed when a launcher last asked."""
+        return json.loads((self.folder / "actors").read_text())
+
+    def elsewhere(self) -> AgentCommand:
+        """Return the command as a launcher on a worker host has it."""
+        (self.folder / "elsewhere").mkdir()
+        return replace(self.command, outputs=self.folder / "elsewhere")
+
     def output(self, agent: str) -> str:
-        return (self.folder / "agents" / f"{agent}.out").read_text()
+        path = self.folder / "agents" / f"{agent}.out"
+        return path.read_text() if path.exists() else ""
 
 
 def until(truth: Callable[[], object]) -> None:
@@ -61,6 +73,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setenv("PYTHONPATH", f"{FAKE}:{os.environ.get('PYTHONPATH', '')}")
     monkeypatch.syspath_prepend(FAKE)
     monkeypatch.setenv("FAKE_RAY", str(tmp_path))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     yield Site(tmp_path)
     (tmp_path / "over").touch()
@@ -74,12 +87,13 @@ def test_each_agent_is_an_actor_that_only_orch_starts_again(site: Site) -> None:
     assert ray.neighbour() == "10.0.0.2", "another host than this one"
     assert ray.room(8) == 2
     ray.start(1, 2)
-    [(options, arguments)] = site.made()
+    (store, _), (options, arguments) = site.made()
+    assert (store["num_cpus"], store["lifetime"]) == (0, "detached")
     assert options["lifetime"] == "detached"
     assert options["max_restarts"] == 0
     assert (options["num_cpus"], options["num_gpus"], options["resources"]) == (2, 2, {"disk": 1})
     assert "FLAVOUR" not in json.dumps(arguments)
-    assert TOKEN not in json.dumps([options, arguments]), "Ray shows these to everybody"
+    assert TOKEN not in json.dumps(site.made()), "Ray shows these to everybody"
 
 
 def test_what_an_agent_prints_comes_here(site: Site) -> None:
@@ -93,18 +107,92 @@ def test_what_an_agent_prints_comes_here(site: Site) -> None:
     until(lambda: [*ray.agents()] == [other])
     assert site.output(one).endswith("left\n")
     assert ray.is_dead(one)
+    until(lambda: ray.agents() and site.output(other))
     ray.close()
+    assert site.output(other).endswith("left\n")
+    assert not [*site.folder.glob("orch-job-*")], "the store's folder, which holds the token"
 
 
 def test_agents_are_found_again_and_one_that_waits_for_a_node_need_not_come(site: Site) -> None:
     orch_make_launcher("", {}, site.command).start(2, 3)
     again = orch_make_launcher("", {}, site.command)
-    one, other = again.agents()
-    assert again.agents() == {one: AgentState.RUNNING, other: AgentState.PENDING}
+    one, other = (options["name"] for options, _ in site.made()[1:])
+    until(lambda: again.agents() == {one: AgentState.RUNNING, other: AgentState.PENDING})
     again.stop(other)
     assert [*again.agents()] == [one]
     until(lambda: again.agents() and site.output(one))
     assert site.output(one).count("--join") == 1, "it has not been started twice"
+
+
+def test_output_outlives_its_actor_and_is_collected_once(site: Site) -> None:
+    (site.folder / "over").touch()
+    orch_make_launcher("", {}, site.command).start(1, 1)
+    successor = orch_make_launcher("", {}, site.elsewhere())
+    successor.take_over()
+    until(lambda: not successor.agents() and site.actors() == ["store"])
+    [tail] = (site.folder / "elsewhere").iterdir()
+    assert tail.read_text().endswith("over\n"), "it explains a failed start"
+
+    (site.command.outputs / tail.name).write_text(TOKEN[:4])
+    for _ in range(2):
+        orch_make_launcher("", {}, site.command).collect()
+        assert site.output(tail.stem) == tail.read_text()
+
+
+def test_a_pending_agent_starts_without_a_launcher_and_joins_the_current_coordinators(site: Site) -> None:
+    ray = orch_make_launcher("", {}, site.command)
+    ray.coordinators_moved(["b:1"])  # there is no store yet
+    ray.start(2, 3)
+    one, other = (options["name"] for options, _ in site.made()[1:])
+    until(lambda: ray.agents() and site.output(one))
+    ray.coordinators_moved(["b:1", "c:1"])
+    (site.folder / "over").touch()
+    until(lambda: any("over" in path.read_text() for path in site.folder.glob(f"orch-job-*/{other}.out")))
+    ray.collect()
+    assert "--join a:1\n" in site.output(one)
+    assert "--join b:1,c:1\n" in site.output(other)
+
+
+def test_a_host_of_another_cluster_does_not_take_over(site: Site) -> None:
+    with pytest.raises(ConfigurationError, match="not in the Ray cluster that runs the job"):
+        orch_make_launcher("", {}, site.elsewhere()).take_over()
+
+
+def test_an_agent_uses_its_own_cluster_whatever_address_was_typed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ORCH_RAY_HEAD", "auto")
+    ray = orch_make_launcher("", {"address": "only-on-the-submitting-host"}, site.command)
+    assert ray.agents() == {}
+    ray.detach()
+
+
+def test_agents_are_placed_on_different_nodes(site: Site) -> None:
+    ray = orch_make_launcher("", {}, site.command)
+    ray.start(1, 1)
+    ray.start(2, 1)
+    assert [options["scheduling_strategy"] for options, _ in site.made()[1:]] == ["10.0.0.2", "10.0.0.1", "10.0.0.2"]
+
+
+def test_a_shared_node_is_better_than_a_full_one() -> None:
+    head, full, used = Node("1", "a", {"CPU": 8}, is_head=True), Node("2", "b", {}), Node("3", "c", {"CPU": 1})
+    assert choose([head, full, used], {"CPU": 1, "GPU": 0}, ["c"], "z") == head
+    assert choose([head, full, used], {"CPU": 1, "GPU": 0}, ["a", "c"], "z") == used
+    assert choose([head, full, used], {"CPU": 9}, [], "z") is None
+
+
+def test_an_agent_is_killed_only_after_its_grace_period(site: Site) -> None:
+    ray = orch_make_launcher("", {}, replace(site.command, grace_s=120.0))
+    ray.start(1, 1)
+    orch_make_launcher("", {}, site.command).start(1, 1)
+    assert [arguments[4] for _, arguments in site.made()[1:]] == [120 + EXTRA_S, ray.default_grace_s() + EXTRA_S]
+
+
+@pytest.mark.parametrize("directory", ["new/folder", "token/impossible"])
+def test_an_agent_that_receives_the_script_needs_no_folder(site: Site, directory: str) -> None:
+    ray = orch_make_launcher("", {}, replace(site.command, directory=str(site.folder / directory), sends_script=True))
+    ray.start(1, 1)
+    [name] = ray.agents()
+    until(lambda: ray.agents() is not None and site.output(name))
+    assert site.output(name).startswith(TOKEN)
 
 
 def test_a_lost_node_says_why(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

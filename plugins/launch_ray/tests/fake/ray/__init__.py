@@ -1,55 +1,53 @@
-"""A fake of the parts of Ray that the launcher uses, with one node and with actors as objects in this process.
+"""A fake of the parts of Ray that the launcher uses, with actors as objects in this process.
+
+It has two nodes, but only the resources of one.
 
 Files in the folder FAKE_RAY record the requests and let a test control what happens.
 """
 
 import json
 import os
+import sys
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
 from ray.exceptions import ActorDiedError
 
 HAS = {"CPU": 4.0, "GPU": 2.0}
+ADDRESSES = ("10.0.0.1", "10.0.0.2")
 _folder = Path(os.environ["FAKE_RAY"])
 _actors = {}  # by namespace and name
+_lock = threading.RLock()  # actors are called from several threads
+_starting = []  # the actor whose constructor runs
 
 
 class _Actor:
     def __init__(self, made, options):
-        self._made, self.options, self._object = made, options, None
+        self.made, self.options, self.object, self.is_dead = made, options, None, False
 
     def __getattr__(self, method):
-        return SimpleNamespace(remote=lambda *arguments: _Answer(self, method, arguments))
+        return SimpleNamespace(remote=lambda *arguments: self._do(method, arguments))
 
-    def has_node(self):
-        if self._object is None:
-            others = [actor for actor in _actors.values() if actor is not self and actor._object is not None]
-            taken = sum(actor.options["num_cpus"] for actor in others)
-            if taken + self.options["num_cpus"] <= HAS["CPU"]:
-                self._object = self._made()
-        return self._object is not None
-
-    def do(self, method, arguments):
-        if (_folder / "lost").exists():
-            raise ActorDiedError("The actor died.\n\tname: ray-1\nThe actor died because its node has died.")
-        return getattr(self._object, method)(*arguments)
+    def _do(self, method, arguments):
+        with _lock:
+            if self.is_dead:
+                return None, ActorDiedError("The actor died.\n\tname: ray-1\nThe actor died because its node has died.")
+            if method == "__ray_terminate__":
+                return kill(self), None
+            return getattr(self.object, method)(*arguments), None
 
 
-class _Answer:
-    """The future result of an actor call, which runs once the actor has a node."""
-
-    def __init__(self, actor, method, arguments):
-        self._actor, self._method, self._arguments = actor, method, arguments
-        self.is_ready()
-
-    def is_ready(self):
-        if not hasattr(self, "result") and self._actor.has_node():
-            try:
-                self.result = self._actor.do(self._method, self._arguments), None
-            except ActorDiedError as error:
-                self.result = None, error
-        return hasattr(self, "result")
+def _schedule():
+    """Give pending actors the free CPUs, and lose the agents' actors if a test asks for that."""
+    for actor in [*_actors.values()]:
+        taken = sum(other.options["num_cpus"] for other in _actors.values() if other.object is not None)
+        if actor.options["num_cpus"] and (_folder / "lost").exists():
+            actor.is_dead = True
+            del _actors[actor.options["namespace"], actor.options["name"]]
+        elif actor.object is None and taken + actor.options["num_cpus"] <= HAS["CPU"]:
+            _starting[:] = [actor]
+            actor.object = actor.made()
 
 
 def init(address, **options):
@@ -60,10 +58,14 @@ def init(address, **options):
 def remote(kind):
     def options(**given):
         def make(*arguments):
-            with (_folder / "made").open("a") as file:
-                print(json.dumps([given, arguments]), file=file)
-            actor = _actors[given["namespace"], given["name"]] = _Actor(lambda: kind(*arguments), given)
-            return actor
+            key = given["namespace"], given["name"]
+            with _lock:
+                if key not in _actors:
+                    with (_folder / "made").open("a") as file:
+                        print(json.dumps([given, arguments]), file=file)
+                    _actors[key] = _Actor(lambda: kind(*arguments), given)
+                    _schedule()
+                return _actors[key]
 
         return SimpleNamespace(remote=make)
 
@@ -71,36 +73,52 @@ def remote(kind):
 
 
 def get_actor(name, namespace):
-    return _actors[namespace, name]
+    try:
+        return _actors[namespace, name]
+    except KeyError:
+        raise ValueError(name) from None
 
 
 def kill(actor):
-    del _actors[actor.options["namespace"], actor.options["name"]]
+    with _lock:
+        actor.is_dead = True
+        _actors.pop((actor.options["namespace"], actor.options["name"]), None)
+        _schedule()
 
 
-def wait(answers, *, num_returns=1, timeout):
-    ready = [answer for answer in answers if answer.is_ready()]
-    return ready, [answer for answer in answers if answer not in ready]
+def wait(answers, *, num_returns, timeout):
+    return answers, []
 
 
-def get(answer):
-    result, error = answer.result
+def get(answer, timeout):
+    result, error = answer
     if error:
         raise error
     return result
 
 
 def nodes():
-    return [{"Alive": True, "NodeManagerAddress": address, "Resources": HAS} for address in ("10.0.0.1", "10.0.0.2")]
+    return [{"Alive": True, "NodeID": at, "NodeManagerAddress": at, "Resources": HAS} for at in ADDRESSES]
 
 
 def get_runtime_context():
-    """Return the runtime context of an actor without GPUs."""
-    return SimpleNamespace(get_accelerator_ids=lambda: {"GPU": []})
+    """Return the runtime context of a new actor without GPUs."""
+    return SimpleNamespace(get_accelerator_ids=lambda: {"GPU": []}, gcs_address="auto", current_actor=_starting[0])
+
+
+def _list_named_actors(all_namespaces):
+    with _lock:
+        _schedule()
+        (_folder / "actors").write_text(json.dumps([name for _, name in _actors]))
+        return [{"namespace": space, "name": name} for space, name in _actors]
+
+
+def _module(name, **contents):
+    sys.modules[f"ray.{name}"] = SimpleNamespace(**contents)
+    return sys.modules[f"ray.{name}"]
 
 
 cloudpickle = SimpleNamespace(register_pickle_by_value=lambda module: None)
-util = SimpleNamespace(
-    get_node_ip_address=lambda: "10.0.0.1",
-    list_named_actors=lambda all_namespaces: [{"namespace": space, "name": name} for space, name in _actors],
-)
+util = _module("util", get_node_ip_address=lambda: ADDRESSES[0], list_named_actors=_list_named_actors)
+_module("util.scheduling_strategies", NodeAffinitySchedulingStrategy=lambda node, **options: node)
+_module("_private.state", available_resources_per_node=lambda: dict.fromkeys(ADDRESSES, HAS))

@@ -12,3 +12,7 @@ class ActorDiedError(RayError):
 
 class ActorUnavailableError(RayError):
     pass
+
+
+class GetTimeoutError(RayError, TimeoutError):
+    pass
