@@ -1,38 +1,53 @@
 """The ssh launcher, which runs one agent on each host of a list.
 
-An agent is named after its host, and counts as running for as long as the ssh connection to it is open.
+An agent is named after its host. The launcher keeps a connection to every host of the list, so it also sees the agents
+that other launchers start. An agent counts as running while that connection shows that it holds its lock.
 """
 
 import shlex
 import shutil
-import subprocess
+import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
-from orch_launch_ssh import remote
+from orch_launch_ssh.output import OutputCopy
+from orch_launch_ssh.remote import HostState, Scripts
+from orch_launch_ssh.variables import Variables
+from orch_launch_ssh.watcher import Watcher
 
 OPTIONS = {"BatchMode": "yes", "ConnectTimeout": "5", "ServerAliveInterval": "3", "ServerAliveCountMax": "3"}
-AGAIN_S = 5.0  # between attempts to reconnect to an agent
-END_S = 2.0
+GLANCE_S = 1.0  # how long a silent host may delay a decision that can be made without it
+ANSWER_S = 4.0  # how long a silent host is waited for otherwise
+END_S = 2.0  # how long `close` waits for agents to exit
+CHECK_S = 0.05
 
 
 class Ssh(Launcher):
     """A launcher that starts at most one agent on each of the given hosts over ssh."""
 
-    def __init__(self, hosts: Sequence[str], options: Mapping[str, str], agent: AgentCommand) -> None:
+    def __init__(
+        self, hosts: Sequence[str], options: Mapping[str, str], agent: AgentCommand, variables: Variables
+    ) -> None:
         if not hosts or len({*hosts}) < len(hosts):
             raise ConfigurationError("--on ssh needs hosts, each of them once: --on ssh:h1,h2,h3")
+        if agent.spares >= len(hosts):
+            raise ConfigurationError(
+                f"--spare-hosts {agent.spares} leaves no host for the workers: list at least {agent.spares + 1} hosts "
+                f"after --on ssh:, or ask for fewer spares"
+            )
         if shutil.which("ssh") is None:
             raise ConfigurationError("--on ssh needs the program ssh, which is not installed here")
-        self._hosts, self._agent = hosts, agent
+        self._hosts, self._agent, self._variables = hosts, agent, variables
         self._ssh = ["ssh", "-T", *(f"-o{name}={value}" for name, value in {**OPTIONS, **options}.items())]
-        self._connections: dict[str, subprocess.Popen[bytes]] = {}
-        self._tried_at = dict.fromkeys(hosts, 0.0)
+        self._changed = threading.Condition()
+        self._watchers: dict[str, Watcher] = {}
+        self._started_at = dict.fromkeys(hosts, 0.0)
+        self._unlisted: set[str] = set()  # started since the last list; the caller must see even a start that fails
 
     def room(self, workers: int) -> int:
-        return -(-workers // len(self._hosts))
+        return -(-workers // (len(self._hosts) - self._agent.spares))
 
     def attempts(self) -> int:
         """Return how many agent starts to attempt before giving up: one for each host."""
@@ -41,21 +56,56 @@ class Ssh(Launcher):
     def neighbour(self) -> str:
         return self._hosts[0].rpartition("@")[2]
 
+    def take_over(self) -> None:
+        """Check that this host can log in to another host of the list. Some hosts may be down, so one is enough."""
+        others = {host: watcher for host, watcher in self._watch().items() if host != self._variables.own_host}
+
+        def has_logged_in() -> bool:
+            return any(one.state not in (HostState.UNKNOWN, HostState.DOWN) for one in others.values())
+
+        self._wait(others.values(), ANSWER_S, until=has_logged_in)
+        if not has_logged_in():
+            why = "; ".join(f"{host}: {watcher.error or 'no answer'}" for host, watcher in others.items())
+            self._disconnect()
+            raise ConfigurationError(
+                f"this host cannot log in to another host of the job ({why or 'there is none'}): give the hosts ssh "
+                f"keys for each other"
+            )
+
     def start(self, count: int, workers: int) -> None:
-        for host in self._free()[:count]:
-            self._connect(host, remote.started(self._agent, host, workers, self._seen(host)))
+        watchers = self._survey()
+        free = [host for host, watcher in watchers.items() if not watcher.has_agent]
+        for host in sorted(free, key=lambda host: (_doubt(watchers[host]), self._started_at[host]))[:count]:
+            script = watchers[host].scripts.start(workers, self._variables.for_agent(host))
+            watchers[host].request(script, starts_agent=True)
+            self._started_at[host] = time.monotonic()
+            self._unlisted.add(host)
 
     def agents(self) -> Mapping[str, AgentState]:
-        return {host: AgentState.RUNNING for host, ssh in self._connections.items() if ssh.poll() is None}
+        watchers = self._survey()
+        unlisted, self._unlisted = self._unlisted, set()
+        with self._changed:
+            return {host: AgentState.RUNNING for host, one in watchers.items() if one.has_agent or host in unlisted}
+
+    def is_dead(self, name: str) -> bool:
+        """Return whether the host `name` confirms now that no agent holds its lock."""
+        if (watcher := self._watch().get(name)) is None:
+            return False
+        watcher.hurry()
+        if watcher.state not in (HostState.UNKNOWN, HostState.FREE):
+            return False
+        watcher.request()  # another launcher may have started an agent since the last round
+        self._wait([watcher], ANSWER_S if watcher.state is HostState.UNKNOWN else GLANCE_S)
+        with self._changed:
+            return watcher.is_current and watcher.state is HostState.FREE
 
     def follow(self, name: str) -> None:
-        if name in self._free() and time.monotonic() - self._tried_at[name] >= AGAIN_S:
-            self._connect(name, remote.followed(self._agent, name, self._seen(name)))
+        if watcher := self._watch().get(name):
+            watcher.hurry()
 
     def stop(self, name: str) -> None:
-        subprocess.run(
-            [*self._ssh, name, "sh"], input=remote.stopped(self._agent, name).encode(), capture_output=True, check=False
-        )
+        if watcher := self._watch().get(name):
+            watcher.request(watcher.scripts.stop())
 
     def preview(self, count: int, workers: int) -> str:
         command = shlex.join(self._ssh)
@@ -64,54 +114,58 @@ class Ssh(Launcher):
             lines.append(f"# these hosts have room for {len(lines) * workers} workers: the others would wait for more")
         return "\n".join(lines[:count])
 
+    def collect(self) -> None:
+        for watcher in self._watch().values():
+            watcher.request()
+        self._wait(self._watchers.values(), ANSWER_S)
+
+    def detach(self) -> None:
+        self._wait(self._reachable(), ANSWER_S)  # delivers the starts and stops that are still queued
+        self._disconnect()
+
     def close(self) -> None:
-        for host in self.agents():
+        """Stop the agents, and delete their output on the hosts from which all of it has been copied."""
+        for host in self._hosts:
             self.stop(host)
-        for host in [*self._connections]:
-            self._hang_up(host)
+        self._wait(self._reachable(), ANSWER_S)
+        answering = [watcher for watcher in self._reachable() if watcher.is_current]
+        with self._changed:
+            self._changed.wait_for(lambda: not any(watcher.has_agent for watcher in answering), END_S)
+        for watcher in answering:
+            if watcher.state is HostState.FREE and watcher.is_copied:
+                watcher.request(watcher.scripts.delete())
+        self.detach()
 
-    def _free(self) -> Sequence[str]:
-        """Return the hosts without a connection, least recently tried first."""
-        return sorted(
-            {*self._hosts} - {*self.agents()}, key=lambda host: (self._tried_at[host], self._hosts.index(host))
-        )
+    def _watch(self) -> Mapping[str, Watcher]:
+        """Return the watchers by host, and start them on first use."""
+        for host in self._hosts:
+            if host not in self._watchers:
+                output = OutputCopy(self._agent.outputs, host)
+                self._watchers[host] = Watcher([*self._ssh, host], Scripts(self._agent, host), output, self._changed)
+                self._watchers[host].start()
+        return self._watchers
 
-    def _seen(self, host: str) -> int:
-        """Return how many bytes the local copy of an agent's output has."""
-        output = self._agent.outputs / f"{host}.out"
-        return output.stat().st_size if output.exists() else 0
+    def _survey(self) -> Mapping[str, Watcher]:
+        """Return the watchers by host, after a short wait for the hosts that have never answered."""
+        self._wait([one for one in self._watch().values() if one.state is HostState.UNKNOWN], GLANCE_S)
+        return self._watchers
 
-    def _connect(self, host: str, script: str) -> None:
-        """Run `script` on `host` over a new ssh connection, and append its output to the host's output file.
+    def _reachable(self) -> Sequence[Watcher]:
+        return [watcher for watcher in self._watchers.values() if watcher.state is not HostState.DOWN]
 
-        The connection ends with this process, because its standard input is then closed.
-        """
-        self._hang_up(host)
-        self._tried_at[host] = time.monotonic()
-        with (self._agent.outputs / f"{host}.out").open("ab") as output:
-            ssh = subprocess.Popen(
-                [*self._ssh, host, "sh"],
-                stdin=subprocess.PIPE,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                bufsize=0,  # the script fits into the pipe
-                start_new_session=True,  # Ctrl-C is for orch
-            )
-        assert ssh.stdin is not None
-        self._connections[host] = ssh
-        try:
-            ssh.stdin.write(script.encode())
-        except BrokenPipeError:
-            pass  # ssh has exited, and its output explains why
+    def _wait(self, watchers: Collection[Watcher], silent_s: float, until: Callable[[], bool] = lambda: False) -> None:
+        """Wait until each watcher has served its requests or has had no answer for `silent_s`, or `until()` is true."""
+        with self._changed:
+            while not until() and not all(one.is_current or one.silent_s >= silent_s for one in watchers):
+                self._changed.wait(CHECK_S)
 
-    def _hang_up(self, host: str) -> None:
-        ssh = self._connections.pop(host, None)
-        if ssh is None:
-            return
-        assert ssh.stdin is not None
-        ssh.stdin.close()
-        try:
-            ssh.wait(END_S)
-        except subprocess.TimeoutExpired:
-            ssh.kill()
-            ssh.wait()
+    def _disconnect(self) -> None:
+        while self._watchers:
+            self._watchers.popitem()[1].close()
+
+
+def _doubt(watcher: Watcher) -> int:
+    """Rank a host without an agent by how likely a start is to fail there. Lower is better."""
+    if watcher.state in (HostState.DOWN, HostState.TAKEN):
+        return 2
+    return 0 if watcher.state is HostState.FREE and watcher.silent_s < GLANCE_S else 1

@@ -2,12 +2,11 @@
 
 import os
 from collections.abc import Mapping
-from dataclasses import replace
 
 from orch_core.contracts.launch import AgentCommand
 from orch_core.hookspecs import hookimpl
-from orch_launch_ssh import variables
 from orch_launch_ssh.launcher import Ssh
+from orch_launch_ssh.variables import Variables
 
 ENV = "env"  # the only option that is not passed to ssh
 
@@ -18,7 +17,9 @@ def orch_make_launcher(target: str, options: Mapping[str, str], agent: AgentComm
 
     `options` are those of ssh_config(5), plus `env`, which names more variables to forward; see `variables`.
     """
-    environment = {**variables.chosen(options.get(ENV, ""), os.environ), **agent.environment}
+    variables = Variables(options.get(ENV, ""), dict(os.environ))
+    if not any(agent.outputs.glob("*.out")):  # a new run; `orch logs` must work in a shell that lacks the variables
+        variables.check()
     own = {name: value for name, value in options.items() if name != ENV}
     hosts = [host.strip() for host in target.split(",") if host.strip()]
-    return Ssh(hosts, own, replace(agent, environment=environment))
+    return Ssh(hosts, own, agent, variables)

@@ -1,61 +1,111 @@
-"""Shell scripts that start, follow and stop an agent on a remote host.
+"""Shell scripts that start, inspect and stop an agent on a remote host.
 
-The remote `sh` reads a script from standard input, so the token never appears in a command line. An agent outlives the
-connection. It holds a lock, so a script that is sent again finds it and does not start a second one. Its output goes to
-a file on the host, which is streamed to the connected client.
+The remote `sh` reads the scripts from standard input, so the token never appears in a command line. An agent outlives
+the connection. Its files are in ``.orch/JOB@HOST.agent`` on its host::
+
+    lock          held by the agent for as long as it runs, so that a host never has two agents of a job
+    run           the ID of the run that the latest agent belongs to
+    pid           the agent's process ID, until the agent is asked to stop
+    RUN/TIME.out  the output of one agent of the run RUN
 """
 
+import hashlib
 import shlex
+import time
+from collections.abc import Mapping
+from enum import StrEnum
 
 from orch_core.contracts.launch import AgentCommand
 
-# Descriptor 9 is the lock, which the agent inherits. `next` is the first byte of its output to send, counted from 1.
-START = """\
-exec 9>>{folder}/lock
-if flock -n 9; then
-  next=1
-  setsid {command} >{folder}/out 2>&1 </dev/null &
-  echo $! >{folder}/pid
+CHUNK_SIZE = 1024 * 1024  # bytes of output per request
+
+# Sets $state. Probes take the lock in shared mode, so that they do not mistake each other for an agent.
+PROBE = """\
+state=free
+if [ -e "$folder/lock" ]; then
+  flock -ns 8 8<"$folder/lock"
+  case $? in
+    0) ;;
+    1) read -r owner 2>/dev/null <"$folder/run" && [ "$owner" = $run ] && state=running || state=taken;;
+    *) exit;;
+  esac
 fi
-exec 9>&-
 """
-# Streams the output until the agent ends or the client disconnects, which closes standard input (descriptor 3).
-FOLLOW = """\
-exec 3<&0
-tail -c +$next -f {folder}/out & tail=$!
-(flock -s {folder}/lock true; sleep 0.3; kill $tail) </dev/null 3<&- >/dev/null 2>&1 &
-(cat <&3; kill $tail) >/dev/null 2>&1 &
-exec 2>/dev/null
-wait $tail
+# The agent inherits the lock as descriptor 9. The timeout lets an agent of the previous run finish its exit.
+START = """\
+[ $state = running ] || (
+  (umask 077 && mkdir -p "$folder/$run") || exit
+  exec 9>>"$folder/lock"
+  flock -w 2 9 || exit $(($? != 1))
+  echo $run >"$folder/run" || exit
+  {exports}
+  setsid {command} >>"$folder/$run/{name}.out" 2>&1 &
+  echo $! >"$folder/pid"
+) || exit
 """
+# A second SIGTERM would make the agent kill its workers at once.
 STOP = """\
-flock -n {folder}/lock true || kill "$(cat {folder}/pid)"
+if [ $state = running ] && read -r pid 2>/dev/null <"$folder/pid"; then rm "$folder/pid"; kill "$pid"; fi
+"""
+REPORT = """\
+echo $state
+(cd "$folder/$run" && wc -c *.out) 2>/dev/null
+"""
+DELETE = """\
+[ $state = running ] || rm -rf "$folder/$run"
 """
 
 
-def started(agent: AgentCommand, host: str, workers: int, seen: int) -> str:
-    """Return a script that starts the agent unless it is running, and streams its output.
+class HostState(StrEnum):
+    """What a launcher knows about a host."""
 
-    If the agent is already running, the first `seen` bytes of its output are skipped.
-    """
-    exports = {**agent.environment, "ORCH_TOKEN": agent.token_file.read_text().strip()}
-    lines = [f"export {name}={shlex.quote(value)}" for name, value in exports.items()]
-    command = shlex.join(agent.argv(host, workers))
-    return _script(agent, host, START + FOLLOW, *lines, f"next={seen + 1}", command=command)
-
-
-def followed(agent: AgentCommand, host: str, seen: int) -> str:
-    """Return a script that streams an existing agent's output, skipping the first `seen` bytes."""
-    return _script(agent, host, FOLLOW, f"next={seen + 1}")
+    UNKNOWN = "unknown"  # the first connection is being made
+    DOWN = "down"  # the last connection failed
+    FREE = "free"  # no agent holds the lock
+    RUNNING = "running"  # an agent of this run holds the lock
+    TAKEN = "taken"  # an agent of another run holds the lock
 
 
-def stopped(agent: AgentCommand, host: str) -> str:
-    """Return a script that sends the agent SIGTERM if it is running."""
-    return _script(agent, host, STOP)
+class Scripts:
+    """The scripts for one host and one run of a job. A script that cannot do its work ends the shell."""
+
+    def __init__(self, agent: AgentCommand, host: str) -> None:
+        self._agent, self._host = agent, host
+        self._token = agent.token_file.read_text().strip()
+        run = hashlib.sha256(self._token.encode()).hexdigest()[:16]  # every run has a new token
+        folder = f"{agent.environment.get('ORCH_HOME', '.orch')}/{agent.job}@{host}.agent"
+        directory = shlex.quote(agent.directory)
+        enter = f"cd {directory}"
+        if agent.sends_script:
+            enter = f"[ -d {directory} ] || mkdir -p {directory} 2>/dev/null; [ -w {directory} ] && {enter} || cd"
+        self._prelude = f"{enter} || exit\nfolder={shlex.quote(folder)} run={run}\n"
+
+    def start(self, workers: int, variables: Mapping[str, str]) -> str:
+        """Return a script that starts an agent with the environment `variables`, unless the host has one."""
+        exported = {**variables, **self._agent.environment, "ORCH_TOKEN": self._token}
+        exports = "\n".join(f"export {name}={shlex.quote(value)}" for name, value in exported.items())
+        command = shlex.join(self._agent.argv(self._host, workers))
+        return self._prelude + PROBE + START.format(exports=exports, command=command, name=time.time_ns())
+
+    def stop(self) -> str:
+        """Return a script that sends the agent SIGTERM, unless it has exited or has been sent one before."""
+        return self._prelude + PROBE + STOP
+
+    def report(self) -> str:
+        """Return a script whose output :func:`parse_report` reads."""
+        return self._prelude + PROBE + REPORT
+
+    def read(self, name: str, offset: int) -> str:
+        """Return a script that prints up to CHUNK_SIZE bytes of the output file `name`, starting at `offset`."""
+        return f'{self._prelude}tail -c +{offset + 1} "$folder/$run"/{shlex.quote(name)} | head -c {CHUNK_SIZE}\n'
+
+    def delete(self) -> str:
+        """Return a script that deletes this run's output, unless its agent is running."""
+        return self._prelude + PROBE + DELETE
 
 
-def _script(agent: AgentCommand, host: str, text: str, *first: str, command: str = "") -> str:
-    """Return a complete script around `text`, in braces so that `sh` reads all of it before running anything."""
-    folder = shlex.quote(f"{agent.environment.get('ORCH_HOME', '.orch')}/{agent.job}@{host}.agent")
-    begin = f"cd {shlex.quote(agent.directory)} && (umask 077 && mkdir -p {folder} && touch {folder}/out) || exit"
-    return "\n".join(["{", begin, *first, text.format(folder=folder, command=command), "exit", "}", ""])
+def parse_report(report: bytes) -> tuple[HostState, Mapping[str, int]]:
+    """Return a host's state, and the sizes of its output files by name, oldest first."""
+    state, *lines = report.decode().splitlines()
+    rows = (line.split(maxsplit=1) for line in lines if line.endswith(".out"))
+    return HostState(state), {name: int(size) for size, name in rows}

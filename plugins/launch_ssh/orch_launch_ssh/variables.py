@@ -1,35 +1,59 @@
 """Selection of the environment variables to forward to remote hosts, since ssh does not forward them by itself.
 
-Libraries should behave remotely as they do locally. Variables that name a device, a system path or this host are not
+Libraries should behave remotely as they do locally. Variables that select a GPU or name a system path are not
 forwarded. Like the token, the values travel on standard input and never appear in a command line.
 """
 
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from orch_core.contracts.errors import ConfigurationError
 
 ALWAYS = (
     *("OMP_*", "MKL_*", "KMP_*", "OPENBLAS_*", "PYTHONPATH"),
-    *("TORCH_*", "PYTORCH_*", "CUBLAS_*", "HF_*", "TRANSFORMERS_*", "TOKENIZERS_*"),
+    *("TORCH_*", "PYTORCH_*", "CUBLAS_*", "NCCL_*", "HF_*", "TRANSFORMERS_*", "TOKENIZERS_*"),
     *("WANDB_*", "MLFLOW_*"),
 )
+HOST = "ORCH_SSH_HOST"  # set for an agent: its host's name in the list
+FORWARDED = "ORCH_SSH_FORWARDED"  # set for an agent: the names of the variables that were forwarded to it
 
 
-def chosen(named: str, environment: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the variables of `environment` to forward: those in ALWAYS and those in `named`.
+@dataclass(frozen=True, slots=True)
+class Variables:
+    """The variables that a launcher forwards from `environment`: those in ALWAYS and those in `named`.
 
-    `named` is a comma-separated list of names or patterns such as `AWS_*`. Raises ConfigurationError if a name without
-    a wildcard is not set.
+    `named` is a comma-separated list of names or patterns such as `AWS_*`. A launcher inside an agent forwards only
+    what that agent was sent, and none of its host's own settings.
     """
-    more = [name.strip() for name in named.split(",") if name.strip()]
-    missing = [name for name in more if "*" not in name and name not in environment]
-    if missing:
-        raise ConfigurationError(f"--on-opt env={named}: {', '.join(missing)} is not set here")
-    return {
-        name: value
-        for name, value in environment.items()
-        if re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII)  # a shell cannot export other names
-        and any(fnmatchcase(name, pattern) for pattern in (*ALWAYS, *more))
-    }
+
+    named: str
+    environment: Mapping[str, str]
+
+    @property
+    def own_host(self) -> str:
+        """The name of this host in the list if this process is an agent, and otherwise ""."""
+        return self.environment.get(HOST, "")
+
+    def check(self) -> None:
+        """Raise ConfigurationError if a name without a wildcard is not set."""
+        missing = [name for name in _split(self.named) if "*" not in name and name not in self.environment]
+        if missing:
+            raise ConfigurationError(f"--on-opt env={self.named}: {', '.join(missing)} is not set here")
+
+    def for_agent(self, host: str) -> Mapping[str, str]:
+        """Return the variables to set for the agent on `host`. Raises ConfigurationError as :meth:`check` does."""
+        self.check()
+        patterns = _split(self.environment.get(FORWARDED, "")) if self.own_host else [*ALWAYS, *_split(self.named)]
+        chosen = {
+            name: value
+            for name, value in self.environment.items()
+            if re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII)  # a shell cannot export other names
+            and any(fnmatchcase(name, pattern) for pattern in patterns)
+        }
+        return {**chosen, HOST: host, FORWARDED: ",".join(chosen)}
+
+
+def _split(names: str) -> list[str]:
+    return [name.strip() for name in names.split(",") if name.strip()]

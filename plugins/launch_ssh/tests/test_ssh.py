@@ -2,27 +2,36 @@
 
 import os
 import shlex
+import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.launch import AgentCommand, AgentState
+from orch_launch_ssh import launcher
+from orch_launch_ssh.output import OutputCopy
 from orch_launch_ssh.plugin import orch_make_launcher
 
 TOKEN = "0123456789abcdef"
 HERE = """#!/bin/sh
 echo "$@" >>{folder}/typed
-case "$*" in *gone*) echo "ssh: Could not resolve hostname gone"; exit 255;; esac
-exec env -i PATH="$PATH" sh
+while [ $# -gt 2 ]; do shift; done
+case $1 in silent*) exec sleep 60;; esac
+if [ $1 = gone ] || [ -e {folder}/$1.down ]; then echo "ssh: Could not resolve hostname $1" >&2; exit 255; fi
+echo "Warning: Permanently added $1" >&2
+echo "a line from .bashrc"
+exec env -i PATH="$PATH" HOME={folder} sh
 """
 AGENT = """#!/bin/sh
+trap 'echo left; [ -e {folder}/lingers ] || exit' TERM
 echo "$ORCH_TOKEN $FLAVOUR $*"
-echo "$HF_HOME, $CUDA_VISIBLE_DEVICES, $AWS_KEY, $SEEDS" >{folder}/variables
-trap 'echo left; exit' TERM
+echo "$HF_HOME, $NCCL_DEBUG, $CUDA_VISIBLE_DEVICES, $AWS_KEY, $SEEDS" >{folder}/variables
+env >{folder}/environment
 while [ ! -e {folder}/over ]; do sleep 0.02; done
 echo over
 """
@@ -50,9 +59,27 @@ class Site:
             folder / "agents",
             environment,
         )
+        self.launchers = []
+
+    def launcher(self, target, options=None, **changes):
+        self.launchers.append(orch_make_launcher(target, options or {}, replace(self.command, **changes)))
+        return self.launchers[-1]
+
+    def other_launcher(self, target):
+        """Return a launcher with a folder of its own, as on another host."""
+        outputs = self.folder / f"other-{len(self.launchers)}"
+        outputs.mkdir()
+        return self.launcher(target, outputs=outputs)
 
     def output(self, host: str) -> str:
-        return (self.folder / "agents" / f"{host}.out").read_text()
+        path = self.folder / "agents" / f"{host}.out"
+        return path.read_text() if path.exists() else ""
+
+    def remote_output(self, host: str) -> str:
+        return "".join(path.read_text() for path in sorted(self.folder.glob(f".orch/job@{host}.agent/*/*.out")))
+
+    def kill(self, host: str) -> None:
+        os.killpg(int((self.folder / ".orch" / f"job@{host}.agent" / "pid").read_text()), signal.SIGKILL)
 
     def variables(self) -> str:
         path = self.folder / "variables"
@@ -68,15 +95,19 @@ class Site:
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
-    yield Site(tmp_path)
+    site = Site(tmp_path)
+    yield site
+    for one in site.launchers:
+        one.detach()
     (tmp_path / "over").touch()
     for lock in tmp_path.glob(".orch/*/lock"):
         subprocess.run(["flock", lock, "true"], check=True, timeout=20)
 
 
 def test_an_agent_runs_on_each_host_and_its_output_comes_here(site: Site) -> None:
-    ssh = orch_make_launcher("h1,h2,h3", {"Port": "22"}, site.command)
+    ssh = site.launcher("h1,h2,h3", {"Port": "22"})
     assert ssh.room(8) == 3
+    ssh.collect()  # waits until all hosts have answered, so that their order decides
     ssh.start(2, 3)
     assert ssh.agents() == {"h1": AgentState.RUNNING, "h2": AgentState.RUNNING}
     site.until(lambda: "--join" in site.output("h1"))
@@ -96,24 +127,28 @@ def test_libraries_find_their_variables_and_others_arrive_if_they_are_named(
 ) -> None:
     for name, value in {"HF_HOME": "/models", "CUDA_VISIBLE_DEVICES": "3", "AWS_KEY": "it's", "SEEDS": "5"}.items():
         monkeypatch.setenv(name, value)
-    for named, arrived in (("", "/models, , , \n"), ("AWS_*,SEEDS", "/models, , it's, 5\n")):
-        ssh = orch_make_launcher("h1", {"env": named}, site.command)
+    monkeypatch.setenv("NCCL_DEBUG", "INFO")
+    with pytest.raises(ConfigurationError, match="SEDS is not set here"):
+        site.launcher("h1", {"env": "SEDS"})
+    for named, arrived in (("", "/models, INFO, , , \n"), ("AWS_*,SEEDS", "/models, INFO, , it's, 5\n")):
+        ssh = site.launcher("h1", {"env": named})
         ssh.start(1, 1)
         site.until(lambda arrived=arrived: arrived == site.variables())  # type: ignore[misc]
         ssh.stop("h1")
         site.until(lambda ssh=ssh: not ssh.agents())  # type: ignore[misc]
         ssh.close()
     assert "it's" not in (site.folder / "typed").read_text()
+    reader = site.launcher("h1", {"env": "SEDS"})  # as `orch logs` in another shell
     with pytest.raises(ConfigurationError, match="SEDS is not set here"):
-        orch_make_launcher("h1", {"env": "SEDS"}, site.command)
+        reader.start(1, 1)
 
 
 def test_an_agent_outlives_the_connection_and_is_found_again(site: Site) -> None:
-    first = orch_make_launcher("h1", {}, site.command)
+    first = site.launcher("h1")
     first.start(1, 1)
     site.until(lambda: "--join" in site.output("h1"))
-    first._hang_up("h1")
-    again = orch_make_launcher("h1", {}, site.command)
+    first.detach()
+    again = site.launcher("h1")
     again.start(1, 1)
     again.stop("h1")
     site.until(lambda: not again.agents())
@@ -122,16 +157,176 @@ def test_an_agent_outlives_the_connection_and_is_found_again(site: Site) -> None
     assert site.output("h1").endswith("left\n")
 
 
-def test_a_host_that_does_not_answer_says_so_and_the_others_come_first(site: Site) -> None:
-    ssh = orch_make_launcher("gone,h2", {}, site.command)
-    ssh.start(1, 1)
-    site.until(lambda: not ssh.agents())
-    assert site.output("gone") == "ssh: Could not resolve hostname gone\n"
+def test_a_host_that_does_not_answer_comes_last_and_its_error_is_reported(site: Site) -> None:
+    ssh = site.launcher("gone,h2")
+    ssh.collect()
     ssh.start(1, 1)
     assert [*ssh.agents()] == ["h2"]
+    ssh.start(1, 1)
+    assert [*ssh.agents()] == ["gone", "h2"]
+    site.until(lambda: "gone" not in ssh.agents())
+    assert site.output("gone") == "ssh: Could not resolve hostname gone\n"
+
+
+def test_silent_hosts_delay_a_launcher_only_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(launcher, "GLANCE_S", 0.2)
+    monkeypatch.setattr(launcher, "ANSWER_S", 0.4)
+    silent = [f"silent{number}" for number in range(10)]
+    ssh = site.launcher(",".join(silent))
+    began = time.monotonic()
+    ssh.start(10, 1)
+    for host in silent:
+        ssh.stop(host)
+        ssh.collect()
+        assert not ssh.is_dead(host)
+    ssh.close()
+    assert time.monotonic() - began < 10 * launcher.ANSWER_S
+
+
+def test_launchers_see_each_others_agents_and_use_other_hosts(site: Site) -> None:
+    here, there = site.launcher("h1,h2,h3"), site.other_launcher("h1,h2,h3")
+    assert not here.agents()
+    there.collect()
+    there.start(1, 1)
+    site.until(lambda: "--name h1" in site.output("h1"))
+    assert [*here.agents()] == ["h1"]
+    third = site.other_launcher("h1,h2,h3")
+    third.collect()
+    third.start(1, 1)
+    assert [*third.agents()] == ["h1", "h2"]
+
+
+def test_launchers_that_choose_one_host_start_one_agent(site: Site) -> None:
+    both = [site.launcher("h1"), site.other_launcher("h1")]
+    for ssh in both:
+        ssh.collect()
+    for ssh in both:
+        ssh.start(1, 1)
+    site.until(lambda: "--join" in site.output("h1"))
+    for ssh in both:
+        ssh.detach()
+    assert len([*site.folder.glob(".orch/*/*/*.out")]) == 1
+
+
+def test_an_agent_is_dead_only_if_its_host_confirms_that(site: Site) -> None:
+    first = site.launcher("h1")
+    first.collect()
+    other = site.other_launcher("h1")
+    other.start(1, 1)
+    other.detach()
+    assert not first.is_dead("h1"), "it was free when this launcher last looked"
+    site.until(lambda: "--join" in site.output("h1"))
+    site.kill("h1")
+    site.until(lambda: first.is_dead("h1"))
+    assert site.launcher("h1").is_dead("h1"), "a new launcher finds out by itself"
+    (site.folder / "h1.down").touch()
+    assert not site.launcher("h1").is_dead("h1")
+    assert not first.is_dead("by-hand")
+
+
+def test_output_is_collected_once_although_agents_restart_and_ssh_fails(site: Site) -> None:
+    other = site.other_launcher("h1")
+    other.start(1, 1)
+    site.until(lambda: "--workers 1" in site.remote_output("h1"))
+    site.launcher("h1").collect()
+    site.launchers[-1].detach()
+    first_line = site.output("h1")
+
+    (site.folder / "h1.down").touch()
+    failing = site.launcher("h1")
+    failing.start(1, 1)
+    site.until(lambda: not failing.agents())
+    failing.detach()
+    (site.folder / "h1.down").unlink()
+
+    other.stop("h1")
+    site.until(lambda: not other.agents())
+    (site.folder / "over").touch()
+    other.start(1, 2)
+    site.until(lambda: not other.agents())
+    for _ in range(2):
+        site.launcher("h1").collect()
+    second_line = first_line.replace("--workers 1", "--workers 2")
+    assert site.output("h1") == f"{first_line}ssh: Could not resolve hostname h1\nleft\n{second_line}over\n"
+    site.launchers[-1].close()
+    assert not site.remote_output("h1")
+
+
+def test_a_new_run_gets_neither_the_agent_nor_the_output_of_the_last(site: Site) -> None:
+    last = site.other_launcher("h1")
+    last.start(1, 1)
+    site.until(lambda: "--join" in site.remote_output("h1"))
+    (site.folder / "token").write_text("new")
+    new = site.launcher("h1")
+    new.collect()
+    assert (new.agents(), new.is_dead("h1"), site.output("h1")) == ({}, False, "")
+    site.kill("h1")
+    new.start(1, 1)
+    site.until(lambda: "--join" in site.output("h1"))
+    assert site.output("h1").startswith("new sweet")
+    assert TOKEN not in site.output("h1")
+
+
+def test_an_agent_gets_one_sigterm_however_often_it_is_stopped(site: Site) -> None:
+    (site.folder / "lingers").touch()
+    ssh = site.launcher("h1")
+    ssh.start(1, 1)
+    site.until(lambda: "--join" in site.output("h1"))
+    ssh.stop("h1")
+    site.until(lambda: "left" in site.output("h1"))
+    ssh.stop("h1")
+    ssh.collect()
     (site.folder / "over").touch()
     site.until(lambda: not ssh.agents())
-    ssh.close()
+    assert site.output("h1").count("left") == 1
+
+
+def test_an_agent_takes_over_if_it_can_log_in_elsewhere(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_HOME", "/models")
+    site.launcher("h1").start(1, 1)
+    inherited = site.folder / "environment"
+    site.until(lambda: inherited.exists() and "ORCH_SSH_HOST" in inherited.read_text())
+    for line in inherited.read_text().splitlines():
+        if line.startswith("ORCH_SSH_"):
+            monkeypatch.setenv(*line.split("=", 1))
+    monkeypatch.setenv("NCCL_DEBUG", "a setting of h1")
+    with pytest.raises(ConfigurationError, match="gone: ssh: Could not resolve"):
+        site.other_launcher("h1,gone").take_over()
+    ssh = site.other_launcher("h1,gone,h2")
+    ssh.take_over()
+    (site.folder / "variables").unlink()
+    ssh.start(1, 1)
+    site.until(site.variables)
+    assert site.variables().startswith("/models, , ")
+
+
+def test_a_directory_must_exist_unless_the_script_is_sent(site: Site) -> None:
+    (site.folder / "over").touch()
+    for host, directory, sends_script in (("h1", "new", False), ("h2", "new", True), ("h3", "token/new", True)):
+        ssh = site.launcher(host, directory=str(site.folder / directory), sends_script=sends_script)
+        ssh.start(1, 1)
+        site.until(lambda ssh=ssh: not ssh.agents())
+        ssh.detach()
+    assert f"{site.folder}/new" in site.output("h1")
+    assert (site.folder / "new" / ".orch" / "job@h2.agent").is_dir()
+    assert site.remote_output("h3").endswith("over\n"), "in the home directory"
+
+
+def test_spare_hosts_stay_free(site: Site) -> None:
+    assert site.launcher("h1,h2,h3", spares=1).room(8) == 4
+    with pytest.raises(ConfigurationError, match="list at least 4 hosts"):
+        site.launcher("h1,h2,h3", spares=3)
+
+
+def test_a_copy_has_each_byte_once_after_overlapping_and_interrupted_writes(tmp_path: Path) -> None:
+    copy, path = OutputCopy(tmp_path, "h1"), tmp_path / "h1.out"
+    copy.append("1.out", 0, b"one\n")
+    path.write_bytes(b"one\ntw")  # its writer was killed
+    copy.append("1.out", 0, b"one\ntwo")
+    copy.append("2.out", 0, b"three\n")
+    assert path.read_bytes() == b"one\ntwo\nthree\n"
+    path.unlink()
+    assert copy.offsets() == {}
 
 
 def test_what_would_be_typed_is_shown(site: Site) -> None:
