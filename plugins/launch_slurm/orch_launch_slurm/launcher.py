@@ -1,38 +1,36 @@
 """The Slurm launcher, which runs each agent as a separate single-node Slurm job.
 
 A lost node, a preemption or a time limit therefore affects one agent, and its replacement is scheduled independently.
+A Slurm job refers only to files in the job's folder, which the nodes share, whichever host has submitted it. Slurm
+writes the agents' output there, so there is nothing to collect.
 """
 
+import functools
 import hashlib
+import json
+import logging
 import os
 import re
 import shlex
 import shutil
-import subprocess
+import tempfile
 import time
 from collections.abc import Mapping, Sequence
 
-from orch_core.contracts.errors import ConfigurationError, Unreachable
+from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
+from orch_launch_slurm.commands import OF_CLUSTER, Commands
+from orch_launch_slurm.jobs import Job, list_jobs
+from orch_launch_slurm.options import MARGIN_S, WARNING_S, checked, gpus, warning_s
+from orch_launch_slurm.placement import Placement
 
 PREFIX = "slurm-"  # of an agent's name; the job's number follows
-WARNING_S = 60  # SIGTERM comes this long before the time limit, so the agent can leave without losing work
-STATES = {  # jobs in other states have ended or are ending
-    "PD": AgentState.PENDING,
-    "CF": AgentState.PENDING,
-    "R": AgentState.RUNNING,
-    "S": AgentState.RUNNING,  # suspended: it sends no statuses, but may resume
-    "ST": AgentState.RUNNING,
-}
-GPUS = ("gres", "gpus-per-node", "gpus")  # options that may give the number of GPUs per node
-OURS = {  # options that orch sets itself, and why the user may not
-    **dict.fromkeys(("nodes", "array"), "each agent is a job with one node, and --workers says how many there are"),
-    "job-name": "orch finds its jobs by their name, which has that of --job in it",
-    "output": "orch reads what its jobs print, and `orch logs` shows it",
-    "wrap": "its jobs run orch's agent",
-}
-ANSWER_S = 30.0
+KILL_WAIT_S = 30  # Slurm's default time from SIGTERM to SIGKILL
 ASK_S, NEVER = 3.0, float("-inf")  # polling more often would burden the Slurm controller
+SPREAD_S = 10.0  # how long a job waits for a node of its own before it may take any
+UNLISTED_S = 20.0  # a submitted job that squeue has not shown for this long has failed
+
+logger = logging.getLogger(__name__)
 
 
 class Slurm(Launcher):
@@ -41,92 +39,236 @@ class Slurm(Launcher):
     def __init__(self, options: Mapping[str, str], agent: AgentCommand) -> None:
         if shutil.which("sbatch") is None:
             raise ConfigurationError("--on slurm needs the program sbatch, which is not here: use a login node")
-        self._options, self._agent = {name.lstrip("-"): value for name, value in options.items()}, agent
-        for name, why in OURS.items():
-            if name in self._options and (name, self._options[name]) != ("nodes", "1"):
-                raise ConfigurationError(f"leave out --on-opt {name}: {why}")
-        folder = hashlib.sha256(str(agent.outputs).encode()).hexdigest()
-        self._name = f"orch-{agent.job}-{folder[:8]}"  # another folder may have a job of the same name
-        self._known: Mapping[str, AgentState] = {}
+        self._options, self._agent = checked(options, os.environ, agent.grace_s), agent
+        self._commands = Commands({**os.environ, **agent.environment})
+        self._outputs = agent.job_folder / "agents" if agent.job_folder else agent.outputs
+        self._token_file = agent.job_folder / "token" if agent.job_folder else agent.token_file
+        self._environment_file = self._outputs / "environment.json"
+        self._is_prepared = False  # whether this launcher has saved or loaded that file
+        self._jobs: Mapping[str, Job] = {}  # all of the user's jobs, by number
         self._asked_at = NEVER
+        self._submitted: set[str] = set()  # a site's submit filter may rename jobs
+        self._unlisted: dict[str, float] = {}  # when each job was submitted that squeue has not shown yet
+        self._just_submitted: set[str] = set()  # the caller must see even a job that fails at once
+        self._restricted: dict[str, float] = {}  # when each job's excluded nodes were chosen
+        self._dead: set[str] = set()
 
     def room(self, workers: int) -> int:
         """Return the default number of workers per agent: one for each GPU requested per node, or 1 without GPUs."""
-        given = next((self._options[name] for name in GPUS if name in self._options), "")
-        found = re.search(r"(?:^|:)(\d+)(?![^,(])", given)  # 4, gpu:4 or gpu:a100:4(S:0-1)
-        return int(found[1]) if found else 1
+        return gpus(self._options) or 1
 
     def neighbour(self) -> str:
         """Return the address of any node of the cluster."""
-        return next(iter(_run(["sinfo", "--noheader", "--Node", "--format=%o"]).split()), "")
+        return next((address for address, _ in self._commands.table("sinfo", "--Node", fields="oN")), "")
+
+    def default_grace_s(self) -> float:
+        """Return a time that ends before Slurm kills an agent, both at its time limit and after `scancel`."""
+        limit_s = min(self._kill_wait_s, warning_s(self._options, None), WARNING_S)
+        return max(limit_s - MARGIN_S, limit_s / 2, 1.0)
+
+    def take_over(self) -> None:
+        """Adopt the submitting host's environment, and check that Slurm accepts jobs from this node."""
+        try:
+            saved = json.loads(self._environment_file.read_bytes())
+        except (OSError, ValueError) as error:
+            raise ConfigurationError(
+                f"{self._environment_file} cannot be read here: put the job's folder on a shared file system"
+            ) from error
+        own = {name: os.environ[name] for name in OF_CLUSTER if name in os.environ}
+        self._commands, self._is_prepared = Commands({**saved, **own, **self._agent.environment}), True
+        self._commands.run(*self._sbatch(1, {"test-only": ""}))
+        self._refresh()
+        self._restricted = {number: time.monotonic() for number, job in self._ours().items() if job.state == "PD"}
 
     def start(self, count: int, workers: int) -> None:
-        self._asked_at = NEVER
-        for _ in range(count):
-            _run(self._sbatch(workers), self._agent.environment)
+        self._prepare()
+        for excluded in self._exclusions(count, workers):
+            number = self._submit(workers, excluded)
+            self._unlisted[number] = time.monotonic()
+            self._submitted.add(number)
+            self._just_submitted.add(number)
+            self._asked_at = NEVER
 
     def agents(self) -> Mapping[str, AgentState]:
-        if time.monotonic() - self._asked_at >= ASK_S:
-            rows = _run(["squeue", "--noheader", "--me", f"--name={self._name}", "--format=%i %t"]).splitlines()
-            states = (row.split() for row in rows)
-            self._known = {f"{PREFIX}{number}": STATES[state] for number, state in states if state in STATES}
-            self._asked_at = time.monotonic()
-        return self._known
+        self._refresh(older_than_s=ASK_S)
+        self._cancel_unlisted()
+        self._lift_exclusions()
+        states = dict.fromkeys([*self._unlisted, *self._just_submitted], AgentState.PENDING)
+        states |= {number: job.agent_state for number, job in self._ours().items() if job.agent_state}
+        self._just_submitted.clear()
+        return {f"{PREFIX}{number}": state for number, state in states.items()}
+
+    def is_dead(self, name: str) -> bool:
+        """Return whether the agent's Slurm job has ended. A job that is completing may still run its agent."""
+        number = _number(name)
+        if not number or number in self._dead:
+            return bool(number)
+        try:  # another launcher may have submitted a job that the last list lacks
+            self._refresh(older_than_s=ASK_S if number in self._jobs or number in self._unlisted else 0.0)
+        except OrchError:
+            return False
+        if self._jobs[number].has_ended if number in self._jobs else number not in self._unlisted:
+            self._dead.add(number)
+        return number in self._dead
 
     def why_pending(self) -> str:
-        asked = ["squeue", "--noheader", "--me", f"--name={self._name}", "--states=PD", "--format=%r"]
-        reasons = ", ".join(sorted({*_run(asked).splitlines()} - {"None"}))
+        self._refresh()
+        reasons = ", ".join(sorted({job.reason for job in self._ours().values() if job.state == "PD"} - {"None"}))
         return reasons and f"its reason is {reasons}, which `man squeue` explains"
 
     def stop(self, name: str) -> None:
         """Cancel an agent's Slurm job: SIGTERM, then SIGKILL after the cluster's KillWait (30 s by default)."""
-        self._asked_at = NEVER
-        _run(["scancel", name.removeprefix(PREFIX)])
-
-    def is_dead(self, name: str) -> bool:
-        return name.startswith(PREFIX)
+        if number := _number(name):
+            self._cancel([number])
 
     def preview(self, count: int, workers: int) -> str:
-        return "\n".join([shlex.join(self._sbatch(workers))] * count)
+        lines = [shlex.join(self._sbatch(workers, {}))] * count
+        return "\n".join([*lines, f"# {warning}"] if (warning := self._grace_warning()) else lines)
 
     def close(self) -> None:
-        for name in self.agents():
-            self.stop(name)
+        self._environment_file.unlink(missing_ok=True)
+        try:
+            self._refresh()
+        finally:
+            self._cancel([*self._unlisted, *(number for number, job in self._ours().items() if job.agent_state)])
 
-    def _sbatch(self, workers: int) -> Sequence[str]:
-        """Return the sbatch command for one agent. Its one-line script uses `exec`, so that signals reach the agent."""
+    # ---------------------------------------------------------------- submitting
+
+    @functools.cached_property
+    def _run_id(self) -> str:
+        """A name for this run of the job, derived from its token, which every run makes anew."""
+        try:
+            token = self._agent.token_file.read_text().strip()
+        except FileNotFoundError:  # a dry run
+            token = ""
+        return hashlib.sha256(token.encode()).hexdigest()[:8]
+
+    @property
+    def _job_name(self) -> str:
+        folder = hashlib.sha256(str(self._outputs).encode()).hexdigest()[:8]  # another may have a job of the same name
+        return f"orch-{self._agent.job}-{folder}-{self._run_id}"
+
+    @property
+    def _kill_wait_s(self) -> int:
+        return self._commands.setting("KillWait", KILL_WAIT_S)
+
+    def _grace_warning(self) -> str:
+        if self._agent.grace_s is None or self._agent.grace_s <= self._kill_wait_s:
+            return ""
+        return (
+            f"--grace {self._agent.grace_s:g} holds at a time limit, but this cluster kills a cancelled or preempted "
+            f"job after {self._kill_wait_s} s (KillWait)"
+        )
+
+    def _prepare(self) -> None:
+        """Save the environment for launchers on other hosts, before the first submission. It may contain secrets."""
+        if self._is_prepared:
+            return
+        if warning := self._grace_warning():
+            logger.warning("event=grace-exceeds-kill-wait why=%r", warning)
+        self._outputs.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with tempfile.NamedTemporaryFile("w", dir=self._outputs, delete=False) as draft:  # only its owner can read it
+            json.dump(self._commands.environment, draft)
+        os.replace(draft.name, self._environment_file)
+        self._is_prepared = True
+
+    def _exclusions(self, count: int, workers: int) -> Sequence[Sequence[str]]:
+        try:
+            cpus = int(self._options.get("cpus-per-task", workers))
+            self._refresh()
+            return Placement(self._commands, self._options).exclusions(count, cpus, self._ours().values())
+        except (OrchError, ValueError) as error:
+            logger.warning("event=agents-not-spread why=%r", str(error))
+            return [()] * count
+
+    def _submit(self, workers: int, excluded: Sequence[str]) -> str:
+        """Submit one job and return its number. If Slurm refuses it with the `excluded` nodes, try without."""
+        try:
+            printed = self._commands.run(*self._sbatch(workers, {"exclude": ",".join(excluded)} if excluded else {}))
+        except ConfigurationError:
+            if not excluded:
+                raise
+            return self._submit(workers, ())
+        if not (found := re.search(r"^(\d+)(?:;\S+)?$", printed, re.MULTILINE)):
+            raise ConfigurationError(f"sbatch --parsable printed no job number, but {printed.strip()!r}")
+        if excluded:
+            self._restricted[found[1]] = time.monotonic()
+        return found[1]
+
+    def _sbatch(self, workers: int, more: Mapping[str, str]) -> Sequence[str]:
+        """Return the sbatch command for one agent, with `more` options."""
         options = {
-            "job-name": self._name,
+            "job-name": self._job_name,
             "nodes": "1",
             "ntasks": "1",
             "cpus-per-task": str(workers),
-            "signal": f"B:TERM@{WARNING_S}",
-            "chdir": self._agent.directory,
-            "output": f"{self._agent.outputs}/{PREFIX}%j.out",
+            "signal": f"B:TERM@{warning_s(self._options, self._agent.grace_s)}",
+            "chdir": str(self._outputs) if self._agent.sends_script else self._agent.directory,
+            "output": f"{str(self._outputs).replace('%', '%%')}/{PREFIX}%j.out",
             **self._options,
+            **more,
         }
-        argv = shlex.join([*self._agent.argv("NAME", workers), "--token-file", str(self._agent.token_file)])
-        script = f"exec {argv.replace(' NAME ', f' {PREFIX}$SLURM_JOB_ID ', 1)}"
         words = [f"--{name}={value}" if value else f"--{name}" for name, value in options.items()]
-        return ["sbatch", "--parsable", "--no-requeue", *words, f"--wrap={script}"]
+        return ["sbatch", "--parsable", "--no-requeue", *words, f"--wrap={self._script(workers)}"]
+
+    def _script(self, workers: int) -> str:
+        """Return a job's script. It ends with `exec`, so that signals reach the agent."""
+        token_file, directory = shlex.quote(str(self._token_file)), shlex.quote(self._agent.directory)
+        # A job that is still queued when the next run starts in this folder must not join that run.
+        steps = [f"printf %s $(cat {token_file}) | sha256sum | grep -q ^{self._run_id} || exit"]
+        if self._agent.sends_script:
+            steps.append(f"mkdir -p {directory} 2>/dev/null && [ -w {directory} ] && cd {directory}")
+        argv = shlex.join(self._agent.argv("NAME", workers)).replace(" NAME ", f" {PREFIX}$SLURM_JOB_ID ", 1)
+        return "; ".join([*steps, f"exec {argv} --token-file {token_file}"])
+
+    # ---------------------------------------------------------------- tracking
+
+    def _refresh(self, older_than_s: float = 0.0) -> None:
+        if time.monotonic() - self._asked_at < older_than_s:
+            return
+        self._jobs, self._asked_at = list_jobs(self._commands), time.monotonic()
+        self._unlisted = {number: at for number, at in self._unlisted.items() if number not in self._jobs}
+
+    def _ours(self) -> Mapping[str, Job]:
+        name = self._job_name
+        return {number: job for number, job in self._jobs.items() if job.name == name or number in self._submitted}
+
+    def _cancel(self, numbers: Sequence[str]) -> None:
+        self._asked_at = NEVER
+        if numbers:
+            self._commands.run("scancel", "--quiet", *numbers)  # a job that has ended is no error
+
+    def _cancel_unlisted(self) -> None:
+        """Cancel the jobs that squeue has never shown, and leave the reason as their last output."""
+        for number in [number for number, at in self._unlisted.items() if self._asked_at - at >= UNLISTED_S]:
+            self._cancel([number])
+            with (self._agent.outputs / f"{PREFIX}{number}.out").open("a") as output:
+                print(
+                    f"sbatch accepted job {number}, but `squeue --me --all` does not list it, so it was cancelled: "
+                    f"check that both programs use the same cluster",
+                    file=output,
+                )
+            del self._unlisted[number]
+
+    def _lift_exclusions(self) -> None:
+        """Let the jobs that have waited SPREAD_S for a node of their own take any node that is not lost."""
+        now, jobs = time.monotonic(), self._ours()
+        waiting = {*self._unlisted, *(number for number, job in jobs.items() if job.state == "PD")}
+        self._restricted = {number: at for number, at in self._restricted.items() if number in waiting}
+        if not (due := [number for number, at in self._restricted.items() if now - at >= SPREAD_S]):
+            return
+        self._restricted |= dict.fromkeys(due, now)
+        try:
+            excluded, may_change = Placement(self._commands, self._options).lasting_exclusion(jobs.values())
+            for number in due:
+                self._commands.run("scontrol", "update", f"JobId={number}", f"ExcNodeList={','.join(excluded)}")
+                if not may_change:
+                    del self._restricted[number]
+        except (OrchError, ValueError) as error:  # for example, the job has just started
+            logger.warning("event=exclusion-not-lifted why=%r", str(error))
 
 
-def _run(command: Sequence[str], environment: Mapping[str, str] | None = None) -> str:
-    """Run a Slurm command and return its output. `environment` holds additional variables, which sbatch passes on.
-
-    Raises ConfigurationError if the command fails, and Unreachable if it times out.
-    """
-    try:
-        done = subprocess.run(
-            command,
-            capture_output=True,
-            text=True,
-            timeout=ANSWER_S,
-            check=False,
-            env={**os.environ, **(environment or {})},
-        )
-    except subprocess.TimeoutExpired as error:
-        raise Unreachable(f"{command[0]} does not answer") from error
-    if done.returncode:
-        raise ConfigurationError(f"{command[0]} says: {' '.join(done.stderr.split())}")
-    return done.stdout
+def _number(name: str) -> str:
+    """Return the number of an agent's Slurm job, or "" for an agent that was started in another way."""
+    found = re.fullmatch(rf"{PREFIX}(\d+)", name)
+    return found[1] if found else ""
