@@ -98,7 +98,11 @@ def sign(
     extension: "x509.ExtensionType",
     last_day: datetime.datetime = _NO_LAST_DAY,
 ) -> bytes:
-    """Return a PEM certificate for `subject` and its public `key`, signed by `authority` and valid until `last_day`."""
+    """Return a PEM certificate for `subject` and its public `key`, signed by `authority` and valid until `last_day`.
+
+    `extension` is the basic constraints for the authority's own certificate, and otherwise the subject's names. Key
+    identifiers and the authority's key usage are added, because strict clients require them (RFC 5280, 4.2.1).
+    """
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.serialization import Encoding
@@ -108,6 +112,23 @@ def sign(
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
     builder = x509.CertificateBuilder().subject_name(name(subject)).issuer_name(name(ISSUER)).public_key(key)
-    builder = builder.serial_number(x509.random_serial_number()).add_extension(extension, critical=True)
+    is_authority = isinstance(extension, x509.BasicConstraints)
+    builder = builder.serial_number(x509.random_serial_number()).add_extension(extension, critical=is_authority)
+    builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
+    issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key())
+    builder = builder.add_extension(issuer, critical=False)
+    if is_authority:
+        usage = x509.KeyUsage(
+            key_cert_sign=True,
+            crl_sign=False,
+            digital_signature=False,
+            content_commitment=False,
+            key_encipherment=False,
+            data_encipherment=False,
+            key_agreement=False,
+            encipher_only=False,
+            decipher_only=False,
+        )
+        builder = builder.add_extension(usage, critical=True)
     builder = builder.not_valid_before(_FIRST_DAY).not_valid_after(last_day)
     return builder.sign(authority, hashes.SHA256()).public_bytes(Encoding.PEM)

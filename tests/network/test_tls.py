@@ -283,3 +283,24 @@ def test_who_dials_talks_to_nobody_else_either():
             await links.dial(address, HANG_S, ANOTHER)
 
     assert serving(scenario, spares_host=True) == []
+
+
+def test_a_client_that_checks_strictly_accepts_the_certificates():
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    context.load_verify_locations(cadata=identity(TOKEN, "elsewhere").authority.decode())
+    tls._load(context, identity(TOKEN))
+
+    async def scenario(address: str, _: list[bytes]) -> None:
+        def greet() -> None:
+            with (
+                socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2])), HANG_S) as sock,
+                context.wrap_socket(sock, server_hostname=authority.NAME) as sealed,
+            ):
+                sealed.sendall(b"hello")
+                with suppress(ConnectionError):
+                    sealed.recv(1)
+
+        await asyncio.to_thread(greet)
+
+    assert serving(scenario, spares_host=False) == [b"hello"]
