@@ -7,6 +7,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol, assert_never
 
@@ -21,16 +22,20 @@ from orch_core.agent.spawn.local_indices import LocalIndices
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Child, Spawner
 from orch_core.agent.stack_dumps import StackCollector
+from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Stacks
 from orch_core.local.crash_note import read_note, read_view
+from orch_core.local.exit_report import VARIABLE as EXIT_REPORT
+from orch_core.local.exit_report import ExitReport
 from orch_core.local.journal import VARIABLE as JOURNAL
 from orch_core.local.lifeline import VARIABLE as LIFELINE
 from orch_core.local.lifeline import Lifeline
 from orch_core.protocol.agent.children import Action, Kill, Process, Signal, Start, observe, prune
+from orch_core.protocol.worker.leaderless import LeaderlessEnd
 
 WorkerProgram = Callable[[JobSpec], Sequence[str]]
 
@@ -76,6 +81,7 @@ class Workers:
         self._forks: dict[WorkerId, PendingFork] = {}
         self._children: dict[WorkerId, Child] = {}
         self._watches: dict[WorkerId, DeathWatch] = {}
+        self._exit_reports: dict[WorkerId, ExitReport] = {}
         self._local_indices = LocalIndices()
         self._stack_collector = StackCollector(folder.path, self._captured)
         self.journals = Journals(job.job, job.started_at)
@@ -88,13 +94,12 @@ class Workers:
     # ---------------------------------------------------------------- process records
 
     def refresh(self, now: float) -> None:
-        """Update which workers are stopped, and drop the process records that are no longer needed. Call once per
-        heartbeat.
-        """
+        """Update the records of live workers, and drop those that are no longer needed. Call once per heartbeat."""
         for process in self.processes:
             child = self._children.get(process.worker)
             if child is not None and (stopped := child.stopped) != process.stopped:
                 self._change(process, stopped=stopped)
+            self._read_exit_report(process)
         self.processes = prune(self.processes, now)
 
     def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
@@ -143,6 +148,8 @@ class Workers:
             child.kill()
         for watch in self._watches.values():
             watch.close()
+        for worker in list(self._exit_reports):
+            self._close_exit_report(worker)
         self.journals.close()
 
     # ---------------------------------------------------------------- starting a worker
@@ -157,6 +164,11 @@ class Workers:
             env[LIFELINE] = lifeline.path
         if (journal := self.journals.open(worker)) is not None:
             env[JOURNAL] = journal
+        try:
+            self._exit_reports[worker] = ExitReport()
+            env[EXIT_REPORT] = self._exit_reports[worker].path
+        except OSError as error:
+            logger.warning("event=no-exit-report why=%r", str(error))  # it is needed only without a leader
         output = self._open_log(worker)
 
         def on_forked(child: Child | None) -> None:
@@ -167,6 +179,7 @@ class Workers:
                 if lifeline is not None:
                     lifeline.close()
                 self.journals.ended(worker)
+                self._close_exit_report(worker)
                 self._supervisor.failed(Failure(worker, "configuration", str(error), exit_code=2), own=True)
             finally:
                 os.close(output)
@@ -212,6 +225,8 @@ class Workers:
     def _ended(self, child: Child) -> None:
         worker = WorkerId(child.name)
         process, failure = self._read_exit_files(child)
+        failure = self._read_exit_report(process).failure or failure
+        self._close_exit_report(worker)
         if failure is not None and child.exit_code != 0:
             self._supervisor.failed(failure, own=False)
         self._change(process, exited_at=time.monotonic(), exit_code=child.exit_code, failed=failure is not None)
@@ -236,6 +251,19 @@ class Workers:
             failure = None  # it was signaled to exit, which can raise an exception anywhere
         self._reporter.heard(worker, ExitRecord(note, failure, None if saw is None else ViewNumber(saw)))
         return process, failure
+
+    def _read_exit_report(self, process: Process) -> LeaderlessEnd:
+        """Record and return what a worker has reported about its end without a leader, which is usually nothing."""
+        end, report = process.leaderless, self._exit_reports.get(process.worker)
+        if report is not None and (data := report.read()):
+            with suppress(MalformedMessage):  # the worker is writing, or was killed while it wrote
+                end = codec.decode(LeaderlessEnd, data)
+            self._change(process, leaderless=end)
+        return end
+
+    def _close_exit_report(self, worker: WorkerId) -> None:
+        if (report := self._exit_reports.pop(worker, None)) is not None:
+            report.close()
 
     def _captured(self, entry: Stuck, stacks: Stacks) -> None:
         """Store a stuck worker's stacks, which are empty if it did not respond, and kill it if it is to be replaced."""

@@ -71,6 +71,7 @@ def main(argv: Sequence[str]) -> int:
         if setting.spec.integrations:
             import_hooks.watch(session.seed_all)
         code = _execute(setting, control, session, argv)
+        control.update_exit_report()
         _end_soon(code)
     return code
 

@@ -1,5 +1,6 @@
 """Failure reports for a script's exceptions, with hints on how to fix common PyTorch errors under orch."""
 
+import logging
 import re
 import traceback
 from pathlib import Path
@@ -22,6 +23,8 @@ _OF_TORCHRUN = {  # variables that torchrun sets, and what to use instead
 }
 _OF_SIZES = re.compile(r"Expected hidden|is invalid for input of size|must match the size of tensor")
 _RUNPY = ("<frozen runpy>", "<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>")
+
+logger = logging.getLogger(__name__)
 
 
 def add_hints(error: BaseException, session: "Session | None") -> None:
@@ -88,11 +91,17 @@ def report(error: BaseException, session: "Session | None", worker: str, at: flo
 
 
 def write_failure(folder: Path, failure: Failure) -> None:
-    """Write the report to ``failures/<worker>.json`` in the job folder, unless that file already exists."""
+    """Write the report to ``failures/<worker>.json`` in the job folder, unless that file already exists.
+
+    An error, such as a full disk, is only logged, because the worker must still exit with its own message.
+    """
     path = folder / "failures" / f"{failure.worker}.json"
-    path.parent.mkdir(exist_ok=True)
-    if not path.exists():
-        write_atomically(path, codec.encode(failure))
+    try:
+        path.parent.mkdir(exist_ok=True)
+        if not path.exists():
+            write_atomically(path, codec.encode(failure))
+    except OSError as error:
+        logger.warning("event=failure-not-recorded why=%r", str(error))
 
 
 def user_traceback(error: BaseException) -> str:

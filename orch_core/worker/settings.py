@@ -12,6 +12,7 @@ from orch_core.contracts.cursor import Reshardings, parse_reshardings
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, slot_and_incarnation, worker_id
 from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
+from orch_core.local import exit_report
 from orch_core.plugins import checkpoint_location
 
 SOLO_NAME = JobName("solo")
@@ -32,6 +33,7 @@ class WorkerSettings:
     slot: int = 0  # the local index among the workers of this host
     summary: Path | None = None  # where to write the summary under plain Python
     started_at: float = field(default_factory=time.time)
+    exit_report: str = ""  # the path of the file for a last report to the agent
 
     @property
     def alone(self) -> bool:
@@ -80,6 +82,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         tls_token=job.tls_token,
         slot=_integer(environment, "ORCH_SLOT", 0),
         started_at=job.started_at,
+        exit_report=environment.get(exit_report.VARIABLE, ""),
     )
 
 

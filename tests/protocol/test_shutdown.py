@@ -4,10 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training, View
-from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.protocol.agent.children import Intent
+from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training, View, ViewMember
+from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
+from orch_core.contracts.status import Progress
+from orch_core.protocol.agent.children import Intent, Process
 from orch_core.protocol.agent.shutdown import COORDINATORLESS_S, FINAL_S, LEADERLESS_S, Closing
+from orch_core.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd
 
 GRACE_S = 9.0
 BROKEN = Failure("w0.1", "script", "it broke", at=100.0, exit_code=1)
@@ -96,3 +98,54 @@ def test_what_breaks_because_of_an_interrupt_is_no_failure():
     job.interrupt(1.0, 99.0)
     assert job.status(TRAINS, BROKEN) is JobStatus.INTERRUPTED
     assert job.status(replace(TRAINS, status=JobStatus.FAILED), replace(BROKEN, at=98.0)) is JobStatus.FAILED
+
+
+CLUSTER = JobSpec("job", cluster=ClusterSpec("ssh"))
+AGREED = LeaderlessEnd(FINISHED.finished, members=("w0.1", "w1.1"), progress=Progress(5, evaluated={"accuracy": 0.5}))
+
+
+def exited(worker, code, end=AGREED):
+    return Process(worker, 1, 0.0, exited_at=1.0, exit_code=code, leaderless=end)
+
+
+def is_over_without_leader(job, processes, cluster_state, spec, after_s):
+    for now in (1.0, 1.0 + after_s):
+        job.watch_workers(processes, cluster_state, spec, now)
+    return job.is_over(cluster_state, 1.0 + after_s, busy=any(p.alive for p in processes))
+
+
+def test_an_end_that_the_members_have_agreed_on_finishes_the_job():
+    job = closing()
+    assert not is_over_without_leader(job, [exited("w1.1", 0), Process("w0.1", 1, 0.0)], TRAINS, TRAINS.job, 9999.0)
+    assert job.judge_coordinators(BROKEN, TRAINS, 0.0) == (True, False)
+    assert job.judge_coordinators(BROKEN, TRAINS, 9999.0) == (False, False), "the rest of a script may take long"
+    assert is_over_without_leader(job, [exited("w1.1", 0), exited("w0.1", 0)], TRAINS, TRAINS.job, 1.0)
+    cluster_state, progress = job.completed(TRAINS, Progress(2))
+    assert (cluster_state.finished, progress.evaluated, job.failures) == (FINISHED.finished, {"accuracy": 0.5}, [])
+    assert job.status(cluster_state, None) is JobStatus.FINISHED
+
+
+@pytest.mark.parametrize("committed", [False, True])
+def test_without_a_leader_a_main_worker_that_dies_after_training_fails_the_job(committed):
+    job, view = closing(), View(1, (ViewMember("w0.1", ""), ViewMember("w1.1", "")), Cause.START, "", 0, 0.1)
+    cluster_state = replace(FINISHED, views=(view,)) if committed else TRAINS
+    assert is_over_without_leader(job, [exited("w1.1", 0), exited("w0.1", -9)], cluster_state, TRAINS.job, FINAL_S)
+    assert "w0.1" in job.failures[0].message
+
+
+@pytest.mark.parametrize(("spec", "gives_up"), [(CLUSTER, True), (TRAINS.job, False)])
+def test_an_idle_agent_gives_up_unless_it_was_started_by_hand(spec, gives_up):
+    job = closing(leaves=True)
+    assert not is_over_without_leader(job, [], TRAINS, spec, GIVE_UP_S - 1)
+    assert is_over_without_leader(job, [], TRAINS, spec, GIVE_UP_S) is gives_up
+    assert (bool(job.failures), job.reported) == (gives_up, None), "the job may be healthy elsewhere"
+
+
+def test_an_agent_that_is_cut_off_ends_nothing_elsewhere_and_recovers_with_the_leader():
+    job = closing(leaves=True)
+    for now in (1.0, 2 * GIVE_UP_S):
+        job.watch_workers([], TRAINS, CLUSTER, now)
+    assert job.intent(TRAINS, now) is Intent.LEAVE
+    job.led_at = now
+    job.watch_workers([], TRAINS, CLUSTER, now)
+    assert (job.intent(TRAINS, now), job.is_over(TRAINS, now, busy=False)) == (Intent.RUN, False)

@@ -4,8 +4,9 @@ import signal
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from orch_core.agent.report.status import ExitRecord, Reporter
+from orch_core.agent.report.status import ExitRecord, Reporter, first_failure
 from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId
+from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Offer
 from orch_core.protocol.agent import children
 from orch_core.protocol.agent.shutdown import Closing
@@ -32,6 +33,7 @@ class Agent(Client):
         self.closing = self._begin()
         self._by_pid: dict[int, Worker] = {}
         self._due: float | None = None
+        self._outcome: JobStatus | None = None
 
     def _begin(self) -> Closing:
         return Closing(self.simulation.spec.grace_s, leaves=self.reporter.offer is not None, led_at=self.world.now)
@@ -41,6 +43,15 @@ class Agent(Client):
         """It was told to end, and has."""
         busy = any(process.alive for process in self.processes.values())
         return self.closing.is_asked and self.closing.is_over(self.cluster_state, self.world.now, busy=busy)
+
+    @property
+    def outcome(self) -> JobStatus | None:
+        """The status with which it has exited for lack of a leader, or None if it still runs."""
+        closing, busy = self.closing, any(process.alive for process in self.processes.values())
+        if self._outcome is None and closing.is_over(self.cluster_state, self.world.now, busy=busy):
+            cluster_state, _ = closing.completed(self.cluster_state, None)
+            self._outcome = closing.status(cluster_state, first_failure(cluster_state, closing.failures))
+        return self._outcome
 
     def sigterm(self) -> None:
         """One of several leaves with its workers. The only one ends the job, and is killed after its grace."""
@@ -79,6 +90,8 @@ class Agent(Client):
         """A child has ended: pidfd."""
         process = self.processes[worker.id]
         self.processes[worker.id] = replace(process, exited_at=self.world.now, exit_code=worker.exit_code)
+        if worker.exit_report.failure is not None:
+            self.closing.fail(worker.exit_report.failure, self.world.now, own=False)
         self.reporter.heard(worker.id, ExitRecord(saw=worker.member.saw))
         self.world.say(f"{self.name} reaps {worker.name}, exit code {worker.exit_code}")
         self.report()
@@ -95,11 +108,11 @@ class Agent(Client):
 
     def _look(self) -> None:
         now = self.world.now
-        self.processes = {
-            p.worker: p for p in children.observe(self.processes.values(), self.cluster_state, GlobalStep(0), now)
-        }
+        known = [replace(p, leaderless=self._by_pid[p.pid].exit_report) for p in self.processes.values()]
+        self.processes = {p.worker: p for p in children.observe(known, self.cluster_state, GlobalStep(0), now)}
         if self.uplink is not None:
             self.closing.led_at = now
+        self.closing.watch_workers(list(self.processes.values()), self.cluster_state, self.simulation.spec, now)
         verdict = children.reconcile(
             self.cluster_state,
             self.simulation.spec,

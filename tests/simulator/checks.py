@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Finished, IncarnationState, View
-from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, slot_and_incarnation
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, MAIN, Shard, Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Phase
 from orch_core.protocol.sharding.shard_assignment import IN_A_ROW, Position, ShardAssignment
@@ -364,6 +364,22 @@ class Checks:
 
     # the end
 
+    def agreed(self, worker: "Worker") -> None:
+        """Check an end of training that a member has reached without a leader."""
+        result, members = worker.exit_report.result, worker.exit_report.members
+        assert result is not None
+        assert result.cursor is not None
+        cluster_state = self.simulation.register.cluster_state
+        holders = {*members, *(cluster_state.formed_members if cluster_state else ())}
+        others = [self.simulation.workers[w] for w in sorted(holders)]
+        early = [w.name for w in others if w.alive and w.script.phase is not Phase.DONE]
+        hold(not early, f"{worker.name} ends training without a leader, and {early} are not done")
+        right = self._is_undisturbed(result.cursor.step(result.steps), int(result.digest))
+        drifted = [w.name for w in others if w.script.phase is Phase.DONE and w.script.state != worker.script.state]
+        hold(right and not drifted, "an end without a leader has the bits of an undisturbed run, on all members")
+        hold(any(slot_and_incarnation(w)[0] == MAIN for w in members), "an end without a leader has the main worker")
+        self.finished = self.finished or result
+
     def rest(self, worker: "Worker") -> None:
         """The script's code after the loops runs."""
         finished = self.finished
@@ -380,6 +396,10 @@ class Checks:
     def ended(self) -> None:
         cluster_state = self.simulation.register.cluster_state
         assert cluster_state is not None
+        if self.simulation.ends_without_leader:
+            finished = any(agent.outcome is JobStatus.FINISHED for agent in self.simulation.agents)
+            hold(self.rested > 0 or not finished, "an agent reports a finished job, and nobody ran the rest")
+            return
         if self.simulation.is_given_up:
             living = [worker.name for worker in self.simulation.living() if worker.member.saw]
             hold(not living, f"the job is given up, and {living} train")

@@ -25,6 +25,18 @@ ends-without-time-to-save: if a step outlasts half of the grace period, workers 
 interrupted-trains-on: an interrupted job starts no worker and ends after its current step
     agent.shutdown.Closing.intent: if not self._signals: => if True:
 
+# without a leader
+ends-without-all-votes: without a leader, training ends only when all members have finished
+    worker.leaderless.Leaderless._vote: all(worker in digests for worker in others) => True
+drift-ends-well: members that have finished with different states fail the job, also without a leader
+    worker.leaderless.Leaderless._vote: if self._drifted is None else => if True else
+agrees-without-the-main-worker: members do not end training by themselves while the main worker is missing
+    worker.leaderless.Leaderless._vote: != MAIN for => is None for
+ends-in-a-brief-outage: a brief outage of the coordinators changes nothing
+    worker.leaderless.Leaderless.look: self._since + OUTAGE_S => self._since
+gives-up-unsaved: a worker that gives up for lack of a leader saves its state first
+    worker.leaderless.Leaderless._save_and_exit: if saved or => if True or
+
 # the position and the hello
 hello-amended: a member plans with the position that its hello names
     worker.member.Member._greet: Hello(view, self.me, position, => Hello(view, self.me, Position(position.applied),
@@ -282,7 +294,7 @@ looks-in-a-fresh-view-only: that check also happens if another view has followed
 waits-for-the-dead-until-it-is-killed: a terminating worker finishes alone whatever keeps it from saving the state
     worker.stepper.Stepper.is_held_up: not self._may_end => False
 left-out-in-an-evaluation: a terminating worker also finishes alone if there is already a view without it
-    worker.member.Member.handle: and not self.is_left_out =>
+    worker.member.Member.is_open: and not self.is_left_out =>
 alone-without-a-store: a worker without a checkpoint store does not finish alone: others must take over its state
     worker.member.Member.handle: or not self.store =>
 last-part-dies-with-its-writer: live members write the parts of the final checkpoint that dead members left undone

@@ -69,6 +69,7 @@ class Simulation:
         self.hosts = [self.host_of(place, agent) for place in places for agent in self.agents]
         self.hosts += [agent.host for agent in self.agents]
         self.nemesis = Nemesis(self)
+        self.is_leaderless_for_good = False  # set by a scenario
         self.reap_late_s = 0.0  # set by a scenario: how much later the agent notices an exit
         self.expect: Callable[[Simulation], None] = lambda simulation: None
         self.milestones: set[str] = set()  # of a scenario: which parts of its schedule have happened
@@ -124,7 +125,14 @@ class Simulation:
         cluster_state = self.register.cluster_state
         if self.agents[0].reporter.offer is None and self.agents[0].is_over:
             return True  # `orch run` was interrupted, and ends the coordinators
+        if self.ends_without_leader:
+            return True
         return cluster_state is not None and (cluster_state.status.final or self.is_given_up or self.has_begun_anew)
+
+    @property
+    def ends_without_leader(self) -> bool:
+        """Whether the coordinators are gone for good, and every agent that has had a worker has exited."""
+        return self.is_leaderless_for_good and all(agent.outcome for agent in self.agents if agent.processes)
 
     @property
     def is_given_up(self) -> bool:

@@ -10,7 +10,9 @@ from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.coordinator.publish import for_workers
 from orch_core.protocol.checkpoint.parts import News
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
+from orch_core.protocol.worker import leaderless
 from orch_core.protocol.worker import member as machine
+from orch_core.protocol.worker.leaderless import Leaderless, LeaderlessEnd, Vote
 from orch_core.protocol.worker.member import EVICTED, Effect, Event, Hello, Member, Plan
 from orch_core.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
@@ -58,6 +60,8 @@ class Worker(Client):
         self._announced = False
         self._last_hours = ExitTimers(simulation.spec.grace_s)
         self._goes_with = ""  # a checkpoint that has its state
+        self._leaderless = Leaderless(is_patient=bool(swarm.agents) and simulation.spec.cluster is None)
+        self.exit_report = LeaderlessEnd()
 
     def start(self) -> None:
         self.find_leader()
@@ -129,6 +133,37 @@ class Worker(Client):
             self.exit(EVICTED)
         self.tell(self._status())
         self.later(HEARTBEAT_S, self._heartbeat)
+        self._look_without_leader()
+
+    def _look_without_leader(self) -> None:
+        script, view = self.script, self.member.view
+        members = () if view is None else view.workers
+        result = self._done() if script.phase is Phase.DONE else None
+        match self._leaderless.look(
+            self.member,
+            self.world.now,
+            led=self.uplink is not None,
+            result=result,
+            needs_leader=script.paused or script.stops is not None,
+            saved=bool(self._goes_with),
+        ):
+            case leaderless.SendVote(vote):
+                for peer in (self.simulation.workers[w] for w in members if w != self.id):
+                    if (connection := self.world.connect(self, peer, "vote")) is not None:
+                        connection.send(self, vote)
+            case leaderless.Complete():
+                self.world.say(f"{self.name} ends training without a leader")
+                self.exit_report = LeaderlessEnd(result, members=members)
+                self.simulation.checks.agreed(self)
+                self.feed(machine.Ended())
+            case leaderless.Drifted(other) if result is not None:
+                self.exit_report = LeaderlessEnd(failure=leaderless.drift_failure(self.id, other, result, 0.0))
+                self.exit(1)
+            case leaderless.Save():
+                self._demand_save()
+            case leaderless.GiveUp():
+                self.exit_report = LeaderlessEnd(gave_up=leaderless.give_up_message(self.id, result, self._goes_with))
+                self.exit(EVICTED)
 
     def _status(self) -> WorkerStatus:
         script, steps, saves = self.script, self.script.steps, self.saves
@@ -189,6 +224,8 @@ class Worker(Client):
             self._hear(for_workers(payload))
         elif isinstance(payload, Hello):
             self._greeted_by(connection, payload)
+        elif isinstance(payload, Vote):
+            self._leaderless.receive(payload, self.world.now)
         elif isinstance(payload, Wish):
             self.feeds.accept(connection, payload)
         elif isinstance(connection.label, Label):
@@ -244,11 +281,14 @@ class Worker(Client):
             if last_hours.may_end(self._goes_with, cluster_state.checkpoints if cluster_state else (), now):
                 self.exit(EVICTED)
         elif last_hours.has_to_save(self.member, now):
-            self.script.steps.must_go = True
-            if self.script.steps.is_held_up:
-                self.feed(machine.GoAlone())
-            self.wake()
+            self._demand_save()
         self.later(LOOK_S, self._look_at_the_end)
+
+    def _demand_save(self) -> None:
+        self.script.steps.must_go, self.script.steps.gives_up = True, self._leaderless.gives_up
+        if self.script.steps.is_held_up:
+            self.feed(machine.GoAlone())
+        self.wake()
 
     def go(self, checkpoint: str) -> None:
         """Its state is in there."""

@@ -21,6 +21,9 @@ gets SIGTERM, and is killed if it does not exit.
 After training has finished, a worker that dies in the rest of the script is not restarted while another still runs it.
 If all of them die there, the leader makes the job train again up to the same step (`ClusterState.end_at`).
 
+Without a leader, workers may agree on the end of training or give up (``worker.leaderless``). After such an end no
+member is replaced. A worker that has given up is replaced only when there is a leader again.
+
 With several agents, each starts only the incarnations that the cluster state assigns to it. An agent's id belongs to
 its job folder, which it locks, so only one agent has an id at a time. Workers of an earlier agent with that id died
 with it, and are reported as dead (`inherited`).
@@ -28,7 +31,7 @@ with it, and are reported as dead (`inherited`).
 
 import signal
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import TypeAlias
 
@@ -37,6 +40,7 @@ from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, WorkerId, slot_
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.protocol.exit_phrases import how_it_ended
 from orch_core.protocol.leader.slot_assignment import is_superseded
+from orch_core.protocol.worker.leaderless import LeaderlessEnd
 from orch_core.protocol.worker.member import is_failure
 
 WINDOW_S = 600.0  # restarts are counted within this time
@@ -78,6 +82,7 @@ class Process:
     left: bool = False  # it left the job deliberately
     doomed_at: float | None = None  # since when the cluster state has shown the live process as gone
     asked_at: float | None = None  # when it was sent SIGTERM
+    leaderless: LeaderlessEnd = field(default_factory=LeaderlessEnd)  # how it ends, if it has no leader
 
     @property
     def alive(self) -> bool:
@@ -197,6 +202,15 @@ def reconcile(
     )
 
 
+def leaderless_end(processes: Iterable[Process]) -> LeaderlessEnd:
+    """Return the most advanced of the workers' reports on an end without a leader, or an empty report."""
+
+    def rank(end: LeaderlessEnd) -> tuple[bool, int, bool, int]:
+        return end.result is not None, end.progress.step, bool(end.gave_up), len(end.progress.evaluated)
+
+    return max((p.leaderless for p in processes), key=rank, default=LeaderlessEnd())
+
+
 def prune(processes: Sequence[Process], now: float) -> tuple[Process, ...]:
     """Drop the records of old dead processes that no rule needs any more, because a job may run for months."""
     newest = dict(sorted(slot_and_incarnation(p.worker) for p in processes))
@@ -292,7 +306,9 @@ def _reconcile_slot(
     last = incarnations[-1] if incarnations else None
     if last is not None and last.failed and is_failure(last.exit_code):
         return Reconciliation()  # the leader ends the job
-    if cluster_state is not None and cluster_state.finished is not None:
+    if (cluster_state is not None and cluster_state.finished is not None) or leaderless_end(incarnations).result:
+        return Reconciliation()
+    if last is not None and last.leaderless.gave_up and (heard_at is None or heard_at < (last.exited_at or now)):
         return Reconciliation()
     if last is not None and last.exit_code == 0 and not last.left:
         return _exit_zero(last, cluster_state, intent, now, heard_at)

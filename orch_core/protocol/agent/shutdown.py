@@ -4,12 +4,16 @@ Normally the leader ends a job through the cluster state. These rules add what o
 that no worker can report, and how long there has been no leader. Times are seconds on the agent's clock.
 """
 
-from collections.abc import Collection
-from dataclasses import dataclass, field
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
 
 from orch_core.contracts.cluster_state import ClusterState, Failure
-from orch_core.contracts.job import JobStatus
-from orch_core.protocol.agent.children import Intent
+from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.contracts.status import Progress
+from orch_core.protocol.agent.children import Intent, Process, leaderless_end
+from orch_core.protocol.exit_phrases import how_it_ended
+from orch_core.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd
 
 LEADERLESS_S = 2.0  # a job that was asked to stop waits this long for a leader
 FINAL_S = 5.0  # for the leader to commit the end
@@ -33,10 +37,14 @@ class Closing:
     failures: list[Failure] = field(default_factory=list)  # all that this agent has seen
     own: Failure | None = None  # the first failure that no worker can report
     interrupted_at: float | None = None  # Unix time
+    _ends_alone: bool = False  # no member is left on this host, and no leader ends the job
     _signals: list[float] = field(default_factory=list)
     _failed_at: float | None = None
     _without_coordinators_since: float | None = None
     _idle_since: float | None = None
+    _leaderless_since: float | None = None
+    _end: LeaderlessEnd = field(default_factory=LeaderlessEnd)  # as this host's workers report it
+    _last_failure: Failure | None = None  # the failure with which it ends alone; no leader learns of it
 
     # ---------------------------------------------------------------- inputs
 
@@ -73,9 +81,50 @@ class Closing:
         )
         since = self._without_coordinators_since = now if is_news else self._without_coordinators_since
         assert since is not None
-        is_through = cluster_state is not None and cluster_state.finished is not None
+        is_through = self._end.result is not None or (cluster_state is not None and cluster_state.finished is not None)
         fails = self.own is None and not is_through and (not trains or now - since >= COORDINATORLESS_S)
         return is_news and trains, fails
+
+    def watch_workers(
+        self, processes: Sequence[Process], cluster_state: ClusterState | None, spec: JobSpec, now: float
+    ) -> None:
+        """Decide whether this agent must end by itself, because no leader ends the job. Update `led_at` first.
+
+        An agent that was started by hand waits for its coordinators for as long as that takes, unless its workers have
+        finished training.
+        """
+        if self.led_at >= now:
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = now  # not `led_at`: this process may have been suspended since
+        leaderless_s = 0.0 if self._leaderless_since is None else now - self._leaderless_since
+        self._end = leaderless_end(processes)
+        self._ends_alone, self._last_failure = False, None
+        if cluster_state is None or cluster_state.status.final:
+            return
+        if cluster_state.finished is not None:
+            if leaderless_s >= FINAL_S - 1:  # before `is_over` ends an idle agent without looking at the exit codes
+                self._end_after([p for p in processes if p.worker in cluster_state.living_members])
+        elif self._end.result is not None:
+            members = [p for p in processes if p.worker in self._end.members]
+            if leaderless_s > 0 or all(now >= (p.exited_at or now) + FINAL_S for p in members):
+                self._end_after(members)
+        elif leaderless_s >= GIVE_UP_S and not any(p.alive for p in processes):
+            gave_up = self._end.gave_up
+            if gave_up or not self.leaves or spec.cluster is not None:
+                self._ends_alone, self._last_failure = True, _no_leader(gave_up or "it has no live worker")
+
+    def _end_after(self, members: Sequence[Process]) -> None:
+        """End a job that has finished training, once this host's `members` have exited.
+
+        As with a leader, one member that completes the script is enough. But only the main worker runs all of it.
+        """
+        self._ends_alone = not any(p.alive for p in members)
+        needed = [p for p in members if slot_and_incarnation(p.worker)[0] == MAIN] or members
+        if self._ends_alone and needed and all(p.exit_code != 0 for p in needed):
+            last = needed[0]
+            how = f"{last.worker} {how_it_ended(last.exit_code, guess=True)} after training, before its script's end"
+            self._last_failure = _no_leader(last.leaderless.gave_up or how)
 
     # ---------------------------------------------------------------- decisions
 
@@ -108,7 +157,7 @@ class Closing:
         if self.own is not None and not self._is_reportable(self.own):
             return Intent.END
         if not self._signals:
-            return Intent.RUN
+            return Intent.LEAVE if self._ends_alone else Intent.RUN  # not END: other hosts may still be at work
         if now >= self.until:
             return Intent.END
         if self.leaves:
@@ -126,6 +175,9 @@ class Closing:
             self._idle_since = None
             return False
         self._idle_since = now if self._idle_since is None else self._idle_since
+        if self._ends_alone:
+            self.failures += [] if self._last_failure is None else [self._last_failure]
+            return True
         if (cluster_state is not None and cluster_state.status.final) or self.intent(cluster_state, now) in (
             Intent.END,
             Intent.KILL,
@@ -154,9 +206,28 @@ class Closing:
             return JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
         return JobStatus.FINISHED if cluster_state.finished is not None else JobStatus.FAILED
 
+    def completed(
+        self, cluster_state: ClusterState | None, progress: Progress | None
+    ) -> tuple[ClusterState | None, Progress | None]:
+        """Return the leader's last news, completed by what this host's workers have achieved without a leader."""
+        end = self._end
+        if cluster_state is None or end == LeaderlessEnd():
+            return cluster_state, progress
+        if progress is None or end.progress.step >= progress.step:
+            progress = end.progress
+        return replace(cluster_state, finished=cluster_state.finished or end.result), progress
+
     def _is_leaderless(self, since: float, now: float) -> bool:
         """Return whether there has been no leader for LEADERLESS_S, counting from `since` at the earliest."""
         return now - max(since, self.led_at) >= LEADERLESS_S
 
     def _is_reportable(self, failure: Failure) -> bool:
         return failure.worker not in self.coordinators  # not the failure of the coordinators themselves
+
+
+def _no_leader(detail: str) -> Failure:
+    message = (
+        f"no leading coordinator can be reached, so this host gives up: {detail}; unless the job has continued on "
+        "other hosts, start it again with --resume"
+    )
+    return Failure(WorkerId("agent"), "exit", message)

@@ -222,7 +222,7 @@ class GoAlone:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The event that the end of training has been committed.
+    """The event that the leader has committed the end of training, or all members have agreed on it without one.
 
     `done` is true if this worker's script has also finished its loops. `gone` is true if a member has completed the
     script, so this worker's state is no longer needed.
@@ -317,6 +317,7 @@ class Member:
     returns: bool = False  # it was taken back after leaving, and has held no view's state since
     has_caught_up: bool = False  # it caught up as a joiner, and has held no view's state since
     deadline: float | None = None
+    rests: bool = False  # training has ended, and the script runs the code after its loops
 
     _state: str = "idle"  # idle | catching | closing | greeting | open | broken | parting | over
     _position: Position = field(default_factory=Position)
@@ -328,6 +329,11 @@ class Member:
     _begins: Step | None = None  # the step with which the open group began
     _formed: ViewNumber = ViewNumber(0)
     _left_out: View | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this worker is a member of its newest view, and has working links to all other members."""
+        return self._state == "open" and not self.is_left_out
 
     @property
     def is_left_out(self) -> bool:
@@ -387,8 +393,8 @@ class Member:
                     return [Exit(EVICTED, f"{self.me} was asked to leave before it had joined")]
                 return [SendStatus()]
             case GoAlone():
-                trains = self._state == "open" and not self.is_left_out
-                if self.view is None or trains or not self.store:  # without a store, others must take over its state
+                # without a store, others must take over its state
+                if self.view is None or self.is_open or not self.store:
                     return []
                 self._state, self.deadline = "parting", None
                 return [CloseGroup()]
@@ -558,6 +564,7 @@ class Member:
             return []
         self._state, self.deadline = "over", None
         if done and self.view is not None:
+            self.rests = True
             return [CloseGroup(), Rest()]
         return [Exit(0 if done else EVICTED, "the job has ended without this worker")]
 

@@ -298,6 +298,7 @@ class Stepper:
     settled: bool = True  # the present view's members have the optimizer state that they should have
     end_at: int | None = None  # the step count at which to end: agreed by all, or to redo a lost end
     must_go: bool = False  # this process ends soon, and no other worker can take over its state
+    gives_up: bool = False  # it ends for lack of a leader, so `must_go` also applies after the loops
     ended: bool = False
 
     _held: set[Shard] = field(default_factory=set)  # shards whose contributions to the open step are here
@@ -468,7 +469,7 @@ class Stepper:
             return Over()
         if self._arrived:
             return self._go_on_beside()
-        if self.must_go and self._may_be_saved:
+        if self.must_go and (self._may_be_saved or (self.gives_up and self.stage is Stage.DONE)):
             self.must_go = False
             return SaveAlone(self.next_step)
         self._check_caught_up(now)

@@ -275,6 +275,9 @@ class Checkpoints:
         """
         if not self._connection.store_id:
             return ""
+        if self._stopped:  # the script has run on since, so only the checkpoint of that moment can be resumed
+            assert self._connection.store is not None
+            return "" if self._newest is None else _stored(self._connection.store, self._newest[1].name)
         part, size = self._part_of(writers, snapshot())
         part = replace(part, last=True)
         assert self._connection.store is not None
@@ -324,6 +327,15 @@ class Checkpoints:
     def newer_than(self, steps: int, ended_in: ViewNumber) -> str:
         """Return the name of a checkpoint of this run beyond global step `steps`, or "" if none is found."""
         return self._reader.newer_than(steps, ended_in)
+
+
+def _stored(store: CheckpointStore, name: str) -> str:
+    """Return the name of a complete checkpoint that is at least as new as `name`, or "" if none is found."""
+    try:
+        return manifests.at_least_as_new(store, name)
+    except Exception as error:  # noqa: BLE001 - a store error, which the writer thread has reported
+        logger.warning("event=checkpoints-not-listed why=%r", str(error) or type(error).__name__)
+        return ""
 
 
 def _is_written_by_another(store: CheckpointStore, name: str) -> bool:

@@ -108,6 +108,7 @@ class StepDriver:
         self.work = Work()
         self.started = False
         self.stop_wanted = False
+        self._final_cursor: Cursor | None = None  # where the next batch would begin, once the loops are over
 
     @property
     def history(self) -> History:
@@ -612,8 +613,9 @@ class StepDriver:
         plan = self._stepper.plan
         if plan is None or not self._state.is_joinable:
             return
-        self._bridge.tell_now(doing="saving its state, because it was told to end")
-        if name := self._checkpoints.save_alone(alone(plan.me, plan.view.number), self._state.snapshot):
+        self._bridge.tell_now(doing="saving its state, because it has to exit")
+        snapshot = partial(self._state.snapshot, self._final_cursor)
+        if name := self._checkpoints.save_alone(alone(plan.me, plan.view.number), snapshot):
             self._bridge.end_with(name)
         self._bridge.clear_doing()
 
@@ -630,11 +632,11 @@ class StepDriver:
             self._checkpoints.save_alone(alone(plan.me, plan.view.number), self._state.snapshot, shares=True)
 
     def end(self, why: str, cursor: Cursor) -> None:
-        """Leave the loops, write the last checkpoint, and serve the state until the leader commits the end of training.
+        """Leave the loops, write the last checkpoint, and serve the state until the end of training is certain.
 
         `cursor` is where the next batch would begin.
         """
-        self.history.cursor = cursor
+        self.history.cursor = self._final_cursor = cursor
         with self._bridge as stepper:
             stepper.leave_loops(why)
         self._state.leave_batches()

@@ -4,7 +4,7 @@ It runs one asyncio loop. Everything that happens becomes an event for the state
 at once. The script never waits here.
 
 An unreachable coordinator does not disturb training: status reports and cluster state updates are delayed, and training
-continues in the current view.
+continues in the current view. :mod:`orch_core.protocol.worker.leaderless` bounds the waits that follow.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence, Set
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from orch_core import telemetry
@@ -30,11 +31,14 @@ from orch_core.local.crash_note import write_view
 from orch_core.local.priority import raise_priority
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker import leaderless
 from orch_core.protocol.worker.catch_up import Joiner
+from orch_core.protocol.worker.leaderless import Leaderless, LeaderlessEnd, Vote
 from orch_core.protocol.worker.member import (
     EVICTED,
     CloseGroup,
     ClusterStateSeen,
+    Ended,
     Event,
     Exit,
     Fed,
@@ -63,7 +67,7 @@ from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.peers import Listener, Peers
 from orch_core.worker.view.recovery_clock import RecoveryClock
 from orch_core.worker.view.state_receiver import Following
-from orch_core.worker.view.thread_bridge import ControlBridge, Lost, Reading
+from orch_core.worker.view.thread_bridge import ControlBridge, Lost, Reading, Told
 
 POLL_S = 0.05  # how often the script's progress is polled
 PROGRESS_S = 0.2  # how often progress is reported: each status costs this worker and the leader some CPU
@@ -104,6 +108,8 @@ class ControlThread:
         self._sent_progress: object = None
         self._leave_due: float | None = None
         self._last_hours = ExitTimers(setting.spec.grace_s)
+        self._leaderless = Leaderless(is_patient=setting.spec.cluster is None and not setting.on_one_host)
+        self._agreed_end: LeaderlessEnd | None = None  # set once the members have ended training by themselves
         self._checkpoints: tuple[str, ...] = ()  # that the leader knows
         self._group: tuple[Plan, Group | None] | None = None
         self._receiver: Following | None = None
@@ -140,6 +146,11 @@ class ControlThread:
         self._failure = failure
         self._status_due = True
         self.wake()
+
+    def update_exit_report(self) -> None:
+        """Add the values that the rest of the script has evaluated to the report of an end without a leader."""
+        if self._agreed_end is not None:
+            self._report_to_agent(self._agreed_end)
 
     def close(self, timeout_s: float = 2.0) -> None:
         """End the thread. Idempotent."""
@@ -180,7 +191,7 @@ class ControlThread:
         setting, loop = self._setting, asyncio.get_running_loop()
         loop.set_exception_handler(self._unhandled)
         self._loop, self._hint = loop, asyncio.Event()
-        listener = Listener(self._greeted, self._hello_received, self._broken, self._reached, self._failed)
+        listener = Listener(self._greeted, self._hello_received, self._broken, self._reached, self._failed, self._voted)
         peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token)
         self._peers = peers
         peers.start()
@@ -267,6 +278,7 @@ class ControlThread:
         if self._leave_due is not None and now >= self._leave_due:
             self._leave_due = None
             self._leave()
+        self._poll_leaderless(now, told)
         self._poll_shutdown(now, told.goes_with)
         if os.getppid() != self._parent:
             self._exit(1, "the agent of this worker is gone")
@@ -283,11 +295,54 @@ class ControlThread:
             if last_hours.may_end(goes_with, self._checkpoints, now):
                 self._exit(EVICTED, f"{self._setting.worker} was told to end, and its state is in {goes_with}")
         elif last_hours.has_to_save(self._member, now):
-            with self._bridge as stepper:
-                stepper.must_go = True
-                is_held_up = stepper.is_held_up
-            if is_held_up:
-                self._handle(GoAlone())
+            self._demand_save()
+
+    def _demand_save(self) -> None:
+        """Make the script save its whole state, after it has finished alone whatever prevents that."""
+        with self._bridge as stepper:
+            stepper.must_go, stepper.gives_up = True, self._leaderless.gives_up
+            is_held_up = stepper.is_held_up
+        if is_held_up:
+            self._handle(GoAlone())
+
+    def _poll_leaderless(self, now: float, told: Told) -> None:
+        """End training together with the other members, or give up, if there has been no leader for too long."""
+        me, view, result = self._setting.worker, self._member.view, told.done
+        match self._leaderless.look(
+            self._member,
+            now,
+            led=self._stream is not None and self._stream.leader is not None,
+            result=result,
+            needs_leader=told.paused or told.stops is not None,
+            saved=bool(told.goes_with),
+        ):
+            case leaderless.SendVote(vote) if view is not None and self._peers is not None:
+                self._peers.send_vote(vote, [member.address for member in view.members if member.worker != me])
+            case leaderless.Complete() if view is not None:
+                logger.info("event=ended-without-leader worker=%s view=%d", me, view.number)
+                self._agreed_end = LeaderlessEnd(result, members=view.workers)
+                self._report_to_agent(self._agreed_end)
+                self._handle(Ended())
+            case leaderless.Drifted(other) if result is not None:
+                failure = leaderless.drift_failure(me, other, result, time.time())
+                self._report_to_agent(LeaderlessEnd(failure=failure))
+                self._exit(failure.exit_code, failure.message)
+            case leaderless.Save():
+                self._demand_save()
+            case leaderless.GiveUp():
+                message = leaderless.give_up_message(me, result, told.goes_with)
+                self._report_to_agent(LeaderlessEnd(gave_up=message))
+                self._exit(EVICTED, message)
+
+    def _report_to_agent(self, end: LeaderlessEnd) -> None:
+        own = self._status(self._bridge.read())
+        progress = Progress(
+            own.made, own.epoch, own.means, cursor=own.cursor, evaluated=own.evaluated, evaluated_at=own.evaluated_at
+        )
+        try:
+            Path(self._setting.exit_report).write_bytes(codec.encode(replace(end, progress=progress)))
+        except OSError as error:
+            logger.warning("event=end-not-reported why=%r", str(error))  # the agent then fails for lack of a leader
 
     def _poll_catch_up(self, reading: Reading) -> None:
         """Start and supervise a joiner's catch-up, from its announcement until its position is in a hello."""
@@ -418,6 +473,9 @@ class ControlThread:
 
     def _greeted(self, view: ViewNumber, peer: WorkerId) -> None:
         self._handle(HelloDelivered(view, peer))
+
+    def _voted(self, vote: Vote) -> None:
+        self._leaderless.receive(vote, time.monotonic())
 
     def _hello_received(self, hello: Hello) -> None:
         self._see(hello.view, HelloReceived(hello))

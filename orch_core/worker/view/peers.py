@@ -14,7 +14,7 @@ import logging
 import select
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal
 
@@ -28,6 +28,7 @@ from orch_core.dataplane.wire.tcp import SILENT, is_quiet
 from orch_core.local.peer_memory import Neighbour, Window, reach
 from orch_core.network import links
 from orch_core.network.hosts import leaves_host, to_listen_on
+from orch_core.protocol.worker.leaderless import VOTE_VALID_S, Vote
 from orch_core.protocol.worker.member import Hello
 from orch_core.worker.view.reachability_probe import ANSWER, Probe
 from orch_core.worker.view.state_sender import Feeds
@@ -44,7 +45,7 @@ Key = tuple[ViewNumber, WorkerId]
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """The first frame on a connection between workers: a member's hello, a joiner's request to catch up, or a probe."""
+    """The first frame on a connection between workers: a hello, a vote, a request to catch up, or a probe."""
 
     token: str
     hello: Hello | None = None
@@ -53,6 +54,7 @@ class Greeting:
     follower: WorkerId | None = None
     had: Step | None = None  # the last step that the joiner has received; None: it has no state yet
     memory: Window | None = None  # for members on the same host
+    vote: Vote | None = None  # instead of a hello; it is answered like a probe
     version: Literal[1] = 1
 
 
@@ -65,6 +67,7 @@ class Listener:
     broken: Callable[[ViewNumber, WorkerId, bool], None]  # a link ended; True: because the peer went silent
     reached: Callable[[], None]  # the set of reachable workers has changed
     failed: Callable[[BaseException], None]  # an error in orch itself
+    voted: Callable[[Vote], None] = lambda vote: None  # a peer's vote has arrived
 
 
 class Peers:
@@ -118,6 +121,12 @@ class Peers:
         for peer in peers:
             self._spawn(self._dial((hello.view.number, peer), addresses[peer], frame), f"dial {peer}", self._dialling)
 
+    def send_vote(self, vote: Vote, addresses: Iterable[str]) -> None:
+        """Try once to send `vote` to each address, on a new connection."""
+        frame = framed(codec.encode(Greeting(self._token, vote=vote)))
+        for address in addresses:
+            self._spawn(self._deliver(address, frame), f"vote to {address}", self._tasks)
+
     def links(self, view: ViewNumber, peers: list[WorkerId]) -> list[Link]:
         """Return the links to `peers` in `view`, in order. The group must close the sockets; this object keeps
         watching.
@@ -159,6 +168,8 @@ class Peers:
                 self._feeds.accept(joiner, sock, greeting.had)
             else:
                 _answer(sock)
+            if greeting.vote is not None:
+                self._listener.voted(greeting.vote)
             return
         key = (hello.view.number, hello.sender)
         if key in self._arrived:
@@ -186,6 +197,14 @@ class Peers:
             failpoints.reach("hello-sent", int(key[0]))
             self._listener.greeted(*key)
             return
+
+    async def _deliver(self, address: str, frame: bytes) -> None:
+        try:
+            async with asyncio.timeout(VOTE_VALID_S):
+                with await self._greeted(address, frame) as sock:
+                    await asyncio.get_running_loop().sock_recv(sock, len(ANSWER))
+        except (OSError, ConfigurationError) as error:
+            logger.info("event=vote-unsent address=%s cause=%r", address, str(error) or type(error).__name__)
 
     async def _greeted(self, address: str, frame: bytes) -> socket.socket:
         """Connect to `address`, send `frame`, and return the socket. Raises the same errors as `links.dial`."""

@@ -5,6 +5,17 @@ so a scenario is a family of schedules; `milestones` show that the situation tha
 """
 
 from tests.simulator.play import SCENARIOS
-from tests.simulator.scenarios import forgetting, holders, hosts, joining, judging, leaving, owning, saving
+from tests.simulator.scenarios import forgetting, holders, hosts, joining, judging, leaderless, leaving, owning, saving
 
-__all__ = ["SCENARIOS", "forgetting", "holders", "hosts", "joining", "judging", "leaving", "owning", "saving"]
+__all__ = [
+    "SCENARIOS",
+    "forgetting",
+    "holders",
+    "hosts",
+    "joining",
+    "judging",
+    "leaderless",
+    "leaving",
+    "owning",
+    "saving",
+]
