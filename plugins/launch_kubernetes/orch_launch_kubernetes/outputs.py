@@ -14,7 +14,7 @@ from orch_launch_kubernetes.pods import Agent
 LAST_WORDS_S = 2.0  # how long a call waits for the rest of the output of agents that have ended
 SILENT_S = 5.0  # a running pod's node that sends nothing for this long is skipped
 ENDED_SILENT_S = 20.0  # the same for an ended pod, whose output may be deleted next
-ATTEMPTS = 3  # to read an ended pod's output in the background
+ATTEMPTS = 3  # to read a pod's output to its end
 PARALLEL = 8  # kubectl processes that read at once, besides those that follow running pods
 
 
@@ -93,12 +93,14 @@ class Outputs:
 
     def _collect(self, name: str, agent: Agent) -> None:
         with suppress(BlockingIOError):  # another process is copying this agent's output
-            if agent.has_output:
+            for _ in range(ATTEMPTS if agent.has_output else 0):
                 log = Log(self._kubectl, agent.pod, self._path(name))
                 silent_s = ENDED_SILENT_S if agent.state is None else SILENT_S
                 while (left_s := log.progress_at + silent_s - time.monotonic()) > 0 and not log.has_ended(left_s):
                     pass
-                log.close()
+                is_silent = not log.has_ended()
+                if log.close() or is_silent:
+                    break
             self._explain(name, agent)
 
     def _explain(self, name: str, agent: Agent | None) -> None:

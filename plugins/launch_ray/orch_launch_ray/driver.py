@@ -16,6 +16,7 @@ from typing import Any
 
 from orch_core.contracts.address import split
 from orch_core.contracts.errors import ConfigurationError, Unreachable
+from orch_core.network.hosts import leaves_host
 
 VARIABLE = "RAY_ADDRESS"
 HEAD = "ORCH_RAY_HEAD"  # set for agents; the address that the user gave may be valid only on the submitting host
@@ -42,6 +43,12 @@ class Driver:
         if self._process is None or self._process.poll() is not None:
             self._start()
         return self._call(method, arguments)
+
+    def neighbour(self) -> str:
+        """Return a host of the cluster. The head will do if its address is known, which saves connecting to Ray."""
+        if self._address != AUTO and leaves_host(self._address):
+            return split(self._address)[0]
+        return str(self.ask("neighbour"))
 
     def begin_with(self, method: str, **arguments: Any) -> Any:
         """Call a method now and return its result, and call it again whenever the helper process is restarted."""
@@ -111,9 +118,11 @@ def connected(address: str) -> Driver:
     """
     if importlib.util.find_spec("ray") is None:
         raise ConfigurationError("--on ray needs Ray here, in the cluster's version: pip install ray==VERSION")
-    driver = Driver(os.environ.get(HEAD) or (os.environ.get(VARIABLE) or AUTO if address == AUTO else address))
+    address = os.environ.get(HEAD) or (os.environ.get(VARIABLE) or AUTO if address == AUTO else address)
+    _check_reachable(address)
+    driver = Driver(address)
     try:
-        driver.ask("neighbour")
+        driver.neighbour()
     except Unreachable as error:
         raise ConfigurationError(f"{error}: look with `ray status` whether it runs") from error
     return driver

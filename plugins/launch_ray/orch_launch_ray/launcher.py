@@ -38,7 +38,7 @@ class Ray(Launcher):
         return self._request.room()
 
     def neighbour(self) -> str:
-        return str(self._driver.ask("neighbour"))
+        return self._driver.neighbour()
 
     def default_grace_s(self) -> float:
         return GRACE_S

@@ -12,7 +12,7 @@ import pytest
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.launch import AgentCommand, AgentState
-from orch_launch_ray.driver import connected
+from orch_launch_ray.driver import Driver, connected
 from orch_launch_ray.launcher import EXTRA_S
 from orch_launch_ray.placement import Node, choose
 from orch_launch_ray.plugin import orch_make_launcher
@@ -268,6 +268,12 @@ def test_what_would_be_started_is_shown(site: Site) -> None:
 def test_mistakes_are_one_sentence(site: Site, target: str, options: dict[str, str], sentence: str) -> None:
     with pytest.raises(ConfigurationError, match=sentence):
         orch_make_launcher(target, options, site.command)
+
+
+def test_a_known_head_shows_the_way_to_the_cluster_without_a_helper_process(site: Site) -> None:
+    driver = Driver("10.0.0.9:6379")
+    assert driver.neighbour() == "10.0.0.9"
+    assert driver._process is None
 
 
 def test_a_cluster_that_does_not_answer_is_named_at_once(site: Site) -> None:
