@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv run test test-system check oldest frameworks transformers lightning upgrades platforms sim chaos daemons engines judge bench gpu protos wheels format clean
+.PHONY: help venv run test test-system check oldest frameworks transformers lightning upgrades platforms sim sim-raft chaos daemons engines judge bench gpu protos wheels format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -116,6 +116,10 @@ platforms: $(STAMP) ## Train under other Pythons, in containers and on old kerne
 
 sim: $(STAMP) ## Simulate SEEDS=10000 jobs with faults and print seeds/s
 	$(PY) -m tests.simulator --seeds $(SEEDS) $(ARGS)
+
+sim-raft: $(STAMP) ## Simulate SEEDS=10000 fixed Raft groups with faults, and as many whose members change
+	$(PY) plugins/consensus_raft/tests/simulation.py --seeds $(SEEDS) $(ARGS)
+	$(PY) plugins/consensus_raft/tests/changing_groups.py --seeds $(SEEDS) $(ARGS)
 
 chaos: $(STAMP) ## Test real jobs with cold starts, and with more kills, power cuts, ends and schedules than CI
 	ORCH_CHAOS=full $(PY) -m pytest $(CHAOS) -m "not clock" -n 2 --dist worksteal $(ARGS) || [ $$? = 5 ]

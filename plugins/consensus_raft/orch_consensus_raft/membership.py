@@ -18,6 +18,11 @@ the committed entry that removed it, so it cannot win a pre-vote and never raise
 replies, which may carry a higher term from earlier, and answers its requests with the snapshot, which ends its
 campaigns.
 
+**Replacing a lost disk** keeps the replica's id and takes two changes: one removes the old disk, and the other adds the
+new disk. The quorum size stays the same, so the quorums of two successive configurations share a replica with the same
+disk. A leader sends the committed state to whichever disk answers. It adds a new disk once that disk holds everything
+committed, including the removal of the old disk, so a delayed message from the old disk cannot add the old disk again.
+
 **Leadership transfer** (thesis 3.10). The leader continues to commit until the successor has confirmed that it holds
 the log and no entry is uncommitted. It then steps down and sends `Handover` to the voters, which ends their leases. The
 successor starts an ordinary pre-vote at once. No message overrides a lease or skips the pre-vote, so a delayed
@@ -35,7 +40,10 @@ from typing import assert_never
 
 from orch_consensus_raft.events import AddLearner, Change, Promote, Refuse, Remove, Replace
 from orch_consensus_raft.messages import NO_DISK, Configuration, DiskId
+from orch_consensus_raft.progress import Progress
 from orch_core.contracts.ids import CoordinatorId
+
+SILENT_S = 1.0  # a disk that has answered within this time is not given up
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +64,32 @@ class Succession:
     index: int  # the leader's last index when the transfer began
     until: float
     confirmed: bool = False  # since then, the successor has acknowledged `index`
+
+
+def survey(
+    leader: CoordinatorId,
+    configuration: Configuration,
+    peers: Mapping[CoordinatorId, Progress],
+    now: float,
+    clock: float,
+    *,
+    timeout_s: float,
+) -> Contacts:
+    """Return the leader's contacts at real time `now` and logical time `clock`, given the election timeout.
+
+    Responses age in real time and silence by the logical clock, so a leader that was stalled refuses changes.
+    """
+    responding, caught_up, maybe_alive = set(), {}, set()
+    for peer, progress in peers.items():
+        is_listed = progress.disk == configuration.voters.get(peer, NO_DISK)
+        if progress.disk is not None and now - progress.touched <= timeout_s:
+            if is_listed:
+                responding.add(peer)
+            if clock - progress.current_at <= timeout_s:
+                caught_up[peer] = progress.disk
+        if (progress.disk is None or is_listed) and clock - progress.heard <= SILENT_S:
+            maybe_alive.add(peer)
+    return Contacts(leader, responding, caught_up, maybe_alive)
 
 
 def decide(configuration: Configuration, change: Change, contacts: Contacts) -> Configuration | Refuse:

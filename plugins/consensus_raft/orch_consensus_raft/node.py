@@ -45,15 +45,7 @@ ids. A vote or acknowledgement counts only if it comes from the disk in the coun
 replica that is not in its own configuration does not campaign. `founding` explains where the first configuration comes
 from.
 
-Replacing a replica takes two configuration changes: one removes the old disk, and the other adds the new disk. The
-quorum size stays the same, so the quorums of two successive configurations share a replica with the same disk. A
-configuration takes effect as soon as it is in the log, and a change begins only when the previous one is committed
-(thesis 4.1). A leader sends its log to every disk that answers, in the configuration or not (thesis 4.2.1). It adds a
-new disk once that disk holds everything committed, including the removal of the old disk, so a delayed message from the
-old disk cannot add the old disk again. Replicas grant votes and accept entries without checking the configuration,
-because the sender's may be newer.
-
-`membership` explains how replicas are added and removed, and how the leadership is transferred.
+`membership` explains how replicas are added, removed and replaced, and how the leadership is transferred.
 
 **Invariants**, each with a test and a mutant in the simulation:
 
@@ -101,7 +93,7 @@ from orch_consensus_raft.events import (
 )
 from orch_consensus_raft.founding import Founding, first_configuration
 from orch_consensus_raft.log import Log
-from orch_consensus_raft.membership import Contacts, Succession, decide
+from orch_consensus_raft.membership import Contacts, Succession, decide, survey
 from orch_consensus_raft.messages import (
     NO_DISK,
     UNNAMED,
@@ -123,7 +115,6 @@ from orch_core.contracts.ids import CoordinatorId, Term
 
 ADVANCE_LIMIT_S = 0.1  # how far one event can advance the logical clock
 RESIGNED_TIMEOUTS = 4  # election timeouts for which a resigned leader does not campaign
-SILENT_S = 1.0  # a replica that has answered within this time is not replaced
 TRANSFER_S = 1.0  # a leader abandons a transfer that has not happened within this time
 RESOLUTION_S = 1e-6  # a timer this close to its deadline is due, to allow for float rounding
 TAIL_ENTRIES_LIMIT = 64  # uncommitted entries, after which a leader refuses proposals ...
@@ -556,16 +547,8 @@ class Node:
             self._effects.append(Accept(self._append(None, outcome)))
 
     def _contacts(self) -> Contacts:
-        responding, caught_up, maybe_alive = set(), {}, set()
-        for peer, progress in self._progress.items():
-            if progress.disk is not None and self._now - progress.touched <= self._timing.election_s:
-                if self._is_named(peer):
-                    responding.add(peer)
-                if self._clock - progress.current_at <= self._timing.election_s:
-                    caught_up[peer] = progress.disk
-            if (progress.disk is None or self._is_named(peer)) and self._clock - progress.heard <= SILENT_S:
-                maybe_alive.add(peer)
-        return Contacts(self.id, responding, caught_up, maybe_alive)
+        timeout_s = self._timing.election_s
+        return survey(self.id, self.log.configuration, self._progress, self._now, self._clock, timeout_s=timeout_s)
 
     def _admit(self, peer: CoordinatorId) -> None:
         """Add the new disk of `peer` to the configuration, if its old disk is removed and the new one has caught up."""

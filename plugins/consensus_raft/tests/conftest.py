@@ -18,7 +18,7 @@ class Table:
 
     def __init__(self, count: int, make: Callable[..., Node] = Node, *, begun: bool = True) -> None:
         """Create `count` nodes. With `begun` they already share a configuration; otherwise they must bootstrap."""
-        self.ids = tuple(CoordinatorId(f"c{number}") for number in range(count))
+        self.ids = self.founders = tuple(CoordinatorId(f"c{number}") for number in range(count))
         self.make, self.now, self.disks_answer = make, 100.0, True
         self.disks = {me: Disk() if begun else Disk(DiskId(f"{me}'s first")) for me in self.ids}
         self._all_disks = {me: [disk] for me, disk in self.disks.items()}
@@ -34,9 +34,19 @@ class Table:
 
     def restart(self, me: CoordinatorId, saved: Saved | None = None) -> Node:
         saved = saved or self.disks[me].read()
-        self.nodes[me] = self.make(me, self.ids, saved, self.now, random=lambda: 0.99)
+        joins = me not in self.founders
+        peers = (me,) if joins else self.founders
+        self.nodes[me] = self.make(me, peers, saved, self.now, random=lambda: 0.99, joins=joins)
         self.wire = [letter for letter in self.wire if letter[0] != me]
         return self.nodes[me]
+
+    def join(self) -> Node:
+        """Start a replica with the next id and an empty disk, which waits to be added."""
+        me = CoordinatorId(f"c{len(self.ids)}")
+        self.ids += (me,)
+        self.disks[me] = Disk(DiskId(f"{me}'s first"))
+        self._all_disks[me] = [self.disks[me]]
+        return self.restart(me)
 
     def wipe(self, number: int) -> Node:
         """End a replica, empty its folder, and start it again."""
@@ -82,10 +92,13 @@ class Table:
                         self.history.apply(node, effect.snapshot)
         return effects
 
+    def tick(self, number: int) -> None:
+        self.feed(number, Tick())
+
     def wait(self, number: int, seconds: float) -> None:
         for _ in range(round(seconds / 0.05)):
             self.now += 0.05
-            self.feed(number, Tick())
+            self.tick(number)
 
     def deliver(self, *between: int, only: type | tuple[type, ...] = object) -> None:
         """Deliver all messages of type `only` among the given replicas (default: all), and drop the rest."""

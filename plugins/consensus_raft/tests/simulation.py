@@ -9,7 +9,7 @@ Disks are lost, too. With `Faults.wipes` one at a time, and an operator has the 
 all but one of them, at any time: then only safety is asked for.
 
 After each event the invariants of `node` are checked against a history that no replica sees. A run ends with a calm
-phase in which the replicas must agree on one leader and commit.
+phase in which the replicas must agree on one leader and commit. `changing_groups` adds membership changes.
 
 ``python plugins/consensus_raft/tests/simulation.py --seeds 10000`` runs many and prints how fast.
 """
@@ -18,6 +18,7 @@ import argparse
 import heapq
 import random
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -171,6 +172,9 @@ class History:
         self._configurations = dict[int, Configuration | None]()
         self.configuration = Configuration()  # the newest that is committed
         self._commits: list[tuple[Term, int]] = []  # in which term what was committed
+        self.changes = 0  # committed changes of the voters or learners
+        self.ever_members: set[CoordinatorId] = set()  # in any entry, committed or not
+        self.removed: dict[CoordinatorId, Term] = {}  # in which term the removal was committed
 
     @property
     def newest(self) -> int:
@@ -181,6 +185,8 @@ class History:
         other = self._leaders.setdefault(node.term, node.id)
         if other != node.id:
             raise InvariantBroken(f"Election Safety: {other} and {node.id} lead term {node.term}")
+        if self.removed.get(node.id, node.term) < node.term:
+            raise InvariantBroken(f"{node.id} leads term {node.term} after its removal")
         index = self._committed_before(node.term)
         if node.log.base.index < index and node.log.term_at(index) != self.committed[index]:
             raise InvariantBroken(f"Leader Completeness: {node.id} leads {node.term} without entry {index}")
@@ -202,9 +208,14 @@ class History:
             if known != (before, entry):
                 raise InvariantBroken(f"Log Matching: {node.id} has another entry {index} of term {entry.term}")
             before = entry.term
+            if entry.configuration is not None:
+                self.ever_members |= entry.configuration.members
 
     def apply(self, node: Node, snapshot: Snapshot) -> None:
-        """Record a commit, and check State Machine Safety and that the commit is durable on a majority."""
+        """Record a commit, and check State Machine Safety and that the commit is durable on a majority.
+
+        The first node to apply an entry must be the leader that committed it, whose voters are the ones that count.
+        """
         new, index, term = [], snapshot.index, snapshot.term
         while index not in self.committed:
             new.append((index, term))
@@ -217,14 +228,18 @@ class History:
             entry = self._entries[(at, written_in)][1]
             document = None if entry.document is None else Committed(entry.document, written_in, at)
             self._documents[at] = document or self._documents[at - 1]
-            self._configurations[at] = self.configuration = entry.configuration or self.configuration
+            before, after = self.configuration, entry.configuration or self.configuration
+            self._configurations[at] = self.configuration = after
+            self.changes += bool(before.voters) and (before.members, before.learners) != (after.members, after.learners)
+            self.removed.update(dict.fromkeys(before.members - after.members, node.term))
+            for me in after.members:  # a request that waited in a stalled leader may add a removed replica again
+                self.removed.pop(me, None)
             self.committed[at] = written_in
         if new:
             self._commits.append((node.term, snapshot.index))
-            holders = sum(
-                any(disk.holds(snapshot.index, snapshot.term) for disk in disks) for disks in self._disks.values()
-            )
-            if holders * 2 <= len(self._disks):
+            voters = node.log.configuration.voters
+            holders = sum(any(disk.holds(snapshot.index, snapshot.term) for disk in self._disks[me]) for me in voters)
+            if holders * 2 <= len(voters):
                 raise InvariantBroken(f"entry {snapshot.index} is committed and durable on {holders} replicas only")
         if snapshot.document != self._documents[snapshot.index]:
             raise InvariantBroken(f"State Machine Safety: {node.id} applies another document at {snapshot.index}")
@@ -248,7 +263,7 @@ class RaftCluster:
         self.now, self.events = 0.0, 0
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._order = self._written = 0
-        self.ids = tuple(CoordinatorId(f"c{number}") for number in range(replicas))
+        self.ids = self.founders = tuple(CoordinatorId(f"c{number}") for number in range(replicas))
         self.processes = {me: Process(me) for me in self.ids}
         self.disks = {me: [process.disk] for me, process in self.processes.items()}
         self.history = History(self.disks)
@@ -314,11 +329,18 @@ class RaftCluster:
         self.advance(0.5)
         if not self.is_whole:
             raise InvariantBroken(f"a lost disk was not replaced: the replicas are {self.history.configuration}")
-        behind = [
-            me for me, process in self.processes.items() if not process.node or process.node.log.base.index <= before
-        ]
+        behind = [me for me in self.expected if self.node(me).log.base.index <= before]
         if behind:
             raise InvariantBroken(f"a commit in a calm network did not reach {', '.join(behind)}")
+
+    def tally(self) -> Counter[str]:
+        """Return counts of what has happened in this run."""
+        return Counter(events=self.events, commits=self.history.newest)
+
+    @property
+    def expected(self) -> Sequence[CoordinatorId]:
+        """The replicas that must run and receive commits once the faults have ended."""
+        return self.ids
 
     def node(self, me: CoordinatorId) -> Node:
         node = self.processes[me].node
@@ -332,7 +354,8 @@ class RaftCluster:
         if process.node is not None:
             return
         process.life += 1
-        process.node = self._make(me, self.ids, process.disk.read(), self.now, random=self.draw.random)
+        peers, saved = self._peers_of(me), process.disk.read()
+        process.node = self._make(me, peers, saved, self.now, random=self.draw.random, joins=self._joins(me))
         process.stalled_until = 0.0
         self._arm(process)
         for peer in self.ids:
@@ -340,7 +363,25 @@ class RaftCluster:
                 self.post(peer, PeerConnected(me), self._delay())
                 self.post(me, PeerConnected(peer), self._delay())
 
-    def crash(self, me: CoordinatorId) -> None:
+    def add_process(self) -> None:
+        """Start a replica with a new id and an empty disk, which waits to be added."""
+        process = Process(CoordinatorId(f"c{len(self.ids)}"))
+        self.ids += (process.id,)
+        self.processes[process.id], self.disks[process.id] = process, [process.disk]
+        self.start(process.id)
+
+    def _joins(self, me: CoordinatorId) -> bool:
+        """Return whether `me` starts without founding. A sole founder does once it has lost a disk, as it must."""
+        return me not in self.founders or (len(self.founders) == 1 and len(self.disks[me]) > 1)
+
+    def _peers_of(self, me: CoordinatorId) -> Sequence[CoordinatorId]:
+        return (me,) if self._joins(me) else self.founders
+
+    def crash_and_restart(self, me: CoordinatorId) -> None:
+        self.crash(me)
+        self.at(self.draw.uniform(0, 2 * self.faults.down_s), lambda: self.start(me))
+
+    def crash(self, me: CoordinatorId, *, resets: float = 0.8) -> None:
         """Crash a replica. A random prefix of its pending writes becomes durable."""
         process = self.processes[me]
         if process.node is None:
@@ -351,7 +392,7 @@ class RaftCluster:
         process.pending, process.accepted = [], {}
         process.life += 1
         for peer in self.ids:
-            if peer != me and self.draw.random() < 0.8:  # otherwise the peer notices only by a timeout
+            if peer != me and self.draw.random() < resets:  # otherwise the peer notices only by a timeout
                 self.post(peer, PeerReset(me), self._delay())
 
     def wipe(self, me: CoordinatorId) -> None:
@@ -363,8 +404,13 @@ class RaftCluster:
 
     @property
     def is_whole(self) -> bool:
-        """Whether the committed configuration lists every replica's current disk."""
-        return self.history.configuration.voters == {me: process.disk.name for me, process in self.processes.items()}
+        """Whether the committed configuration lists the current disk of every voter that is expected to run."""
+        return not self._lost()
+
+    def _lost(self) -> list[CoordinatorId]:
+        configuration = self.history.configuration
+        voters = [me for me in self.expected if me not in configuration.learners]
+        return [me for me in voters if configuration.voters.get(me) != self.processes[me].disk.name]
 
     def replace(self, me: CoordinatorId) -> None:
         """Ask every current leader to replace the disk of `me`, as an operator would."""
@@ -390,12 +436,19 @@ class RaftCluster:
         if process.stalled_until > self.now:
             self._at_time(process.stalled_until, lambda: self._happen(me, life, event))
             return
-        led = process.node.role is Role.LEADER
-        effects = process.node.handle(event, self.now)
-        if process.node.role is Role.LEADER and not led:
-            self.history.check_leader(process.node)
+        node = process.node
+        led, term = node.role is Role.LEADER, node.term
+        effects = node.handle(event, self.now)
+        if node.role is Role.LEADER and not led:
+            self._elected(node)
+        for effect in effects if led and node.term == term else ():
+            if isinstance(effect, Apply):  # now, because the leader may announce the commit and crash before it applies
+                self.history.apply(node, effect.snapshot)
         self._perform(process, effects, event)
         self._arm(process)
+
+    def _elected(self, node: Node) -> None:
+        self.history.check_leader(node)
 
     def _arm(self, process: Process) -> None:
         if process.node is None:
@@ -443,8 +496,7 @@ class RaftCluster:
     def _crashes(self, process: Process, effect: Effect) -> bool:
         if not isinstance(effect, Send | Persist) or self.draw.random() >= self.faults.crash:
             return False
-        self.crash(process.id)
-        self.at(self.draw.uniform(0, 2 * self.faults.down_s), lambda: self.start(process.id))
+        self.crash_and_restart(process.id)
         return True
 
     def _begin_persist(self, process: Process, persist: Persist) -> None:
@@ -499,9 +551,12 @@ class RaftCluster:
             self.propose(me)
 
     def _cut(self) -> None:
-        if not self.faults.cuts:
-            return
-        inside = set(self.draw.sample(self.ids, self.draw.randint(1, max(1, len(self.ids) // 2))))
+        if self.faults.cuts:
+            among = self.expected
+            self.cut_off(set(self.draw.sample(among, self.draw.randint(1, max(1, len(among) // 2)))))
+
+    def cut_off(self, inside: set[CoordinatorId]) -> None:
+        """Block the messages from `inside` to all others for a while, and usually also those in the other direction."""
         both_ways, until = self.draw.random() < 0.7, self.now + self.draw.uniform(0, 2 * self.faults.cut_s)
         for a in inside:
             for b in set(self.ids) - inside:
@@ -510,19 +565,19 @@ class RaftCluster:
                     self._blocked[b, a] = until
 
     def _reset_somewhere(self) -> None:
-        if self.faults.resets and len(self.ids) > 1:
-            a, b = self.draw.sample(self.ids, 2)
+        if self.faults.resets and len(self.expected) > 1:
+            a, b = self.draw.sample(self.expected, 2)
             self.post(a, PeerReset(b), self._delay())
             self.post(b, PeerReset(a), self._delay())
 
     def _stall(self) -> None:
         if self.faults.stalls:
-            self.processes[self.draw.choice(self.ids)].stalled_until = self.now + self.draw.uniform(0, 1.5)
+            self.processes[self.draw.choice(self.expected)].stalled_until = self.now + self.draw.uniform(0, 1.5)
 
     def _wipe(self) -> None:
         """Wipe a random disk, unless an earlier one is not replaced yet and a quorum could be lost."""
-        if self.faults.wipes and len(self.ids) > 1 and self.is_whole:
-            self._wipe_and_start(self.draw.choice(self.ids))
+        if self.faults.wipes and len(self.history.configuration.voters) > 2 and self.is_whole:
+            self._wipe_and_start(self.draw.choice(self.expected))
 
     def _lose_a_disk(self) -> None:
         """Wipe any disk except the first replica's, regardless of earlier losses."""
@@ -535,13 +590,9 @@ class RaftCluster:
 
     def _replace_lost(self) -> None:
         """Request the replacement of a lost disk or, in some fault mixes, mistakenly of a healthy one."""
-        lost = [
-            me
-            for me, process in self.processes.items()
-            if self.history.configuration.voters.get(me) != process.disk.name
-        ]
+        lost = self._lost()
         if lost or (self.faults.resigns and not self.faults.wipes):
-            self.replace(self.draw.choice(lost or self.ids))
+            self.replace(self.draw.choice(lost or self.expected))
 
     def _resign_somewhere(self) -> None:
         for me, process in self.processes.items() if self.faults.resigns else ():
@@ -565,21 +616,19 @@ def run_seed(
     return cluster
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+def main(run: Callable[[int], RaftCluster]) -> None:
+    """Run the seeds that the command line names, and print totals and the speed."""
+    parser = argparse.ArgumentParser(description="Simulate Raft replicas under seeded faults.")
     parser.add_argument("--seeds", type=int, default=1000)
     parser.add_argument("--first", type=int, default=0)
     arguments = parser.parse_args()
-    began, events, commits = time.perf_counter(), 0, 0
+    began, totals = time.perf_counter(), Counter[str]()
     for seed in range(arguments.first, arguments.first + arguments.seeds):
-        cluster = run_seed(seed)
-        events, commits = events + cluster.events, commits + cluster.history.newest
+        totals.update(run(seed).tally())
     spent = time.perf_counter() - began
-    print(
-        f"raft: {arguments.seeds} seeds, {events} events, {commits} commits, {spent:.1f} s,"
-        f" {arguments.seeds / spent:.0f} seeds/s, {events / spent:.0f} events/s"
-    )
+    counts = ", ".join(f"{count} {what}" for what, count in totals.items())
+    print(f"raft: {arguments.seeds} seeds, {counts}, {spent:.1f} s, {arguments.seeds / spent:.0f} seeds/s")
 
 
 if __name__ == "__main__":
-    main()
+    main(run_seed)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
+from membership_mutants import ChangesTwoAtOnce
 from orch_consensus_raft.events import (
     Accept,
     Lead,
@@ -16,6 +17,7 @@ from orch_consensus_raft.events import (
     Refuse,
     Replace,
 )
+from orch_consensus_raft.membership import SILENT_S
 from orch_consensus_raft.messages import (
     NO_DISK,
     UNNAMED,
@@ -24,7 +26,7 @@ from orch_consensus_raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from orch_consensus_raft.node import SILENT_S, Node, Role
+from orch_consensus_raft.node import Node, Role
 from orch_core.contracts.ids import CoordinatorId, Term
 from simulation import InvariantBroken
 
@@ -275,13 +277,6 @@ def test_only_a_leader_replaces(table: Callable) -> None:
     answer = three.feed(1, Replace(three[1].term, C2))[-1]
     assert isinstance(answer, Refuse)
     assert not answer.leads
-
-
-class ChangesTwoAtOnce(Node):
-    """A mutant that starts a configuration change before the previous one is committed (thesis 4.1)."""
-
-    def _may_change(self) -> bool:
-        return True
 
 
 def both_disks_live(table: Callable, make: Callable[..., Node]) -> Node:

@@ -277,11 +277,81 @@ def test_a_document_that_is_too_large_is_refused_before_it_is_written(tmp_path: 
     run(scenario())
 
 
+def joining(folder: Path, me: CoordinatorId, listener: socket.socket) -> ReplicaSpec:
+    return ReplicaSpec(me, {me: f"127.0.0.1:{listener.getsockname()[1]}"}, folder / me, "t", listener, joins=True)
+
+
+async def promote(leader: RaftReplica, spec: ReplicaSpec) -> None:
+    await leader.add_learner(spec.id, spec.peers[spec.id])
+    while spec.id not in leader.status().voters:
+        with contextlib.suppress(ConfigurationError):
+            await leader.promote(spec.id)
+        await asyncio.sleep(0.005)
+
+
+def test_a_replica_ignores_calls_for_the_previous_user_of_its_address(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+
+    async def scenario() -> None:
+        spec = joining(tmp_path, C, bound())
+        founder, joiner = RaftReplica(specs(tmp_path)[0]), RaftReplica(spec)
+        async with running(founder, joiner):
+            await founder.lead()
+            await founder.add_learner(B, spec.peers[C])
+            await until(lambda: caplog.text.count("dial failed replica=c0 peer=c1") >= 3)
+            assert (joiner.status().role, joiner.status().term) == ("joining", 0)
+            await promote(founder, spec)
+            assert founder.status().learners == (B,)
+
+    run(scenario())
+    assert caplog.text.count("connection for another replica refused replica=c2 from=c0 to=c1") == 1
+
+
+def test_joined_replicas_replace_a_founder_that_goes_silent_without_a_reset(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        later = [joining(tmp_path, me, bound()) for me in (B, C)]
+        founder, joiners = RaftReplica(specs(tmp_path)[0]), [RaftReplica(spec) for spec in later]
+        async with running(founder, *joiners):
+            await founder.lead()
+            for spec in later:
+                await promote(founder, spec)
+            founder._owner.cancel()  # its connections stay open
+            await until(lambda: any(one.status().role == "leader" for one in joiners))
+            leader = next(one for one in joiners if one.status().role == "leader")
+            leadership = await leader.lead()
+            await leader.remove(A)
+            await leadership.commit(b"without the founder")
+            assert leader.status().voters == (B, C)
+
+    run(scenario())
+
+
+def test_a_replica_stops_dialling_a_removed_one(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        founder = RaftReplica(specs(tmp_path)[0])
+        with bound() as mute:
+            mute.listen()  # accepts connections and never answers
+            async with running(founder):
+                await founder.lead()
+                await founder.add_learner(B, f"127.0.0.1:{mute.getsockname()[1]}")
+                assert founder._transport._tasks
+                await founder.remove(B)
+                await until(lambda: not founder._transport._tasks)
+                with pytest.raises(ConfigurationError):
+                    await founder.add_learner(C, "no port")
+
+    run(scenario())
+
+
 def test_options_and_unlisted_replicas_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="no option speed"):
         RaftReplica(ReplicaSpec(A, {A: "127.0.0.1:1"}, tmp_path, "t", options={"speed": "9"}))
     with pytest.raises(ConfigurationError, match="not among"):
         RaftReplica(ReplicaSpec(B, {A: "127.0.0.1:1"}, tmp_path, "t"))
+    with pytest.raises(ConfigurationError, match="its own only peer"):
+        RaftReplica(ReplicaSpec(A, {A: "127.0.0.1:1", B: "127.0.0.1:2"}, tmp_path, "t", joins=True))
 
 
 @pytest.mark.parametrize("turns", range(24))
