@@ -376,6 +376,16 @@ def test_3_10_a_successor_that_is_removed_meanwhile_gets_no_leadership(table: Ca
     assert group[0].role is Role.LEADER
 
 
+def test_3_10_a_successor_that_dies_after_confirming_gets_no_leadership(table: Callable) -> None:
+    group = started(table, 5)
+    ask(group, 0, Transfer, 4)
+    group.feed(0, Proposal(group[0].term, b"delays the handover"))
+    group.deliver(0, 4)
+    group.feed(0, PeerReset("c4"))
+    talk(group, 0, 0.2, 0, 1, 2)
+    assert (group[0].role, group[0].log.tail) == (Role.LEADER, ())
+
+
 def test_3_10_a_lost_handover_ends_in_an_ordinary_election(table: Callable) -> None:
     group = started(table, 3)
     ask(group, 0, Transfer, 2)
