@@ -107,7 +107,7 @@ class Watcher:
             if self._is_closed:
                 return
             if self.state is not HostState.DOWN:
-                logger.warning("event=ssh-failed host=%s why=%r", self._ssh[-1], str(error))
+                logger.info("event=ssh-failed host=%s why=%r", self._ssh[-1], str(error))
             state, self.error = HostState.DOWN, str(error)
         if starts_agent and state in (HostState.DOWN, HostState.TAKEN):
             with contextlib.suppress(OSError):
