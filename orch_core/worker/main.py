@@ -25,7 +25,7 @@ from typing import Any, NoReturn
 from orch_core import failpoints, plugins, telemetry
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.local import environ, journal, lifeline, stacks
+from orch_core.local import environ, journal, lifeline, script_copy, stacks
 from orch_core.local.shared_memory import attach
 from orch_core.protocol.worker.member import is_failure
 from orch_core.worker import accelerator, missing_init, script_errors
@@ -203,10 +203,13 @@ def program(argv: Sequence[str]) -> Program:
     Raises ConfigurationError or SyntaxError.
     """
     if argv[:1] == ["-m"] and len(argv) > 1:
-        return _module(argv[1], argv[2:])
-    if not argv:
+        run = _module(argv[1], argv[2:])
+    elif argv:
+        run = _script(script_copy.script_path(argv[0]), argv[1:])
+    else:
         raise ConfigurationError("there is no script to run: give its path, or -m and a module")
-    return _script(argv[0], argv[1:])
+    os.environ.pop(script_copy.VARIABLE, None)  # it does not apply to jobs that the script starts
+    return run
 
 
 def _script(path: str, arguments: Sequence[str]) -> Program:
@@ -233,7 +236,7 @@ def _script(path: str, arguments: Sequence[str]) -> Program:
 
 
 def _module(name: str, arguments: Sequence[str]) -> Program:
-    sys.path.insert(0, os.getcwd())
+    sys.path.insert(0, script_copy.module_folder())
     sys.argv = ["-m", *arguments]  # as in Python while it searches for the module
     try:
         spec = importlib.util.find_spec(name)

@@ -84,3 +84,15 @@ class CommandReply(_message.Message):
     error: str
     revision: int
     def __init__(self, version: _Optional[int] = ..., redirect: bool = ..., leader: _Optional[str] = ..., error: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
+
+class FolderRequest(_message.Message):
+    __slots__ = ("version",)
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    def __init__(self, version: _Optional[int] = ...) -> None: ...
+
+class FolderChunk(_message.Message):
+    __slots__ = ("data",)
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    def __init__(self, data: _Optional[bytes] = ...) -> None: ...

@@ -49,6 +49,11 @@ class CoordinatorStub(object):
                 request_serializer=orch__core_dot_rpc_dot_v1_dot_control__pb2.CommandRequest.SerializeToString,
                 response_deserializer=orch__core_dot_rpc_dot_v1_dot_control__pb2.CommandReply.FromString,
                 _registered_method=True)
+        self.FetchFolder = channel.unary_stream(
+                '/orch_core.rpc.v1.Coordinator/FetchFolder',
+                request_serializer=orch__core_dot_rpc_dot_v1_dot_control__pb2.FolderRequest.SerializeToString,
+                response_deserializer=orch__core_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.FromString,
+                _registered_method=True)
 
 
 class CoordinatorServicer(object):
@@ -75,6 +80,13 @@ class CoordinatorServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FetchFolder(self, request, context):
+        """The archive of the script's folder, in a job that was started with --send-folder. Any replica answers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CoordinatorServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -92,6 +104,11 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.Command,
                     request_deserializer=orch__core_dot_rpc_dot_v1_dot_control__pb2.CommandRequest.FromString,
                     response_serializer=orch__core_dot_rpc_dot_v1_dot_control__pb2.CommandReply.SerializeToString,
+            ),
+            'FetchFolder': grpc.unary_stream_rpc_method_handler(
+                    servicer.FetchFolder,
+                    request_deserializer=orch__core_dot_rpc_dot_v1_dot_control__pb2.FolderRequest.FromString,
+                    response_serializer=orch__core_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -175,6 +192,33 @@ class Coordinator(object):
             '/orch_core.rpc.v1.Coordinator/Command',
             orch__core_dot_rpc_dot_v1_dot_control__pb2.CommandRequest.SerializeToString,
             orch__core_dot_rpc_dot_v1_dot_control__pb2.CommandReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FetchFolder(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/orch_core.rpc.v1.Coordinator/FetchFolder',
+            orch__core_dot_rpc_dot_v1_dot_control__pb2.FolderRequest.SerializeToString,
+            orch__core_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.FromString,
             options,
             channel_credentials,
             insecure,
