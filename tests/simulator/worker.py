@@ -144,13 +144,17 @@ class Worker(Client):
             self.world.now,
             led=self.uplink is not None,
             result=result,
-            needs_leader=script.paused or script.stops is not None,
+            stops=script.stops,
+            paused=script.paused,
             saved=bool(self._goes_with),
         ):
             case leaderless.SendVote(vote):
                 for peer in (self.simulation.workers[w] for w in members if w != self.id):
                     if (connection := self.world.connect(self, peer, "vote")) is not None:
                         connection.send(self, vote)
+            case leaderless.Stop(end_at):
+                script.steps.end_at = end_at
+                self.wake()
             case leaderless.Complete():
                 self.world.say(f"{self.name} ends training without a leader")
                 self.exit_report = LeaderlessEnd(result, members=members)

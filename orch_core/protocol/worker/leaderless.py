@@ -9,7 +9,8 @@ members have sent the same result. A majority would not be enough:
   the job cannot continue with other results behind a network partition.
 
 The main worker must be one of the members, because the code after the loops may run only there. Votes expire, so a
-member that finds a leader again withdraws its vote by not repeating it.
+member that finds a leader again withdraws its vote by not repeating it. Members that have all called ``run.stop()``
+after the same step agree on that in the same way, before they leave their loops.
 
 A worker that can neither train nor complete its script for GIVE_UP_S saves its state and exits. That is not a failure
 of the job, which may be healthy on the other side of a partition.
@@ -19,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import Failure, Finished
-from orch_core.contracts.ids import MAIN, ViewNumber, WorkerId, slot_and_incarnation
+from orch_core.contracts.ids import MAIN, Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import Progress
 from orch_core.protocol.worker.member import Member
 from orch_core.protocol.worker.save_before_exit import STAGGER_S
@@ -35,11 +36,12 @@ SAVING_S = 300.0  # the limit for all attempts
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """A member's message that it has left its loops with the state `digest`, and can reach no leader."""
+    """The message of a member without a leader that it has left its loops, or wants to after the step `stops`."""
 
     view: ViewNumber
     sender: WorkerId
-    digest: str
+    digest: str  # of its final state; "" with `stops`
+    stops: Step | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +49,13 @@ class SendVote:
     """An instruction to try once to send `vote` to each other member of the view."""
 
     vote: Vote
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """An instruction to set `Stepper.end_at`, as a leader would."""
+
+    end_at: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +80,7 @@ class GiveUp:
     """An instruction to exit with the code EVICTED."""
 
 
-Action: TypeAlias = SendVote | Complete | Drifted | Save | GiveUp
+Action: TypeAlias = SendVote | Stop | Complete | Drifted | Save | GiveUp
 
 
 @dataclass(slots=True)
@@ -85,7 +94,8 @@ class Leaderless:
     is_patient: bool = False
     _since: float | None = None  # since when there has been no leader
     _waits_since: float | None = None
-    _all_voted_at: float | None = None
+    _own: Vote | None = None
+    _all_voted_at: float | None = None  # on the question of `_own`
     _gives_up_at: float | None = None  # once set, a leader comes too late
     _next_vote_at: float = 0.0
     _next_save_at: float = 0.0
@@ -102,7 +112,15 @@ class Leaderless:
         self._votes[vote.sender] = vote, now
 
     def look(
-        self, member: Member, now: float, *, led: bool, result: Finished | None, needs_leader: bool, saved: bool
+        self,
+        member: Member,
+        now: float,
+        *,
+        led: bool,
+        result: Finished | None,
+        stops: Step | None,
+        paused: bool,
+        saved: bool,
     ) -> Action | None:
         """Return what the worker must do now, if anything. Call this regularly.
 
@@ -111,7 +129,8 @@ class Leaderless:
             now: The current time.
             led: Whether the worker is connected to a leader.
             result: The result of training, once the script has left its loops.
-            needs_leader: Whether the script waits for more members, or for the answer to ``run.stop()``.
+            stops: The last step, while the script waits for the answer to ``run.stop()``.
+            paused: Whether the script waits for more members.
             saved: Whether a checkpoint has the worker's whole state, after :class:`Save`.
         """
         if member.rests:
@@ -123,31 +142,37 @@ class Leaderless:
             return None
         if self._since is None:
             self._since = now
-        if result is None and (self.is_patient or (member.is_open and not needs_leader)):
+        if result is None and (self.is_patient or (member.is_open and not paused and stops is None)):
             self._waits_since = None
         elif self._waits_since is None:
             self._waits_since = now
         elif now >= self._waits_since + GIVE_UP_S + STAGGER_S * _rank(member):
             self._gives_up_at = now
             return None
-        return None if result is None or now < self._since + OUTAGE_S else self._vote(member, result, now)
+        if (result is None and stops is None) or now < self._since + OUTAGE_S:
+            return None
+        return self._vote(member, "" if result is None else result.digest, stops, now)
 
-    def _vote(self, member: Member, result: Finished, now: float) -> Action | None:
+    def _vote(self, member: Member, digest: str, stops: Step | None, now: float) -> Action | None:
         view = member.view
         if view is None or member.is_left_out or all(slot_and_incarnation(w)[0] != MAIN for w in view.workers):
             return None
+        if (own := Vote(view.number, member.me, digest, stops)) != self._own:
+            self._own, self._all_voted_at = own, None
         others = [worker for worker in view.workers if worker != member.me]
         valid = [vote for vote, at in self._votes.values() if now < at + VOTE_VALID_S]
-        digests = {vote.sender: vote.digest for vote in valid if vote.view == view.number}
+        digests = {vote.sender: vote.digest for vote in valid if (vote.view, vote.stops) == (view.number, stops)}
         if self._all_voted_at is None and all(worker in digests for worker in others):
             self._all_voted_at = now
-            self._drifted = next((w for w, digest in digests.items() if digest != result.digest), None)
+            self._drifted = next((w for w, other in digests.items() if other != digest), None)
         if self._all_voted_at is not None and now >= self._all_voted_at + LINGER_S:
+            if stops is not None:
+                return Stop(stops + 1)
             return Complete() if self._drifted is None else Drifted(self._drifted)
         if now < self._next_vote_at:
             return None
         self._next_vote_at = now + VOTE_EVERY_S
-        return SendVote(Vote(view.number, member.me, result.digest))
+        return SendVote(own)
 
     def _save_and_exit(self, member: Member, tried_s: float, now: float, *, saved: bool) -> Action | None:
         if saved or member.view is None or not member.store or tried_s >= SAVING_S:

@@ -313,11 +313,15 @@ class ControlThread:
             now,
             led=self._stream is not None and self._stream.leader is not None,
             result=result,
-            needs_leader=told.paused or told.stops is not None,
+            stops=told.stops,
+            paused=told.paused,
             saved=bool(told.goes_with),
         ):
             case leaderless.SendVote(vote) if view is not None and self._peers is not None:
                 self._peers.send_vote(vote, [member.address for member in view.members if member.worker != me])
+            case leaderless.Stop(end_at):
+                with self._bridge as stepper:
+                    stepper.end_at = end_at
             case leaderless.Complete() if view is not None:
                 logger.info("event=ended-without-leader worker=%s view=%d", me, view.number)
                 self._agreed_end = LeaderlessEnd(result, members=view.workers)

@@ -34,6 +34,13 @@ def members_finish_without_a_leader(play: Play) -> None:
     play.expect("the job finishes", lambda: _outcomes(play) == {JobStatus.FINISHED} and play.checks.rested == 2)
 
 
+@_job(stop_at=4, stop_outside=True)
+def members_stop_early_without_a_leader(play: Play) -> None:
+    """All members call run.stop() after the same step, and training ends with that step."""
+    play.when(play.applies("w0.1", 2), _lose_coordinator(play), play.reached)
+    play.expect("the job stops there", lambda: _outcomes(play) == {JobStatus.FINISHED} and play.checks.furthest == 4)
+
+
 @_job()
 def a_brief_outage_at_the_end_changes_nothing(play: Play) -> None:
     """The coordinator is back in time, and commits the end before any script continues."""
