@@ -294,6 +294,7 @@ _SEVERITIES = {
     "died": _logs.SeverityNumber.WARN,
     "partition": _logs.SeverityNumber.WARN,
     "recalled": _logs.SeverityNumber.WARN,
+    "revived": _logs.SeverityNumber.WARN,
     "refused": _logs.SeverityNumber.WARN,
     "restart": _logs.SeverityNumber.WARN,
     "stuck": _logs.SeverityNumber.WARN,

@@ -120,7 +120,8 @@ def test_the_page_tells_of_every_span_and_who_sends_it() -> None:
 
 
 def test_the_page_tells_of_every_event() -> None:
-    code = "".join(path.read_text() for path in (TREE / "orch_core" / "protocol").rglob("*.py"))
+    folders = (TREE / "orch_core" / name for name in ("protocol", "coordinator"))
+    code = "".join(path.read_text() for folder in folders for path in folder.rglob("*.py"))
     literal = set(re.findall(r"\.told\(\s*wall,\s*\"(\w+)\"", code))
     assert len(literal) > 5
     variable = {"scale", "drain", "evict", "died", "exited", "checkpoint-failed", "checkpoint-warning"}

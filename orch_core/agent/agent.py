@@ -5,8 +5,8 @@ Events such as a death, an update from the leader or a signal only wake the loop
 terminal or a plugin: logs, events, hooks and the display have their own threads.
 
 `orch run` has one agent, which fills all slots and also runs the coordinators. `orch agent` runs a :class:`Part` of a
-job, and `orch worker` runs a part that is a single worker. The agent of `orch run --on` runs coordinators but no
-workers, and manages a :class:`Fleet` of agents on other hosts.
+job, and `orch worker` runs a part that is a single worker. The agent that `orch run --on` leaves on the submitting
+host runs no workers. In such a job, the leader also gives agents :class:`ClusterDuties`.
 """
 
 import asyncio
@@ -18,14 +18,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from orch_core import telemetry
+from orch_core.agent.cluster_duties import ClusterDuties, ClusterHost
 from orch_core.agent.coordinators import Coordinators, coordinator_program
 from orch_core.agent.coordinators import Program as CoordinatorProgram
-from orch_core.agent.fleet import Fleet, LauncherBackend
+from orch_core.agent.fleet import Fleet
 from orch_core.agent.folder import JobFolder
 from orch_core.agent.leader_connection import Connect, LeaderConnection
 from orch_core.agent.report.event_reporter import EventReporter
 from orch_core.agent.report.job_display import JobDisplay, JobSnapshot
-from orch_core.agent.report.remote_logs import RemoteLogs
 from orch_core.agent.report.status import EventLog, Reporter, first_failure, stamped
 from orch_core.agent.spawn.environment import (
     COLD_START,
@@ -40,7 +40,7 @@ from orch_core.agent.spawn.process import Spawner
 from orch_core.agent.workers import WorkerProgram, Workers
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import AgentId, GlobalStep
+from orch_core.contracts.ids import MAIN, SUBMITTER, AgentId, GlobalStep, slot_and_incarnation
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.status import Offer, Progress
 from orch_core.contracts.summary import Summary
@@ -54,13 +54,14 @@ from orch_core.rpc.tls_mismatch import check_tls_mode
 
 FIT_S = 5.0  # while there is no leader, how often to check for a configuration mismatch
 COORDINATORS_S = 2.0  # from SIGTERM to SIGKILL
+LINGER_S = 0.5  # a coordinator on a worker's host outlives the job by this long, so that all agents learn of the end
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One host's share of a multi-host job: some of the workers, and none of the coordinators."""
+    """One host's share of a multi-host job: some of the workers."""
 
     agent: AgentId  # unique
     host: str  # the host's display name
@@ -84,7 +85,7 @@ class Agent:
 
     * `LeaderConnection` exchanges statuses and cluster states with the leader.
     * `Workers` and `Coordinators` manage the child processes.
-    * `Fleet` manages the agents on other hosts, if this agent launched them.
+    * `ClusterDuties` runs a coordinator that can move, and the `Fleet` of agents on other hosts.
     * `Closing` decides when and how the job ends on this host.
     * `EventReporter` passes events to the event log, telemetry and plugins.
     """
@@ -99,27 +100,30 @@ class Agent:
         coordinator: CoordinatorProgram = coordinator_program,
         connect: Connect = LeaderStream,
         part: Part | None = None,
-        backend: LauncherBackend | None = None,
+        cluster: ClusterHost | None = None,
     ) -> None:
-        """Set up the agent without starting a process. With `backend`, it launches remote agents instead of workers."""
+        """Set up the agent without starting a process. `cluster` is given in a job of `orch run --on`."""
+        self._submits = cluster is not None and cluster.agent == SUBMITTER
         self._folder, self._job, self._display, self._part, self._connect = folder, job, display, part, connect
         shared = environment(os.environ, job, folder)
         if part is not None:
             shared["ORCH_WORKER_HOST"] = part.address
         leaders = {c.address: str(c.id) for c in job.coordinators}
         ids = [c.id for c in job.coordinators] if part is None else []
+        if cluster is not None and cluster.ports is not None and part is None:
+            ids = [c.id for c in job.coordinators if (c.address, c.peer_address) == cluster.ports]
         self._spawner = Spawner(folder.path)
         self._pump = LogPump(display.output, display.announce)
         if part is not None:
             self._reporter = Reporter(part.host, part.agent, part.offer)
         else:
-            self._reporter = Reporter(offer=None if backend is None else Offer(0))
-        self._id = None if part is None and backend is None else self._reporter.agent  # None if there is no other agent
+            self._reporter = Reporter() if cluster is None else Reporter(cluster.name, cluster.agent, Offer(0))
+        self._reporter.ports = None if cluster is None else cluster.ports
+        self._id = None if part is None and cluster is None else self._reporter.agent  # None if there is no other agent
         self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, shared, self.changed)
         self._fork_server: ForkServer | None = None
-        if (
-            backend is None and worker is worker_program and COLD_START not in shared
-        ):  # the fork server can start only orch's own worker program
+        # The fork server can start only orch's own worker program.
+        if not self._submits and worker is worker_program and COLD_START not in shared:
             self._fork_server = ForkServer(
                 self._spawner,
                 self._pump,
@@ -145,29 +149,34 @@ class Agent:
         )
         self._closing = Closing(job.spec.grace_s, leaders.values(), part is not None, time.monotonic())
         events = EventLog(folder.path / "events.jsonl", display.announce)
-        exports = True if backend is not None and backend.is_watched else None
-        self._event_reporter = EventReporter(
-            job, events, self._id, False if part is not None and part.is_watched else exports
-        )
-        self._fleet: Fleet | None = None
-        if backend is not None:
-            outputs = RemoteLogs(folder.outputs, folder.log_of, display.output)
-            self._fleet = Fleet(backend, outputs, display.announce, self._fleet_fails)
+        is_watched = (part is not None and part.is_watched) or (cluster is not None and cluster.is_watched)
+        self._event_reporter = EventReporter(job, events, self._id, self._submits if is_watched else None)
+        self._duties = None if cluster is None else ClusterDuties(folder, job, cluster, self._coordinators, self)
+        self._retires_until: float | None = None  # the submitting host leaves the job, at the latest at this time
+        self._was_led = False  # when the loop ended
         self._wakeup = asyncio.Event()
         self._refreshed_at = float("-inf")
 
-    async def run(self) -> Outcome:
-        loop = self._loop = asyncio.get_running_loop()
+    @property
+    def _fleet(self) -> Fleet | None:
+        return None if self._duties is None else self._duties.fleet
+
+    async def run(self) -> Outcome | None:
+        """Supervise the job until it ends or this host leaves it. Returns None if the submitting host has left it."""
+        loop = asyncio.get_running_loop()
         hangup = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # nohup ignores SIGHUP
         numbers = (signal.SIGINT, signal.SIGTERM, *([signal.SIGHUP] if hangup else []))
         for number in numbers:
-            loop.add_signal_handler(number, self._interrupt)
+            loop.add_signal_handler(
+                number, self._retire if self._submits and number != signal.SIGINT else self._interrupt
+            )
         try:
             self._pump.start()
             self._event_reporter.start()
             self._spawner.start()
-            if self._fleet is not None:
-                self._fleet.start()
+            if self._duties is not None:
+                self._duties.start()
+                self._duties.on_update(self._leader_connection.cluster_state, None)
             telemetry.add_source(self._workers.journals.drain)
             priority = raise_priority(inherit=True)
             logger.info("event=started job=%s pid=%d priority=%s", self._job.job, os.getpid(), priority)
@@ -175,7 +184,8 @@ class Agent:
             addresses = [c.address for c in self._job.coordinators]
             who = "agent" if self._part is None else str(self._part.agent)
             job = self._job
-            async with self._connect(addresses, job.token, who, job.tls_token, job.whereabouts) as line:
+            look = job.whereabouts or (self._duties.addresses if self._duties is not None else "")
+            async with self._connect(addresses, job.token, who, job.tls_token, look) as line:
                 self._leader_connection.line = line
                 listener = asyncio.create_task(self._leader_connection.listen(self._on_update), name="listen-to-leader")
                 fits = asyncio.create_task(self._check_fit(addresses, who), name="check-fit")
@@ -185,18 +195,34 @@ class Agent:
                     for task in (listener, fits):
                         task.cancel()
                     await asyncio.wait([listener, fits])
-            if self._fleet is not None:
-                await asyncio.to_thread(self._fleet.close)  # agents learn from the coordinators that the job has ended
+            if self._duties is not None:
+                await self._duties.close(leaves=self._leaves)  # agents learn from the coordinators that the job is over
+                await asyncio.sleep(LINGER_S if self._coordinators.alive and not self._submits else 0.0)
             await self._end_coordinators()
         finally:
             self._clean_up()
             for number in numbers:
                 loop.remove_signal_handler(number)
                 signal.signal(number, signal.SIG_IGN)  # only the summary is left to print
-        return self._outcome()
+        return None if self._submits and self._leaves else self._outcome()
+
+    @property
+    def _leaves(self) -> bool:
+        """Whether the job continues, or may continue, after this agent has exited."""
+        cluster_state = self._leader_connection.cluster_state
+        if cluster_state is not None and cluster_state.status.final:
+            return False
+        if self._submits:
+            return self._retires_until is not None and not self._closing.is_asked
+        return cluster_state is None or not cluster_state.is_ending
 
     def close(self, summary: Summary) -> None:
-        """Call the plugins' `orch_run_ended` hook with the job's summary."""
+        """Pass the job's summary to the submitting host, and to the plugins' `orch_run_ended` hook."""
+        if self._duties is not None:
+            ran_main = any(
+                slot_and_incarnation(p.worker)[0] == MAIN and p.exit_code == 0 for p in self._workers.processes
+            )
+            self._duties.report_end(summary, is_final=ran_main and not self._was_led)
         self._event_reporter.end(summary)
 
     # ---------------------------------------------------------------- event handlers
@@ -216,19 +242,26 @@ class Agent:
         """Queue a call on a background thread that is allowed to block on the disk."""
         self._event_reporter.tasks.do(task, *arguments)
 
+    def adopt(self, cluster_state: ClusterState) -> None:
+        """Use a cluster state that no leader has sent, because a coordinator on this host is about to begin with it."""
+        self._leader_connection.cluster_state = cluster_state
+        self._on_update(cluster_state, None)
+
     def _on_update(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
         """Handle a new cluster state or progress report from the leader."""
         if cluster_state is not None:
             self._event_reporter.on_update(cluster_state, self._workers.processes)
         if progress is not None:
             self._event_reporter.measure(self._leader_connection.cluster_state, progress)
-        if self._fleet is not None:
-            self._fleet.on_update(self._leader_connection.cluster_state, progress)
+        if self._duties is not None:
+            self._duties.on_update(cluster_state, progress)
         self.changed()
 
-    def _fleet_fails(self, failure: Failure) -> None:
-        """Pass a failure from the fleet's thread to the event loop."""
-        self._loop.call_soon_threadsafe(lambda: self.failed(failure, own=True))
+    def _retire(self) -> None:
+        """Hand the submitting host's duties to other hosts, and exit without ending the job, as before a reboot."""
+        self._retires_until = self._retires_until or time.monotonic() + self._job.spec.grace_s
+        self._reporter.withdraw()
+        self.changed()
 
     def _interrupt(self) -> None:
         if self._closing.interrupt(time.monotonic(), time.time()):
@@ -268,15 +301,29 @@ class Agent:
                 raise error
             now = time.monotonic()
             looks = self._look(now)
-            busy = self._workers.busy or (self._fleet is not None and self._fleet.busy)
-            if self._closing.is_over(self._leader_connection.cluster_state, now, busy=busy):
+            if self._is_over(now):
                 self._report(now)
+                self._was_led = self._leader_connection.is_led
                 return
             try:
                 async with asyncio.timeout(max(0.0, min(looks) - now)):
                     await self._wakeup.wait()
             except TimeoutError:
                 pass
+
+    def _is_over(self, now: float) -> bool:
+        closing, duties = self._closing, self._duties
+        if duties is not None and duties.ended is not None:
+            return True
+        if duties is not None and self._retires_until is not None and not closing.is_asked:
+            return now >= self._retires_until or not duties.is_needed(now)
+        busy = self._workers.busy or (self._submits and self._fleet is not None and self._fleet.busy)
+        cluster_state = self._leader_connection.cluster_state
+        is_over = closing.is_over(cluster_state, now, busy=busy)
+        if duties is None or self._submits or cluster_state is None:
+            return is_over
+        must_exit = closing.is_asked and (now >= closing.until or closing.is_killed or bool(cluster_state.stop))
+        return is_over and (must_exit or not duties.is_needed(now))
 
     def _look(self, now: float) -> list[float]:
         """Run one round of reconciliation, and return the monotonic times at which another round is due."""
@@ -287,6 +334,8 @@ class Agent:
         if self._leader_connection.is_led:
             closing.led_at = now
         self._leader_connection.look(now, self._report_event)
+        if self._duties is not None:
+            self._duties.look(now, is_led=self._leader_connection.is_led)
         dues = [
             now + HEARTBEAT_S,
             None if self._fork_server is None else self._fork_server.reconcile(now),
@@ -295,7 +344,7 @@ class Agent:
         ]
         self._judge_coordinators(now)
         intent = closing.intent(cluster_state, now)
-        if self._fleet is not None and intent in (Intent.END, Intent.KILL):
+        if self._submits and self._fleet is not None and intent in (Intent.END, Intent.KILL):
             self._fleet.stop_agents()
         verdict = reconcile(
             cluster_state,
@@ -316,6 +365,8 @@ class Agent:
 
     def _judge_coordinators(self, now: float) -> None:
         cluster_state = self._leader_connection.cluster_state
+        if self._part is not None or (cluster_state is not None and len(cluster_state.coordinators) > 1):
+            return  # the leader replaces a coordinator that cannot run
         failure = self._coordinators.failure(begun=cluster_state is not None)
         is_news, fails = self._closing.judge_coordinators(failure, cluster_state, now)
         if failure is not None and is_news:
@@ -327,6 +378,7 @@ class Agent:
         stop = "interrupted" if self._closing.is_asked and self._part is None else ""
         elsewhere = () if self._fleet is None else self._fleet.dead
         self._reporter.coming = 0 if self._fleet is None else self._fleet.coming
+        self._reporter.cannot_launch = "" if self._duties is None else self._duties.cannot_launch
         self._leader_connection.report((*self._workers.processes, *elsewhere), self._closing.reported, stop, now)
 
     def _snapshot(self) -> JobSnapshot:
@@ -345,7 +397,7 @@ class Agent:
     # ---------------------------------------------------------------- shutdown
 
     async def _end_coordinators(self) -> None:
-        self._coordinators.signal(signal.SIGTERM)
+        self._coordinators.signal(signal.SIGINT if self._job.spec.coordinators_move else signal.SIGTERM)
         until = time.monotonic() + COORDINATORS_S
         while self._coordinators.alive and time.monotonic() < until and not self._closing.is_killed:
             self._wakeup.clear()
@@ -364,6 +416,8 @@ class Agent:
 
     def _outcome(self) -> Outcome:
         cluster_state, closing = self._leader_connection.cluster_state, self._closing
+        if self._duties is not None and (ended := self._duties.ended) is not None:
+            return Outcome(ended, ended.failure, exit_code(ended.status, ended.failure))
         failure = first_failure(cluster_state, closing.failures)
         status = closing.status(cluster_state, failure)
         job_continues = cluster_state is not None and not cluster_state.status.final

@@ -7,6 +7,7 @@ a majority. The agent decides what happens then.
 
 import logging
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -78,6 +79,21 @@ class Coordinators:
     def alive(self) -> bool:
         return any(r.child is not None and r.child.alive for r in self._replicas)
 
+    @property
+    def ids(self) -> list[CoordinatorId]:
+        return [replica.id for replica in self._replicas]
+
+    def keep(self, ids: Sequence[CoordinatorId]) -> None:
+        """Run exactly these coordinators from now on. Others are killed, because the leader has removed them."""
+        if ids == self.ids:
+            return
+        known = {replica.id: replica for replica in self._replicas}
+        for replica in self._replicas:
+            if replica.id not in ids and replica.child is not None:
+                replica.child.signal(signal.SIGKILL)
+        self._replicas = [known.get(which) or _Replica(which) for which in ids]
+        self._changed()
+
     def reconcile(self, now: float) -> float | None:
         """Start the coordinators that are due, and return the monotonic time when the next one is due, if any."""
         if self._ending:
@@ -128,7 +144,8 @@ class Coordinators:
                 self._environment,
                 output,
             )
-        except ConfigurationError:
+        except ConfigurationError as error:
+            logger.warning("event=coordinator-not-started coordinator=%s why=%r", replica.id, str(error))
             self._failed(replica, None)
             return
         finally:

@@ -3,6 +3,9 @@
 A thread periodically compares the agents that the leader and the launcher backend report with those that the job needs,
 and :func:`orch_core.protocol.agent.fleet.reconcile` decides what to do. A backend may take seconds to respond, so no
 other thread waits for it.
+
+Only the fleet manager starts and stops agents (:mod:`orch_core.protocol.leader.fleet_manager`). While another host has
+that role, the submitting host's fleet only collects the agents' output.
 """
 
 import logging
@@ -11,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from orch_core.agent.report.remote_logs import RemoteLogs
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
@@ -19,7 +23,7 @@ from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
 from orch_core.protocol.agent.children import Process
-from orch_core.protocol.agent.fleet import AgentRecord, observe, pause_s, reconcile
+from orch_core.protocol.agent.fleet import AgentRecord, observe, orphans, pause_s, reconcile
 
 READ_S = 0.2
 LOOK_S = 1.0
@@ -36,17 +40,17 @@ class LauncherBackend:
     name: str
     launcher: Launcher
     room: int  # workers per agent
-    # A dashboard runs here, so this host exports the job's events, whichever other hosts are lost.
-    is_watched: bool = False
     # The worker count of a new job, whose agents start at the same time as its coordinators. 0 for an existing job,
     # which may already have agents.
     begins_with: int = 0
+    spares: int = 0  # agents in addition to those that the workers need
 
 
 class Fleet:
     """A job's remote agents, which a background thread starts, replaces and stops through a launcher backend.
 
-    The `announce` and `fail` callbacks are called on that thread.
+    The callbacks are called on that thread. `search` is given only on the submitting host, and is called in every
+    round to look for a job that has no leader.
     """
 
     def __init__(
@@ -55,9 +59,14 @@ class Fleet:
         outputs: RemoteLogs,
         announce: Callable[[str], None],
         fail: Callable[[Failure], None],
+        search: Callable[[], None] | None = None,
     ) -> None:
         self._backend, self._launcher, self._outputs = backend, backend.launcher, outputs
-        self._announce, self._fail = announce, fail
+        self._announce, self._fail, self._search = announce, fail, search
+        self.manages = True  # a leader that is heard right now names this agent as the fleet manager
+        self._has_managed = self._leaves = False
+        self._addresses: Sequence[str] = ()  # the coordinators' addresses that pending agents know
+        self._abandoned: set[str] = set()  # orphans that were stopped
         self._cluster_state: ClusterState | None = None
         self._connected: Mapping[str, AgentProgress] = {}
         self._agents: Mapping[str, AgentRecord] = {}
@@ -93,10 +102,19 @@ class Fleet:
         self._stop_requested = True
 
     def close(self) -> None:
-        """Wait briefly for the agents to exit, stop those that remain, and read their final output. Blocks."""
+        """Wait briefly for the agents to exit, stop those that remain, and read their final output. Blocks.
+
+        On a host other than the submitting one, only pending agents are stopped, because the backend has to keep the
+        output of the others.
+        """
         self._closing.set()
         if self._thread.ident is not None:
             self._thread.join()
+
+    def detach(self) -> None:
+        """Stop the thread, and leave the agents as they are. Blocks."""
+        self._leaves = True
+        self.close()
 
     # ---------------------------------------------------------------- the thread
 
@@ -106,15 +124,24 @@ class Fleet:
             self._read()
             if time.monotonic() >= look_at:
                 self._safely(self._look)
+                if self._search is not None:
+                    self._safely(self._search)
                 look_at = time.monotonic() + LOOK_S
             self._closing.wait(READ_S)
-        has_leader = (
-            self._cluster_state is not None or not self._backend.begins_with
-        )  # otherwise no leader exists to notify them of the end
+        if self._leaves or self._search is None:
+            if not self._leaves:
+                self._safely(self._is_awaited)
+            self._safely(self._launcher.detach)
+        else:
+            self._end_agents()
+
+    def _end_agents(self) -> None:
+        has_leader = self._cluster_state is not None or not self._backend.begins_with  # who tells them of the end
         until = time.monotonic() + (EXIT_WAIT_S if has_leader else 0.0)
         while self._safely(self._is_awaited) and time.monotonic() < until:
             self._read()
             time.sleep(READ_S)
+        self._safely(self._launcher.collect)
         self._safely(self._launcher.close)
         self._read()
         self._warn_about_unreachable()
@@ -131,26 +158,24 @@ class Fleet:
         try:
             return task()
         except (OSError, OrchError) as error:
-            logger.warning("event=engine-refuses task=%s why=%r", task.__name__, str(error))
+            logger.warning("event=engine-refuses task=%r why=%r", task, str(error))
         except Exception:  # plugin code; the job must continue without it
-            logger.exception("event=engine-failed task=%s", task.__name__)
+            logger.exception("event=engine-failed task=%r", task)
         return None
 
     def _look(self) -> None:
         cluster_state, now = self._cluster_state, time.monotonic()
         wanted = self._backend.begins_with if cluster_state is None else len(cluster_state.seats)
-        if not wanted:
-            return
         if self._stop_requested:
             self._dismiss(self._launcher.agents())
             self._stopped = True
             return
-        ends = cluster_state is not None and bool(
-            cluster_state.status.final
-            or cluster_state.finished is not None
-            or cluster_state.stop
-            or cluster_state.failure is not None
-        )
+        if not wanted:
+            return
+        if self.manages and not self._has_managed and cluster_state is not None:
+            self._recall_agents(cluster_state, now)
+        self._has_managed = self.manages
+        ends = cluster_state is not None and cluster_state.is_ending
         try:
             self._take_stock(now)
         except OrchError as error:
@@ -158,12 +183,17 @@ class Fleet:
                 raise  # the backend will be asked again, and the workers keep training meanwhile
             self._start_failed(self._backend.name, str(error), now)
             return
+        if not self._has_managed or not self.manages:  # the backend may have taken seconds to answer
+            self.dead, self.coming = (), 0
+            return
         if cluster_state is not None:
+            self._tell_pending(cluster_state)
+            self._stop_orphans(cluster_state, now)
             self.dead = self._lost_workers(cluster_state, now)
             self._warn_if_one_machine(cluster_state)
         if ends:
             return
-        plan = reconcile(wanted, self._backend.room, tuple(self._agents.values()), now)
+        plan = reconcile(wanted, self._backend.room, tuple(self._agents.values()), now, self._backend.spares)
         for name in plan.hand_back:
             self._announce(f"{name} is not needed any more, and is handed back")
         self._dismiss(plan.hand_back)
@@ -183,6 +213,19 @@ class Fleet:
         else:
             self._take_stock(now)  # an agent may exit before the next round
 
+    def _tell_pending(self, cluster_state: ClusterState) -> None:
+        addresses = [replica.address for replica in cluster_state.coordinators]
+        if addresses and addresses != self._addresses:
+            self._safely(partial(self._launcher.coordinators_moved, addresses))
+            self._addresses = addresses
+
+    def _stop_orphans(self, cluster_state: ClusterState, now: float) -> None:
+        found = {*orphans(self._agents.values(), cluster_state.hosts_in_use, now)}
+        new, self._abandoned = found - self._abandoned, found
+        for name in new:
+            self._announce(f"{name} has lost contact with the job, and is handed back")
+        self._dismiss(sorted(new))
+
     def _dismiss(self, names: Sequence[str] | Mapping[str, AgentState]) -> None:
         for name in names:
             self._launcher.stop(name)
@@ -195,6 +238,12 @@ class Fleet:
 
     # ---------------------------------------------------------------- tracking the agents
 
+    def _recall_agents(self, cluster_state: ClusterState, now: float) -> None:
+        """Record the agents that have connected under earlier managers, so that a lost one is not waited for."""
+        met = {slot.host for slot in cluster_state.places if slot.host} | cluster_state.hosts_in_use
+        self._agents = {**self._agents, **{name: AgentRecord(name, now, heard_at=now) for name in met}}
+        self._has_met = self._has_met or bool(cluster_state.places)
+
     def _take_stock(self, now: float) -> None:
         """Update the list of agents from the backend and the leader, and handle any that exited before connecting."""
         before, named, heard = self._agents, self._launcher.agents(), self._connected
@@ -206,7 +255,7 @@ class Fleet:
         ended = [agent for name, agent in before.items() if name not in self._agents and agent.heard_at is None]
         if ended:
             self._read()
-        for agent in ended:
+        for agent in ended if self.manages else ():
             self._start_failed(agent.name, self._outputs.last_line(agent.name) or "it has ended silently", now)
         self.coming = sum(agent.is_coming(now) for agent in self._agents.values())
         self._report_queue(sum(agent.is_pending and now - agent.since >= QUEUE_S for agent in self._agents.values()))

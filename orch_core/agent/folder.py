@@ -11,15 +11,14 @@ import json
 import os
 import random
 import secrets
-import shutil
 import socket
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from orch_core.agent import previous_runs
-from orch_core.agent.previous_runs import DESCRIPTION
+from orch_core.agent import previous_runs, saved_state
+from orch_core.agent.previous_runs import DESCRIPTION, SUMMARY
 from orch_core.contracts import codec
 from orch_core.contracts.address import joined, split
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
@@ -28,7 +27,7 @@ from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 from orch_core.local import proc
 from orch_core.local.atomic import write_atomically
 
-LOCK = "lock"
+LOCK, COLLECTING = "lock", "collecting.lock"
 CHECKPOINTS = "checkpoints"  # default subfolder for checkpoints
 IDENTITY_BYTES, NAMESPACE_BYTES = 8, 8  # sizes of the two fields in the lock file
 LOGS = "logs"
@@ -96,11 +95,12 @@ class JobFolder:
         `host` is the address at which workers reach the coordinators. `again`, `directory`, `insecure` and `on` are
         fields of `JobFile`. Raises ConfigurationError.
         """
+        peers_at = host if spec.coordinators_move else HOST
         described = JobFile(
             job=spec.name,
             agent_pid=os.getpid(),
             coordinators=tuple(
-                CoordinatorAddress(CoordinatorId(f"c{i}"), self._reserve(host), self._reserve())
+                CoordinatorAddress(CoordinatorId(f"c{i}"), self._reserve(host), self._reserve(peers_at))
                 for i in range(coordinators)
             ),
             token=secrets.token_hex(16),
@@ -110,6 +110,7 @@ class JobFolder:
             again=again,
             directory=directory,
             on=on,
+            founder="c0" if spec.coordinators_move else "",
         )
         try:
             for one in described.coordinators:
@@ -119,20 +120,17 @@ class JobFolder:
         self.write(described)
         return described
 
-    def reserve(self, described: JobFile) -> None:
-        """Reserve the ports that the job's coordinators used before.
+    def reserve_ports(self, host: str) -> tuple[str, str]:
+        """Reserve two free ports for a coordinator, and return their addresses. Raises ConfigurationError."""
+        return self._reserve(host), self._reserve(host)
 
-        Raises ConfigurationError if one is unavailable.
-        """
-        for one in described.coordinators:
-            for address in (one.address, one.peer_address):
-                host, port = split(address)
-                try:
-                    self._reserve(host, port)
-                except OSError as error:
-                    raise ConfigurationError(
-                        f"{address}, where the job's workers look for it, cannot be used: {error.strerror or error}"
-                    ) from error
+    def reserve(self, addresses: Iterable[str]) -> None:
+        """Reserve ports that the job's coordinators used before. Raises ConfigurationError if one is unavailable."""
+        for address in addresses:
+            try:
+                self._reserve(*split(address))
+            except ConfigurationError as error:
+                raise ConfigurationError(f"{error}; the job's workers look for their coordinator there") from error
 
     def write(self, described: JobFile) -> None:
         """Write the job's description to ``job.json`` atomically. Raises ConfigurationError."""
@@ -196,11 +194,10 @@ def claim_part(root: Path, job: JobName, host: str) -> JobFolder:
         ) from error
 
 
-def claim(root: Path, name: JobName, *, is_unfinished: Callable[[Path], bool] = lambda _: False) -> JobFolder:
+def claim(root: Path, name: JobName) -> JobFolder:
     """Create and lock a job's folder, moving the files of any previous run aside.
 
-    If `is_unfinished(path)` returns true, this agent reattaches to the job in the folder, and only the logs are
-    cleared. Raises InUse if another agent holds the lock, and ConfigurationError if the folder is unusable.
+    Raises InUse if another agent holds the lock, and ConfigurationError if the folder is unusable.
     """
     path = root / name
     lock = -1
@@ -214,13 +211,9 @@ def claim(root: Path, name: JobName, *, is_unfinished: Callable[[Path], bool] = 
                 os.pread(lock, NAMESPACE_BYTES, IDENTITY_BYTES).decode("ascii", "replace"),
             )
         _sign(lock)
-        if is_unfinished(path):
-            shutil.rmtree(path / LOGS, ignore_errors=True)  # rebuilt from the remote agents' output
-            (path / LOGS).mkdir(mode=0o700, exist_ok=True)
-            return JobFolder(path, lock, is_reattached=True)
-        before = previous_runs.archive_last_run(
-            path, LOCK, [*(path / name for name in SUBFOLDERS), *path.glob("coordinator-*")]
-        )
+        made = [*(path / name for name in (*SUBFOLDERS, OUTPUTS)), *path.glob("coordinator-*")]
+        before = previous_runs.archive_last_run(path, LOCK, made)
+        (path / SUMMARY).unlink(missing_ok=True)  # of a run that ended before its first event
         for each in SUBFOLDERS:
             (path / each).mkdir(mode=0o700)
         _check_space(path)
@@ -232,6 +225,17 @@ def claim(root: Path, name: JobName, *, is_unfinished: Callable[[Path], bool] = 
             os.close(lock)
         raise _unusable(path, error) from error
     return JobFolder(path, lock, before)
+
+
+def reclaim(path: Path) -> JobFolder:
+    """Lock the folder of a job that `orch run --on` has submitted, and keep its files. Raises InUse."""
+    lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    if not _try_lock(lock):
+        os.close(lock)
+        raise InUse(f"job {path.name} is running, and was submitted on another host: orch attach --job {path.name}", "")
+    _sign(lock)
+    with collecting(path):  # waits for a command that is updating the folder
+        return JobFolder(path, lock, is_reattached=True)
 
 
 @contextlib.contextmanager
@@ -277,13 +281,48 @@ def is_living(path: Path) -> bool:
     return False
 
 
+def is_unfinished(path: Path) -> bool:
+    """Return whether the folder holds a job that `orch run --on` has submitted, and that has no summary yet.
+
+    Such a job may be training although none of its processes runs on this host.
+    """
+    try:
+        return bool(codec.decode(JobFile, (path / DESCRIPTION).read_bytes()).on) and not (path / SUMMARY).exists()
+    except (OSError, MalformedMessage):
+        return False
+
+
+def submitting_folder(path: Path) -> Path:
+    """Return the submitting host's folder of the job in `path` if that is visible here, and otherwise `path`."""
+    with contextlib.suppress(ConfigurationError):
+        own = path.with_name(job_of(path))
+        if own != path and (described := read_description(own)).on and described.token == read_description(path).token:
+            return own
+    return path
+
+
+def is_held_here(path: Path) -> bool:
+    """Return whether the folder's agent runs in this PID namespace, so that this process can send it a signal."""
+    with contextlib.suppress(OSError):
+        return is_living(path) and (path / LOCK).read_bytes()[IDENTITY_BYTES:].decode("latin-1") == proc.namespace()
+    return False
+
+
+@contextlib.contextmanager
+def collecting(path: Path) -> Iterator[None]:
+    """Hold the lock of commands that update a job's folder while it has no agent, during a `with` block."""
+    with (path / COLLECTING).open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
 def read_description(path: Path) -> JobFile:
-    """Read a job folder's ``job.json``, refreshing the coordinators' addresses if they come from an address file.
+    """Read a job folder's ``job.json``, with the newest known addresses of coordinators that can move.
 
     Raises ConfigurationError if the description is missing or unreadable.
     """
     try:
-        return _found_again(codec.decode(JobFile, (path / DESCRIPTION).read_bytes()))
+        return _found_again(path, codec.decode(JobFile, (path / DESCRIPTION).read_bytes()))
     except FileNotFoundError as error:
         raise ConfigurationError(f"there is no job in {path}") from error
     except OSError as error:
@@ -292,7 +331,10 @@ def read_description(path: Path) -> JobFile:
         raise ConfigurationError(f"{path / DESCRIPTION}: {error}") from error
 
 
-def _found_again(described: JobFile) -> JobFile:
+def _found_again(path: Path, described: JobFile) -> JobFile:
+    if described.spec.coordinators_move:
+        saved = saved_state.newest(path, described, saved_state.RECENT)
+        return described if saved is None else saved_state.moved(described, saved.coordinators, saved.revision)
     if not described.whereabouts:
         return described
     from orch_core.network.hosts import read_list  # imported late, because it imports asyncio
@@ -321,7 +363,7 @@ def find(root: Path, name: str | None, *, living: bool = True) -> Path:
         if not parts:
             raise ConfigurationError(f"there is no job called {name!r} in {root}{_others(root)}")
         return next((path for path in parts if is_living(path)), parts[0])
-    found = [path for path in newest_first(root) if not living or is_living(path)]
+    found = _running(root) if living else newest_first(root)
     if not found:
         what = "no job is running" if living else "there is no job"
         raise ConfigurationError(
@@ -331,12 +373,20 @@ def find(root: Path, name: str | None, *, living: bool = True) -> Path:
 
 
 def living(root: Path) -> list[Path]:
-    """Return one folder for each running job, newest first, even if a job has several folders on this host."""
-    newest = [path for path in newest_first(root) if is_living(path)]
+    """Return one folder for each running job, newest first, even if a job has several folders on this host.
+
+    If none has a process here, the unfinished jobs of `orch run --on` are returned, which may be running elsewhere.
+    """
+    newest = _running(root)
     found: dict[str, Path] = {}
     for path in _agents_first(newest):
         found.setdefault(job_of(path), path)
     return sorted(found.values(), key=newest.index)
+
+
+def _running(root: Path) -> Sequence[Path]:
+    paths = newest_first(root)
+    return [*filter(is_living, paths)] or [*filter(is_unfinished, paths)]
 
 
 def to_show(root: Path, name: str | None) -> Path:
@@ -344,7 +394,7 @@ def to_show(root: Path, name: str | None) -> Path:
 
     Raises ConfigurationError if there is none.
     """
-    running = living(root) if name is None else []
+    running = [path for path in living(root) if is_living(path)] if name is None else []
     return running[0] if running else find(root, name or job_of(find(root, None, living=False)), living=False)
 
 

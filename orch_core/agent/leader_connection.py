@@ -18,6 +18,7 @@ from orch_core.protocol.agent.children import Process
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.rpc import leader_outage
 from orch_core.rpc.leader_outage import Absence, Back, Missed
+from orch_core.rpc.stream import Whereabouts
 from orch_core.rpc.wire import Update
 
 logger = logging.getLogger(__name__)
@@ -34,7 +35,7 @@ class Line(Protocol):
     def updates(self) -> AsyncIterator[Update]: ...
 
 
-Connect = Callable[[Sequence[str], str, str, str, str], AbstractAsyncContextManager[Line]]
+Connect = Callable[[Sequence[str], str, str, str, Whereabouts], AbstractAsyncContextManager[Line]]
 OnUpdate = Callable[[ClusterState | None, Progress | None], None]  # receives what the leader has just sent
 OnEvent = Callable[[str, str, float | None], None]  # (event kind, text, duration in seconds)
 
@@ -62,7 +63,8 @@ class LeaderConnection:
     def leader(self) -> str | None:
         """The ID of the current leader, or None if no leader is reachable."""
         address = self.line.leader if self.line is not None else None
-        return None if address is None else self._leaders.get(address, f"at {address}")  # its address may be new
+        moved = {one.address: one.id for one in self.cluster_state.coordinators} if self.cluster_state else {}
+        return None if address is None else {**self._leaders, **moved}.get(address, f"at {address}")
 
     @property
     def is_led(self) -> bool:

@@ -6,8 +6,8 @@ import logging
 import logging.handlers
 import queue
 import sys
-import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,11 +15,15 @@ from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from orch_core.agent.agent import Outcome, Part
-    from orch_core.agent.fleet import LauncherBackend
+    from orch_core.agent.agent import Agent, Outcome, Part
+    from orch_core.agent.cluster_duties import ClusterHost
     from orch_core.agent.folder import JobFolder
+    from orch_core.agent.report.job_display import JobDisplay
     from orch_core.contracts.cluster_state import Failure
     from orch_core.contracts.job import JobFile
+    from orch_core.contracts.summary import Summary
+
+    Run = Callable[[Coroutine[Any, Any, Outcome | None]], Outcome | None]
 
 SWITCH_S = 0.001  # longest time for which a log-reading thread keeps the GIL from the event loop
 FLUSH_S = 5.0  # time to export the workers' last steps; an unreachable receiver is not waited for
@@ -38,9 +42,9 @@ def run_agent(
     part: "Part | None" = None,
     words: Sequence[str] = (),
     *,
-    backend: "LauncherBackend | None" = None,
+    cluster: "ClusterHost | None" = None,
     hint: "Callable[[Failure | None], list[str]]" = lambda _: [],
-    run: "Callable[[Coroutine[Any, Any, Outcome]], Outcome]" = asyncio.run,
+    run: "Run" = asyncio.run,
 ) -> int:
     """Run this host's agent to its end, print and save the job summary, and return the exit code.
 
@@ -50,59 +54,80 @@ def run_agent(
         summary_path: Where to write a second copy of the summary, if anywhere.
         part: This host's share of a multi-host job. None if this command started the job.
         words: Messages to print at startup.
-        backend: The launcher backend that starts agents on other hosts. If given, this host runs only coordinators.
+        cluster: What the agent needs if `orch run --on` has submitted the job.
         hint: Returns advice about a failure, which is printed instead of the instructions for resuming.
         run: Runs the agent's coroutine in an event loop.
     """
     from orch_core.agent.agent import Agent
-    from orch_core.agent.report.status import write_summary
-    from orch_core.cli.output import job_outcome
-    from orch_core.cli.output.display import Display, failure_text, summary_text
-    from orch_core.contracts import codec
+    from orch_core.cli.output.display import Display
     from orch_core.local import peer_memory
 
-    exporter = plugins.make_exporter(job.spec, "agent" if part is None else str(part.agent), "agent")
-    sys.setswitchinterval(SWITCH_S)
-    display = Display(folder.path, since=_known_until(folder, part))
+    known_until = 0.0 if part is None else max((event.at for event in part.cluster_state.events), default=0.0)
+    display = Display(folder.path, since=known_until)
     display.start()
     final_text = ""
     try:
         workers = f"{job.spec.workers} worker{'' if job.spec.workers == 1 else 's'}"
-        what = f"{workers} on {backend.name}" if backend is not None else workers
-        what = what if part is None else f"{part.offer.workers} of {workers} can run here"
+        what = workers if part is None else f"{part.offer.workers} of {workers} can run here"
         display.announce(f"job {job.job}: {job.spec.script}, {what}, folder {folder.path}")
         if folder.previous is not None:
             display.announce(f"the files of the previous run are now in {folder.previous}")
-        here = 0 if backend is not None else job.spec.workers if part is None else part.offer.workers
-        if here > 1 and peer_memory.is_forbidden():
+        if (job.spec.workers if part is None else part.offer.workers) > 1 and peer_memory.is_forbidden():
             display.announce(SLOWER)
         for word in words:
             display.announce(word)
-        host = Agent(folder, job, display, part=part, backend=backend)
-        with plugins.exporting(exporter, FLUSH_S):
-            outcome = run(host.run())
-            for path in filter(None, (folder.path / "summary.json", summary_path)):
-                try:
-                    write_summary(outcome.summary, path)
-                except ConfigurationError as error:
-                    display.announce(str(error))
-        host.close(outcome.summary)
-        final_text = summary_text(outcome.summary, folder.path, display.width)
-        if outcome.failure is not None:
-            final_text += failure_text(outcome.failure, folder.log_of(outcome.failure.worker))
-        if backend is None or outcome.exit_code != 2 or outcome.summary.views:  # otherwise the command itself is wrong
-            advice = hint(outcome.failure) or job_outcome.read(folder.path, codec.to_json(outcome.summary)).words()
-            final_text += "".join(f"orch: {line}\n" for line in advice)
+        agent = partial(Agent, folder, job, display, part=part, cluster=cluster)
+        outcome = supervise(agent, "agent" if part is None else part.agent, folder, job, summary_path, display, run)
+        assert outcome is not None, "only the submitting host leaves without one"
+        final_text = closing_text(folder.path, outcome.summary, display.width, advice=hint(outcome.failure))
     finally:
         display.close(final_text)
     return outcome.exit_code
 
 
-def _known_until(folder: "JobFolder", part: "Part | None") -> float:
-    """Return the Unix time, by the leader's clock, up to which events predate this command and are not printed."""
-    if part is not None:
-        return max((event.at for event in part.cluster_state.events), default=0.0)
-    return time.time() if folder.is_reattached else 0.0
+def supervise(
+    make_agent: "Callable[[], Agent]",
+    name: str,
+    folder: "JobFolder",
+    job: "JobFile",
+    summary_path: Path | None,
+    display: "JobDisplay",
+    run: "Run" = asyncio.run,
+) -> "Outcome | None":
+    """Run an agent with telemetry under the name `name`, save the job's summary, and return the agent's outcome."""
+    from orch_core.agent.report.status import write_summary
+
+    exporter = plugins.make_exporter(job.spec, name, "agent")
+    sys.setswitchinterval(SWITCH_S)
+    agent = make_agent()
+    with plugins.exporting(exporter, FLUSH_S):
+        if (outcome := run(agent.run())) is None:
+            return None
+        for path in filter(None, (folder.path / "summary.json", summary_path)):
+            try:
+                write_summary(outcome.summary, path)
+            except ConfigurationError as error:
+                display.announce(str(error))
+    agent.close(outcome.summary)
+    return outcome
+
+
+def closing_text(
+    path: Path, summary: "Summary", width: int, *, advice: Sequence[str] = (), is_submitted: bool = False
+) -> str:
+    """Return the text that ends a job's output: its summary, its failure, and `advice` or how to resume it."""
+    from orch_core.cli.output import job_outcome
+    from orch_core.cli.output.display import failure_text, summary_text
+    from orch_core.contracts import codec
+
+    text, failure = summary_text(summary, path, width), summary.failure
+    if failure is not None:
+        text += failure_text(failure, path / "logs" / f"{failure.worker}.out")
+    if is_submitted and failure is not None and failure.exit_code == 2 and not summary.views:
+        return text  # the command itself is wrong
+    return text + "".join(
+        f"orch: {line}\n" for line in advice or job_outcome.read(path, codec.to_json(summary)).words()
+    )
 
 
 @contextlib.contextmanager

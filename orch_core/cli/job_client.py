@@ -1,10 +1,17 @@
 """Helpers that find a running job and send its leader a user's command, such as `orch scale 5`."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
-from orch_core.contracts.errors import ConfigurationError, Unreachable
+import click
+
+from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachable
 from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import JobStatus
+
+Inspect = Callable[[Sequence[str], str, str], dict[str, Any]]
 
 
 def running(job: str | None) -> Path:
@@ -19,8 +26,7 @@ def running(job: str | None) -> Path:
             f"{len(names)} jobs are running: say which one you mean, with --job {' or '.join(names)}"
         )
     path = folder.find(folder.home(), job)
-    if not folder.is_living(path):
-        _check_launcher(path)
+    if not folder.is_living(path) and not folder.is_unfinished(path):
         raise ConfigurationError(f"job {path.name} is not running")
     return path
 
@@ -28,28 +34,52 @@ def running(job: str | None) -> Path:
 def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
     """Send a command to the leader of the job in the folder `path`, and return the job's name once it is committed."""
     from orch_core.agent import folder
+    from orch_core.cli import submission
+    from orch_core.cli.output import resume_command
     from orch_core.rpc import client
 
+    if submission.is_unattended(path):
+        with suppress(Unreachable):
+            inspect(path)  # finds coordinators that have moved
+        if not folder.is_unfinished(path):
+            raise ConfigurationError(f"job {path.name} is not running")
     described = folder.read_description(path)
     addresses = [c.address for c in described.coordinators]
     try:
         client.command(addresses, described.token, name, args, tls_token=described.tls_token)
-    except Unreachable:
-        _check_launcher(path)
+    except Unreachable as error:
+        if submission.is_unattended(own := folder.submitting_folder(path)):
+            again = resume_command.attaching(folder.read_description(own))
+            raise Unreachable(f"job {own.name} has no leader, but its workers may train on; type: {again}") from error
         raise
     return described.job
 
 
-def _check_launcher(path: Path) -> None:
-    """Raise ConfigurationError if the `orch run --on` process that launched this job was killed."""
-    from orch_core.agent import folder
-    from orch_core.cli.output import job_outcome, resume_command
+def inspect(path: Path, ask: Inspect | None = None) -> dict[str, Any]:
+    """Return the status that the coordinators of the job in the folder `path` report. Raises Unreachable.
 
-    if (launcher := job_outcome.ended_launcher(path)) is not None and job_outcome.read_summary(launcher) is None:
-        raise ConfigurationError(
-            f"the command that runs job {launcher.name} was killed, but its workers may train on; start it again "
-            f"first: {resume_command.typed(folder.read_description(launcher))}"
-        )
+    If a job of `orch run --on` has no agent here and no leader at the known addresses, this asks its launcher backend,
+    and may find that it has ended. `ask(addresses, token, tls_token)` defaults to `client.inspect`.
+    """
+    from orch_core.agent import folder
+    from orch_core.cli import submission
+    from orch_core.rpc import client
+
+    def query() -> dict[str, Any]:
+        job = folder.read_description(path)
+        return (ask or client.inspect)([one.address for one in job.coordinators], job.token, job.tls_token)
+
+    if submission.is_unattended(path):
+        with suppress(Unreachable):
+            if not (status := query())["stale"] and not JobStatus(status["status"]).final:
+                return status
+        try:
+            submission.collect(path)
+        except OrchError as error:
+            click.echo(f"orch: the hosts of job {path.name} cannot be asked: {error}", err=True)
+        if not folder.is_unfinished(path):
+            raise Unreachable(f"job {path.name} has ended")
+    return query()
 
 
 def current_incarnation(path: Path, worker: str) -> str:
@@ -66,9 +96,4 @@ def coordinators(path: Path) -> list[str]:
 
 
 def _ids(path: Path, kind: str) -> list[str]:
-    from orch_core.agent import folder
-    from orch_core.rpc import client
-
-    described = folder.read_description(path)
-    status = client.inspect([c.address for c in described.coordinators], described.token, described.tls_token)
-    return [str(row["id"]) for row in status.get(kind, ())]
+    return [str(row["id"]) for row in inspect(path).get(kind, ())]

@@ -4,10 +4,9 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from orch_core import plugins
-from orch_core.cli.options.run_options import RunOptions
 from orch_core.cli.options.shared import DASHBOARD_PLUGIN
 
 if TYPE_CHECKING:
@@ -18,6 +17,19 @@ OTLP, SIGNALS = "OTEL_EXPORTER_OTLP_", ("METRICS", "TRACES", "LOGS")  # standard
 ENDPOINT, PROTOCOL, TIMEOUT = f"{OTLP}ENDPOINT", f"{OTLP}PROTOCOL", f"{OTLP}TIMEOUT"
 HISTOGRAMS, EXPONENTIAL = f"{OTLP}METRICS_DEFAULT_HISTOGRAM_AGGREGATION", "base2_exponential_bucket_histogram"
 PATIENCE_MS = "10000"  # the dashboard has a lower priority than training, so it may respond slowly
+
+
+class DashboardOptions(Protocol):
+    """The values of `--dashboard-port` (None without `--dashboard`), `--dashboard-host` and `--dashboard-url`."""
+
+    @property
+    def dashboard_port(self) -> int | None: ...
+
+    @property
+    def dashboard_host(self) -> str: ...
+
+    @property
+    def dashboard_url(self) -> str: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +44,7 @@ class DashboardInfo:
 
 
 @contextlib.contextmanager
-def show_dashboard(options: RunOptions, folder: "JobFolder", job: "JobFile") -> Iterator[DashboardInfo]:
+def show_dashboard(options: DashboardOptions, folder: "JobFolder", job: "JobFile") -> Iterator[DashboardInfo]:
     """Run the job's dashboard in a separate process during the `with` block, if `--dashboard` was given.
 
     Unless the user has set an OTLP endpoint, `os.environ` is updated so that the job's processes on this host send

@@ -20,6 +20,7 @@ from orch_core.contracts.errors import ConfigurationError, OrchError
 
 SUBCOMMANDS: Mapping[str, tuple[str, str]] = {  # name -> (module, summary in `orch --help`)
     "run": ("orch_core.cli.commands.run", "Train a script on several workers, here or on other hosts."),
+    "attach": ("orch_core.cli.commands.attach", "Show a job on other hosts again, after --detach or a reboot."),
     "status": ("orch_core.cli.commands.status", "Show how a job is doing."),
     "scale": ("orch_core.cli.commands.scale", "Change the number of workers while a job runs."),
     "drain": ("orch_core.cli.commands.drain", "Remove a worker without pausing the others."),

@@ -14,6 +14,7 @@ from typing import Literal, TypeVar
 from orch_core.contracts.address import host_of
 from orch_core.contracts.cursor import Cursor, Resharding, Reshardings
 from orch_core.contracts.ids import (
+    SUBMITTER,
     AgentId,
     CoordinatorId,
     GlobalStep,
@@ -268,6 +269,17 @@ class Assignment:
 
 
 @dataclass(frozen=True, slots=True)
+class Replica:
+    """A coordinator that the leader has placed next to an agent, which runs it for as long as it is listed."""
+
+    id: CoordinatorId
+    agent: AgentId
+    host: str  # the agent's name
+    address: str  # host:port for workers, agents and the command line
+    peer_address: str  # host:port for the other coordinators
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterState:
     """The replicated state of a job: its spec, slots, views, checkpoints, events and outcome."""
 
@@ -317,6 +329,14 @@ class ClusterState:
     lineage: tuple[tuple[str, int], ...] = ()  # a single coordinator's starts, each with its last revision
     revision: int = 0  # grows by one with each commit
     version: Literal[1] = 1
+    coordinators: tuple[Replica, ...] = ()  # none unless they move: see `coordinator_placement`
+    coordinators_total: int = 0  # all that were ever listed, because their ids are not reused
+    manager: AgentId | None = SUBMITTER  # with `--on`, the agent that starts the others: see `fleet_manager`
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the job has ended or is about to, so that it needs no new hosts."""
+        return self.status.final or self.finished is not None or bool(self.stop) or self.failure is not None
 
     @property
     def view(self) -> View | None:
@@ -360,6 +380,12 @@ class ClusterState:
         Names can share an address, because a launcher backend may put several agents on one machine.
         """
         return {p.host: host_of(p.address) for p in self.places if p.address and p.state is not IncarnationState.GONE}
+
+    @property
+    def hosts_in_use(self) -> set[str]:
+        """The names of the agents that have a coordinator or a worker that is not gone, except the submitting one."""
+        hosts = {slot.host for slot in self.places if slot.host and slot.state is not IncarnationState.GONE}
+        return hosts | {replica.host for replica in self.coordinators if replica.agent != SUBMITTER}
 
     @property
     def named_checkpoints(self) -> tuple[str, ...]:

@@ -22,6 +22,7 @@ ViewNumber = NewType("ViewNumber", int)  # from 1, only grows
 Term = NewType("Term", int)  # Raft's, or whatever fences the writer of another backend
 
 MAIN = SlotId("w0")  # the slot of the main worker: see `run.is_main`
+SUBMITTER = AgentId("submitter")  # the agent that `orch run --on` leaves on the submitting host
 BEFORE_FIRST_STEP = Step(-1)  # the last applied step of a worker that has State(0)
 
 _WORKER = re.compile(r"([ws]\d+)\.(\d+)")

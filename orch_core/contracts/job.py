@@ -14,6 +14,7 @@ DEFAULT_SHARDS = 12  # the default of `JobSpec.shards`
 DEFAULT_BUCKET_BYTES = 25 * 1024 * 1024
 DEFAULT_CHECK_EVERY = 100
 DEFAULT_KEEP_OLDER = 4
+SAVED_STATE = "cluster-state.json"  # in the folder of an agent whose coordinator can move
 NEWEST = "newest"  # a placeholder for a checkpoint name: the newest checkpoint that a worker finds
 UNHEARD = "unheard"  # like NEWEST, but only of this run, which may have written one that no leader knows of
 
@@ -161,6 +162,7 @@ class JobFile:
     whereabouts: str = ""  # a file with the coordinators' current addresses, if they can move
     version: Literal[1] = 1
     founder: str = ""  # if the coordinators move: the one that founds their group, until another one has joined it
+    revision: int = 0  # if the coordinators move: that of the cluster state from which `coordinators` are taken
 
     @property
     def tls_token(self) -> str:

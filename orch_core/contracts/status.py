@@ -153,6 +153,9 @@ class AgentStatus:
     offer: Offer | None = None  # None for a job's only agent, which fills all slots
     coming: int = 0  # the number of agents that it has requested on other hosts and still expects
     version: Literal[1] = 1
+    ports: tuple[str, str] | None = None  # the two addresses that it has reserved for a coordinator
+    leaving: bool = False  # it has received SIGTERM, and waits until its coordinator has moved
+    cannot_launch: str = ""  # why it has failed to use the launcher backend
 
 
 Status: TypeAlias = WorkerStatus | AgentStatus

@@ -1,9 +1,9 @@
 """The leader's main loop: take over the cluster state, then repeatedly collect statuses, decide, commit and publish.
 
 There is one loop with one commit in flight, and nothing is published before it is committed. The gRPC handlers post
-statuses and commands, and the loop takes them in between two commits. :mod:`orch_core.protocol.leader.judge` tracks the
-statuses and draws the conclusions. Statuses are dropped when the leadership ends, because all live processes send
-theirs again to the next leader.
+statuses and commands, and the loop takes them in between two commits. :mod:`orch_core.protocol.leader.leader_state`
+tracks the statuses and draws the conclusions. Statuses are dropped when the leadership ends, because all live processes
+send theirs again to the next leader.
 
 If no worker or agent reports for 3 s while the job trains, the leader resigns (:meth:`Leadership.resign`), because they
 may be able to reach another replica. The timeout doubles with each consecutive resignation, because they may also all
@@ -27,6 +27,7 @@ from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Status, WorkerStatus
 from orch_core.coordinator.elections import Elections
+from orch_core.coordinator.membership import Membership
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.report import saved_at
 from orch_core.protocol.leader import decision
@@ -68,7 +69,10 @@ class Leader:
         wall: Clock = time.time,
         clock: Clock = time.monotonic,
         decide: Decide = decision.decide,
+        first: ClusterState | None = None,
     ) -> None:
+        """Set up the role. `first` is the cluster state to begin with if the log has none, instead of a new job's."""
+        self._first = first or decision.initial_cluster_state(spec, started_at)
         self._consensus = consensus
         self._spec = spec
         self._board = board
@@ -88,14 +92,17 @@ class Leader:
             leadership = await self._consensus.lead()
             began_ns = self._elections.began_ns
             logger.info("event=leading term=%d", leadership.term)
-            judge = Judge(self._clock, self._decide, alone=self._alone)
+            is_alone = self._alone and len(self._consensus.status().voters) <= 1
+            judge = Judge(self._clock, self._decide, alone=is_alone)
             leader_term = _LeaderTerm(leadership, self._consensus, self._board, judge, self._clock, self._wall)
             leader_term.replaces_lost_replicas = self._replaces
+            if (cluster := self._spec.cluster) is not None and cluster.coordinators:
+                leader_term.membership = Membership(self._consensus, cluster.coordinators)
             leader_term.patience_s = min(RESIGN_AFTER_S * 2.0**self._resigned, RESIGN_AFTER_LIMIT_S)
             try:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(_until_lost(leadership), name="until-lost")
-                    cluster_state = await leader_term.begin(self._spec, self._started_at)
+                    cluster_state = await leader_term.begin(self._first, self._spec, self._started_at)
                     telemetry.past_span(
                         telemetry.ELECTION, began_ns, time.time_ns(), attributes={"term": leadership.term}
                     )
@@ -153,6 +160,7 @@ class _LeaderTerm:
         self.patience_s = RESIGN_AFTER_S
         self.resigned = False
         self.replaces_lost_replicas = False
+        self.membership: Membership | None = None  # if the coordinators move
         self._commands: deque[_Command] = deque()
         self._wake = asyncio.Event()
         self._woke_at = clock()
@@ -188,12 +196,10 @@ class _LeaderTerm:
 
     # ------------------------------------------------------------------------------------------------ the loop
 
-    async def begin(self, spec: JobSpec, started_at: float) -> ClusterState:
-        """Take over the existing cluster state, or create the initial one, then commit and return it."""
+    async def begin(self, first: ClusterState, spec: JobSpec, started_at: float) -> ClusterState:
+        """Take over the existing cluster state, or else `first`, then commit and return it."""
         term, known = self._leadership.term, self._leadership.document
-        cluster_state = (
-            decision.initial_cluster_state(spec, started_at) if known is None else codec.decode(ClusterState, known)
-        )
+        cluster_state = first if known is None else codec.decode(ClusterState, known)
         cluster_state = decision.next_run(cluster_state, spec, started_at) or cluster_state
         name = secrets.token_hex(4) if self._judge.alone else ""
         return await self._commit(decision.took_over(cluster_state, term, self._wall(), name))
@@ -214,6 +220,7 @@ class _LeaderTerm:
                 while (cluster_state := judge.decide(self._wall())) is not None:
                     await self._publish(cluster_state)
                     self._collect_statuses()
+                await self._move_coordinators()
             self._publish_progress()
             if self._should_resign():
                 self.resigned = True
@@ -235,8 +242,9 @@ class _LeaderTerm:
 
     def _collect_statuses(self) -> None:
         consensus, known = self._consensus.status(), {*self._judge.workers}
-        refused = () if self.replaces_lost_replicas else consensus.refused
-        self._news |= self._judge.hear(consensus.unheard, refused)
+        refused = () if self.replaces_lost_replicas or self.membership else consensus.refused
+        unheard = {*consensus.unheard} - {*consensus.learners}  # a learner may still be starting
+        self._news |= self._judge.hear(unheard, refused)
         for worker in self._judge.workers.keys() - known:
             status = self._judge.workers[worker].status
             logger.info("event=worker-heard worker=%s pid=%d phase=%s", worker, status.pid, status.phase)
@@ -266,6 +274,15 @@ class _LeaderTerm:
             await self._publish(cluster_state)
         logger.info("event=command name=%s args=%r", name, dict(args))
         return cluster_state.revision
+
+    async def _move_coordinators(self) -> None:
+        """Make the next change to the group of coordinators, if they move and one is due."""
+        judge = self._judge
+        assert judge.cluster_state is not None
+        if self.membership is not None and not judge.cluster_state.status.final:
+            new = await self.membership.step(judge.cluster_state, judge.observed, judge.now, self._wall())
+            if new is not None:
+                await self._publish(new)
 
     async def _replace_lost_replicas(self) -> None:
         """Evict replicas that have lost their logs, if a single agent runs all coordinators.

@@ -23,7 +23,7 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.consensus import Consensus, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import CoordinatorId
-from orch_core.contracts.job import CoordinatorAddress, JobFile
+from orch_core.contracts.job import SAVED_STATE, CoordinatorAddress, JobFile
 from orch_core.coordinator.elections import Elections
 from orch_core.coordinator.leader_loop import Leader
 from orch_core.coordinator.obstacles import Obstacles
@@ -84,11 +84,13 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
     """Run one replica until it is asked to stop, and return the newest committed cluster state that it knows.
 
     The replica stops on SIGTERM or SIGINT, or when the agent that started it is gone. Without an agent, it stops
-    shortly after the job has ended.
+    shortly after the job has ended. A replica that can move ignores SIGTERM, which Slurm or a shutdown sends to all
+    processes of a host: it must keep voting until the leader has removed it.
     """
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        is_ignored = number == signal.SIGTERM and job.spec.coordinators_move
+        asyncio.get_running_loop().add_signal_handler(number, (lambda: None) if is_ignored else stop.set)
     row = _row(job, me)
     _private(folder)
     async with contextlib.AsyncExitStack() as stack:
@@ -102,15 +104,16 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             )
         board = Board()
         elections = Elections(consensus, Obstacles(folder))
-        on_one_host = job.agent_pid != 0
+        moves = job.spec.coordinators_move
         leader = Leader(
             consensus,
             job.spec,
             board,
             elections,
             started_at=job.started_at,
-            replaces_lost_replicas=on_one_host,
-            alone=len(job.coordinators) == 1,
+            replaces_lost_replicas=job.agent_pid != 0 and not moves,
+            alone=me == job.founder if moves else len(job.coordinators) == 1,
+            first=_saved_state(folder.parent / SAVED_STATE) if me == job.founder else None,
         )
         service = Service(job, consensus, board, leader)
         await _start(consensus, stack)
@@ -183,8 +186,19 @@ async def _check_others(job: JobFile, me: CoordinatorId) -> None:
 
 
 def _replica(job: JobFile, me: CoordinatorId, folder: Path, listener: socket.socket) -> ReplicaSpec:
-    peers = {row.id: row.peer_address for row in job.coordinators}
-    return ReplicaSpec(me, peers, folder, job.token, listener, tls_token=job.tls_token)
+    moves = job.spec.coordinators_move
+    peers = {row.id: row.peer_address for row in job.coordinators if row.id == me or not moves}
+    return ReplicaSpec(
+        me, peers, folder, job.token, listener, tls_token=job.tls_token, joins=moves and me != job.founder
+    )
+
+
+def _saved_state(path: Path) -> ClusterState:
+    """Read the cluster state that the agent has saved for the founder of a group. Raises ConfigurationError."""
+    try:
+        return codec.decode(ClusterState, path.read_bytes())
+    except (OSError, OrchError) as error:
+        raise ConfigurationError(f"the cluster state in {path} cannot be read: {error}") from error
 
 
 def _row(job: JobFile, me: CoordinatorId) -> CoordinatorAddress:

@@ -74,6 +74,7 @@ class Board:
                     term,
                     revision if new_document else 0,
                     cluster_state.lineage if new_document else (),
+                    tuple(replica.address for replica in cluster_state.coordinators) if new_document else (),
                 )
             else:
                 await changed.wait()

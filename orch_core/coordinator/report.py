@@ -8,7 +8,7 @@ from typing import Any
 
 from orch_core.checkpoints import manifests
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationState, Slot
+from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationState, Replica, Slot
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import CoordinatorAddress, JobFile
@@ -48,20 +48,41 @@ def status_json(
         "term": consensus.term,
         "quorum": consensus.quorum,
         "stale": progress is None or not consensus.quorum,
-        "coordinators": [_coordinator(row, pid, consensus) for row in job.coordinators],
+        "coordinators": [_coordinator(row, pid, consensus) for row in coordinators(job, cluster_state)],
+        "survives": _hosts_to_lose(cluster_state, consensus),
+        "manager": _manager(cluster_state),
         "end": None,  # `orch status` fills this in when the job is over
     }
 
 
-def _coordinator(row: CoordinatorAddress, pid: int, consensus: ConsensusStatus) -> dict[str, Any]:
+def coordinators(job: JobFile, cluster_state: ClusterState | None) -> Sequence[CoordinatorAddress | Replica]:
+    """Return the job's current coordinators: those of the cluster state if they move, and otherwise the job file's."""
+    return cluster_state.coordinators if cluster_state is not None and cluster_state.coordinators else job.coordinators
+
+
+def _hosts_to_lose(cluster_state: ClusterState, consensus: ConsensusStatus) -> int | None:
+    """Return how many arbitrary hosts can be lost at once without losing the quorum; None without `--on`."""
+    if cluster_state.job.cluster is None:
+        return None
+    answering = {*consensus.voters} - {*consensus.unheard, *consensus.refused}
+    return max(0, len(answering) - len(consensus.voters) // 2 - 1) if cluster_state.coordinators else 0
+
+
+def _manager(cluster_state: ClusterState) -> str | None:
+    """Return the id of the agent that starts and replaces hosts, or None if no agent does."""
+    return None if cluster_state.job.cluster is None else cluster_state.manager
+
+
+def _coordinator(row: CoordinatorAddress | Replica, pid: int, consensus: ConsensusStatus) -> dict[str, Any]:
     """Return the status row of one coordinator.
 
     A replica is certain only about itself, so the client asks all replicas and merges their rows.
     """
+    known = {"id": row.id, "address": row.address, "host": row.host if isinstance(row, Replica) else None}
     if row.id == consensus.id:
-        return {"id": row.id, "pid": pid, "address": row.address, "role": consensus.role}
+        return {**known, "pid": pid, "role": consensus.role}
     role = "leader" if row.id == consensus.leader else "refused" if row.id in consensus.refused else "unknown"
-    return {"id": row.id, "pid": None, "address": row.address, "role": role}
+    return {**known, "pid": None, "role": role}
 
 
 def saved_at(cluster_state: ClusterState) -> float | None:

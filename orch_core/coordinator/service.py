@@ -24,7 +24,7 @@ from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
 from orch_core.coordinator.leader_loop import Leader
 from orch_core.coordinator.obstacles import say
 from orch_core.coordinator.publish import Board
-from orch_core.coordinator.report import status_json
+from orch_core.coordinator.report import coordinators, status_json
 from orch_core.rpc import wire
 from orch_core.rpc.tls_mismatch import difference
 from orch_core.rpc.v1 import control_pb2 as pb
@@ -45,7 +45,6 @@ class Service(control_pb2_grpc.CoordinatorServicer):
 
     def __init__(self, job: JobFile, consensus: Consensus, board: Board, leader: Leader) -> None:
         self._job = job
-        self._addresses = {row.id: row.address for row in job.coordinators}
         self._consensus = consensus
         self._board = board
         self._leader = leader
@@ -149,7 +148,9 @@ class Service(control_pb2_grpc.CoordinatorServicer):
     def _leader_address(self) -> str:
         """Return the leader's address, or "" if the leader is unknown or is this replica."""
         status = self._consensus.status()
-        return "" if status.leader in (None, status.id) else self._addresses.get(status.leader, "")
+        if status.leader in (None, status.id):
+            return ""
+        return next((row.address for row in coordinators(self._job, self.cluster_state) if row.id == status.leader), "")
 
     def _committed(self) -> ClusterState | None:
         if self._read_newest is None and self._newest is not None:

@@ -62,12 +62,25 @@ class Inspector:
         return self._thread.submit(self._inspect, timeout_s).result()
 
     def _inspect(self, timeout_s: float) -> StatusJson:
+        answers, refusals = self._ask(self._addresses, timeout_s)
+        if not answers:
+            raise _no_answer_error(self._addresses, refusals)
+        moved = [row["address"] for row in merge(answers).get("coordinators", ()) if row.get("host")]
+        if moved:
+            answers += self._ask([address for address in moved if address not in self._addresses], timeout_s)[0]
+            for address in self._connections.keys() - {*moved}:
+                self._hang_up(address)
+            self._addresses = moved
+        return merge(answers)
+
+    def _ask(self, addresses: Sequence[str], timeout_s: float) -> tuple[list[StatusJson], int]:
+        """Query coordinators at the same time, and return their answers and how many have refused the token."""
         answers, refusals = [], 0
         calls = {
             address: self._stub(address).Inspect.future(
                 pb.InspectRequest(version=wire.VERSION), metadata=wire.metadata(self._token, WHO), timeout=timeout_s
             )
-            for address in self._addresses
+            for address in addresses
         }
         for address, call in calls.items():
             try:
@@ -77,9 +90,7 @@ class Inspector:
                 self._hang_up(address)  # a new connection does not inherit the back-off of this one
             except MalformedMessage:
                 continue
-        if not answers:
-            raise _no_answer_error(self._addresses, refusals)
-        return merge(answers)
+        return answers, refusals
 
     def _stub(self, address: str) -> Any:
         if address not in self._connections:

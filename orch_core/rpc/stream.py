@@ -6,18 +6,21 @@ stream redials forever, and its user is not notified.
 
 The stream finds the leader by asking. A follower answers with the leader's address. A reset connection means that a
 replica is gone, so the others are asked at once. A replica that does not answer (stopped, or starved of CPU) blocks
-nothing: after a short delay the next one is asked in parallel. If none of them leads, the coordinators may have moved,
-so the stream rereads the file with their addresses, if there is one.
+nothing: after a short delay the next one is asked in parallel.
+
+Coordinators may move. The leader sends their current addresses with each cluster state. If the stream has missed that,
+and none of the known ones leads, it looks the addresses up again.
 """
 
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeAlias
 
 import grpc
 import grpc.aio
@@ -35,8 +38,11 @@ from orch_core.rpc.wire import Redirect, Update
 FIRST_WAIT_S, LONGEST_WAIT_S = 0.02, 0.5
 STAGGER_S = 0.1  # after this long without an answer, the next replica is asked in parallel
 ANSWER_S = 3.0  # after this long without an answer, a replica is given up
+AGAIN_S = 0.25  # while one replica does not answer, those that have answered are asked again this often
 SILENCE_S = 1.5  # a leader sends a message at least every 500 ms
 STEADY_S = 0.1  # a stream that ends earlier than this counts as a failed attempt
+
+Whereabouts: TypeAlias = str | Callable[[], Sequence[str]]
 
 logger = logging.getLogger(__name__)
 
@@ -76,19 +82,21 @@ class LeaderStream:
         token: The job's token.
         who: This process's id, for the leader's log. A worker id selects the short form of the cluster state.
         tls_token: The token from which TLS certificates are derived, or "" for no encryption.
-        whereabouts: The path of a file that lists the coordinators' current addresses, or "".
+        whereabouts: The path of a file that lists the coordinators' current addresses, a function that returns
+            them and may block, or "".
     """
 
     def __init__(
-        self, addresses: Sequence[str], token: str, who: str, tls_token: str = "", whereabouts: str = ""
+        self, addresses: Sequence[str], token: str, who: str, tls_token: str = "", whereabouts: Whereabouts = ""
     ) -> None:
         self.leader: str | None = None  # address of the connected leader
         self.has_forgotten = False  # the leader lacks a cluster state that this stream received earlier
-        self._addresses = tuple(addresses)
+        self._order = deque(addresses)  # in which they are asked
         self._metadata = wire.metadata(token, who)
         self._tls_token = tls_token
-        self._whereabouts = whereabouts
-        self._reading: asyncio.Future[tuple[str, ...]] | None = None  # a pending read of that file, in a thread
+        self._look = whereabouts if callable(whereabouts) else partial(read_list, whereabouts) if whereabouts else None
+        self._reading: asyncio.Future[Sequence[str]] | None = None  # a pending call of `_look`, in a thread
+        self._looked_up = {*addresses}  # its last result, which may be older than what the leader has sent since
         self._who = who
         self._status: Status | None = None
         self._status_changed = asyncio.Event()
@@ -137,7 +145,7 @@ class LeaderStream:
     # ------------------------------------------------------------------------------------------------ the task
 
     async def _run(self) -> None:
-        order = deque(self._addresses)
+        order = self._order
         while True:  # each iteration finds a leader and reads from it until it is lost
             async for attempt in redial():
                 with attempt:
@@ -151,20 +159,20 @@ class LeaderStream:
                     _move(order, successor, to_front=True)
 
     async def _find(self, order: deque[str]) -> _Connection:
-        """Return a stream to the leader. If there is none, reread the address file and raise NoLeader."""
+        """Return a stream to the leader. If there is none, look up the coordinators' addresses and raise NoLeader."""
         try:
-            return await self._search(order)
+            return await self._search(tuple(order))
         except NoLeader:
-            if self._whereabouts:
-                await self._look_up(order)
+            if self._look is not None:
+                await self._look_up(self._look)
             raise
 
-    async def _look_up(self, order: deque[str]) -> None:
-        """Replace `order` with the addresses in the address file, if they have changed.
+    async def _look_up(self, look: Callable[[], Sequence[str]]) -> None:
+        """Adopt the addresses that `look` returns, if they have changed.
 
         A hanging file system blocks at most one thread, and delays this task by at most ANSWER_S.
         """
-        reading = self._reading or asyncio.ensure_future(asyncio.to_thread(read_list, self._whereabouts))
+        reading = self._reading or asyncio.ensure_future(asyncio.to_thread(look))
         done, _ = await asyncio.wait([reading], timeout=ANSWER_S)
         self._reading = None if done else reading
         if not done:
@@ -174,15 +182,21 @@ class LeaderStream:
         except ConfigurationError as error:  # the file is being written
             logger.debug("event=whereabouts-unreadable who=%s why=%r", self._who, str(error))
             return
-        if {*found} != {*order}:
-            logger.info("event=coordinators-moved who=%s to=%s", self._who, ",".join(found))
-            order.clear()
-            order.extend(found)
+        if {*found} != self._looked_up:
+            self._looked_up = {*found}
+            self._adopt(found)
+
+    def _adopt(self, addresses: Sequence[str]) -> None:
+        if addresses and {*addresses} != {*self._order}:
+            logger.info("event=coordinators-moved who=%s to=%s", self._who, ",".join(addresses))
+            self._order.clear()
+            self._order.extend(addresses)
 
     async def _search(self, order: Sequence[str]) -> _Connection:
         """Ask the coordinators in order, overlapping slow ones, and return a stream to the leader. Raises NoLeader."""
         todo, asked = deque(order), set[str]()
-        tasks = set[asyncio.Task[_Connection | Redirect]]()
+        tasks: dict[asyncio.Task[_Connection | Redirect], str] = {}
+        until = asyncio.get_running_loop().time() + ANSWER_S
         try:
             while todo or tasks:
                 if todo:
@@ -190,10 +204,11 @@ class LeaderStream:
                     if address in asked:
                         continue
                     asked.add(address)
-                    tasks.add(asyncio.create_task(self._ask(address), name=f"ask {address}"))
-                done, tasks = await asyncio.wait(
-                    tasks, timeout=STAGGER_S if todo else None, return_when=asyncio.FIRST_COMPLETED
+                    tasks[asyncio.create_task(self._ask(address), name=f"ask {address}")] = address
+                done, _ = await asyncio.wait(
+                    tasks, timeout=STAGGER_S if todo else AGAIN_S, return_when=asyncio.FIRST_COMPLETED
                 )
+                tasks = {task: address for task, address in tasks.items() if task not in done}
                 found = [task.result() for task in done]
                 lines = [line for line in found if isinstance(line, _Connection)]
                 for spare in lines[1:]:
@@ -201,8 +216,11 @@ class LeaderStream:
                 if lines:
                     return lines[0]
                 todo.extendleft(answer.leader for answer in found if isinstance(answer, Redirect) and answer.leader)
+                if not (done or todo) and asyncio.get_running_loop().time() < until:  # an election may be over by now
+                    asked = {*tasks.values()}
+                    todo.extend(order)
         finally:
-            await _cancel(tasks)
+            await _cancel({*tasks})
         raise NoLeader("no coordinator leads")
 
     async def _ask(self, address: str) -> _Connection | Redirect:
@@ -277,6 +295,7 @@ class LeaderStream:
                 update = replace(update, cluster_state=None)
             else:
                 self._newest, self._mark = update.cluster_state, new
+                self._adopt(update.coordinators)
         waiting = self._pending_update
         if waiting is not None:
             update = Update(

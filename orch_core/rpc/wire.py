@@ -27,6 +27,7 @@ class Update:
     term: Term
     revision: int = 0  # of `cluster_state`
     lineage: tuple[tuple[str, int], ...] = ()  # of `cluster_state`
+    coordinators: tuple[str, ...] = ()  # their addresses according to `cluster_state`, if they move
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +80,7 @@ def pack_update(update: Update) -> pb.Update:
         progress=update.progress or b"",
         term=update.term,
         lineage=[pb.Start(name=name, revision=revision) for name, revision in update.lineage],
+        coordinators=update.coordinators,
     )
 
 
@@ -97,6 +99,7 @@ def unpack_update(message: pb.Update) -> Update | Redirect:
         Term(message.term),
         message.revision,
         tuple((start.name, start.revision) for start in message.lineage),
+        tuple(message.coordinators),
     )
 
 

@@ -16,6 +16,7 @@ from orch_core.contracts.cluster_state import (
     Failure,
     IncarnationState,
     Partition,
+    Replica,
     Slot,
     View,
     ViewMember,
@@ -33,7 +34,8 @@ class Hosts(Launcher):
     def __init__(self) -> None:
         self.running: dict[str, AgentState] = {}
         self.started, self.refusal, self.followed, self.closed = 0, "", set[str](), False
-        self.is_silent = False
+        self.is_silent = self.detached = False
+        self.told: list[list[str]] = []
 
     def room(self, workers: int) -> int:
         return 1
@@ -65,20 +67,27 @@ class Hosts(Launcher):
     def follow(self, name: str) -> None:
         self.followed.add(name)
 
+    def coordinators_moved(self, addresses) -> None:
+        self.told.append(addresses)
+
+    def detach(self) -> None:
+        self.detached = True
+
     def close(self) -> None:
         self.closed = True
 
 
 class Job:
-    def __init__(self, folder: Path, begins_with: int = 0) -> None:
+    def __init__(self, folder: Path, begins_with: int = 0, *, submits: bool = True, spares: int = 0) -> None:
         self.hosts, self.said, self.failures = Hosts(), list[str](), list[Failure]()
         self.folder = folder
-        outputs = RemoteLogs(folder, lambda worker: folder / worker, lambda worker, text: None)
+        outputs = RemoteLogs(folder, lambda worker: folder / worker, 0.0)
         self.fleet = Fleet(
-            LauncherBackend("here", self.hosts, 1, begins_with=begins_with),
+            LauncherBackend("here", self.hosts, 1, begins_with, spares),
             outputs,
             self.said.append,
             self.failures.append,
+            (lambda: None) if submits else None,
         )
         self.cluster_state = ClusterState(JobSpec(JobName("job"), workers=2), 0.0, wanted=2)
 
@@ -239,3 +248,68 @@ def test_people_hear_of_a_host_that_does_not_know_that_the_job_has_ended(job: Jo
     job.on_update("x0", "y0")
     job.fleet.close()
     assert job.said == ["x1 cannot be reached, and may train on: see that it has ended before you continue this job"]
+
+
+def test_a_fleet_that_is_not_the_manager_starts_nothing_and_reports_no_deaths(tmp_path: Path) -> None:
+    job = Job(tmp_path)
+    job.cluster_state = replace(job.cluster_state, places=(Slot("w0", "w0.1", IncarnationState.MEMBER, "a5"),))
+    job.fleet.manages = False
+    job.on_update("x0")
+    job.fleet._look()
+    assert (job.hosts.started, job.fleet.dead, job.hosts.followed) == (0, (), {"x0"})
+    job.fleet.manages = True
+    job.fleet._look()
+    assert (job.hosts.started, len(job.fleet.dead)) == (1, 1)
+
+
+def test_a_new_manager_does_not_wait_for_a_lost_agent_that_the_backend_still_lists(tmp_path: Path, quick: None) -> None:
+    job = Job(tmp_path, submits=False)
+    job.hosts.running |= {"x0": AgentState.RUNNING, "x1": AgentState.RUNNING}
+    job.cluster_state = training_at(job.cluster_state, "a:1", "b:1")
+    job.on_update("x0")
+    job.fleet.start()
+    job.until(lambda: job.hosts.started)
+    job.fleet.detach()
+    assert (job.hosts.detached, job.hosts.closed, [*job.hosts.running]) == (True, False, ["x0", "x1", "a0"])
+
+
+def test_a_manager_on_a_workers_host_cancels_only_pending_agents_at_the_end(tmp_path: Path, quick: None) -> None:
+    job = Job(tmp_path, submits=False)
+    job.hosts.running |= {"x0": AgentState.RUNNING, "x1": AgentState.PENDING}
+    job.fleet.start()
+    job.fleet.close()
+    assert (job.hosts.detached, job.hosts.closed, [*job.hosts.running]) == (True, False, ["x0"])
+
+
+def test_spare_agents_are_started_and_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orch_core.protocol.agent.fleet.IDLE_S", 0.0)
+    job = Job(tmp_path, spares=1)
+    job.on_update()
+    job.fleet._look()
+    job.on_update("a0", "a1", idle=("a2",))
+    for _ in range(2):
+        job.fleet._look()
+    assert [*job.hosts.running] == ["a0", "a1", "a2"]
+
+
+def test_an_agent_without_contact_is_stopped_unless_its_workers_may_train(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = Job(tmp_path)
+    job.hosts.running |= dict.fromkeys(("x0", "x1", "x2"), AgentState.RUNNING)
+    job.cluster_state = training_at(job.cluster_state, "a:1", "b:1")
+    job.on_update("x0", "x1", idle=("x2",))
+    job.fleet._look()
+    job.on_update("x0")
+    monkeypatch.setattr("orch_core.protocol.agent.fleet.ORPHAN_S", 1e-9)
+    job.fleet._look()
+    assert [*job.hosts.running] == ["x0", "x1"]
+
+
+def test_the_backend_learns_each_move_of_the_coordinators_once(tmp_path: Path) -> None:
+    job = Job(tmp_path)
+    for address in ("a:1", "a:1", "b:1"):
+        job.cluster_state = replace(job.cluster_state, coordinators=(Replica("c0", "x", "x0", address, ""),))
+        job.on_update("x0", "x1")
+        job.fleet._look()
+    assert job.hosts.told == [["a:1"], ["b:1"]]

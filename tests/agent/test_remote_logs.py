@@ -4,16 +4,22 @@ from pathlib import Path
 
 import pytest
 
+from orch_core.agent.report import records
 from orch_core.agent.report.remote_logs import RemoteLogs
+from orch_core.contracts.cluster_state import ClusterState, Failure, Replica
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.protocol.job_summary import summarize
+
+STARTED_AT = 5.0
 
 
 class Job:
     def __init__(self, folder: Path) -> None:
-        self.folder, self.shown = folder, list[tuple[str, str]]()
+        self.folder = folder
         (folder / "agents").mkdir()
 
     def outputs(self) -> RemoteLogs:
-        return RemoteLogs(self.folder / "agents", self.log, lambda worker, text: self.shown.append((worker, text)))
+        return RemoteLogs(self.folder / "agents", self.log, STARTED_AT)
 
     def log(self, worker: str) -> Path:
         return self.folder / f"{worker}.log"
@@ -36,7 +42,6 @@ def test_each_workers_lines_go_to_its_log(job: Job) -> None:
     outputs.read()
     assert job.log("w0.1").read_text() == "one\ntwo\n"
     assert job.log("w1.3").read_text() == "a | b\n"
-    assert job.shown == [("w0.1", "one\n"), ("w1.3", "a | b\n"), ("w0.1", "two\n")]
 
 
 def test_an_agents_last_line_says_why_it_has_ended(job: Job) -> None:
@@ -49,11 +54,35 @@ def test_an_agents_last_line_says_why_it_has_ended(job: Job) -> None:
     assert outputs.last_line("h2") == "there is no script 'x.py'"
 
 
-def test_a_command_that_is_started_again_shows_only_what_is_new(job: Job) -> None:
-    job.print("h1", "w0 | old\n")
+def test_the_next_reader_continues_where_the_last_has_stopped(job: Job) -> None:
+    job.log("w0.1").write_text("old\n")  # by an earlier release, which saved no positions
+    job.print("h1", "w0 | old\nw0 | ne")
+    job.outputs().read()
+    job.print("h1", "w\n")
+    job.outputs().read()
+    assert job.log("w0.1").read_text() == "old\nnew\n"
+
+
+def record(revision: int, started_at: float = STARTED_AT, *, traceback: str = "") -> str:
+    replicas = (Replica(f"c{revision}", "x", "a  host", "a:1", "a:2"),)
+    state = ClusterState(JobSpec("job"), started_at, revision=revision, coordinators=replicas)
+    failure = Failure("w0.1", "script", "é", traceback)
+    summary = summarize(state.job, state, None, JobStatus.FAILED, 0, 1, failure=failure) if traceback else None
+    return f"orch: {' '.join(records.message(state, summary).split())}\n"
+
+
+def test_the_newest_record_of_this_run_is_remembered(job: Job) -> None:
+    job.print("h1", f"orch: starting\n{record(7)}{record(99, 1.0)}w0 | {record(98)}{record(97)[:60]}}}\n")
+    job.print("h2", record(3))
     outputs = job.outputs()
     outputs.read()
-    job.print("h1", "w0 | new\n")
+    assert [(one.id, one.host) for one in job.outputs().record.coordinators] == [("c7", "a  host")]
+    assert outputs.last_line("h1") == "starting"
+
+
+def test_a_summary_of_any_length_arrives_unchanged(job: Job) -> None:
+    traceback = "  File 'x'\n    raise\n" * 2000
+    job.print("h1", record(7, traceback=traceback) + record(8))
+    outputs = job.outputs()
     outputs.read()
-    assert job.log("w0.1").read_text() == "old\nnew\n"
-    assert job.shown == [("w0.1", "new\n")]
+    assert outputs.record.summary.failure.traceback == traceback

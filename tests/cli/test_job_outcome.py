@@ -1,6 +1,7 @@
 """Tests of what the subcommands report about an ended job, and which job they select without `--job`."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -127,7 +128,7 @@ def test_a_job_whose_agents_a_backend_has_started_continues(tmp_path, monkeypatc
     command = "orch run --resume --job mine --workers 3 train.py --lr '0 .1'\n"
     _, out, _ = orch("status")
     assert "its workers may train on (ssh:h1)\n" in out
-    assert out.endswith(f"\nto go on: {command}")
+    assert out.endswith(f"\nto continue: {command}")
     for steps, words in ((12, f"to continue: {command}"), (0, "nothing is saved\nto begin anew: orch run --job mine")):
         (folder.path / "summary.json").write_text(json.dumps({"status": "interrupted", "steps": steps}))
         assert words in orch("status")[1]
@@ -163,13 +164,12 @@ def test_an_agent_in_a_shared_folder_does_not_hide_that_its_launcher_has_ended(t
     spec = JobSpec(name="mine", script="train.py")
     launcher, agent = folders.claim(tmp_path, "mine"), folders.claim_part(tmp_path, "mine", "h1")
     try:
-        launcher.describe(spec, 1, TYPED, on="ssh:h1")
-        agent.describe(spec, 1)
+        agent.write(replace(launcher.describe(spec, 1, TYPED, on="ssh:h1"), on=""))
         launcher.close()
         out = orch("status", *named)[1]
         assert out.startswith("job mine: killed\n"), "nobody knows at which step its workers are"
-        assert "to go on: orch run --resume --job mine" in out
-        assert "may train on; start it again first: orch run --resume --job mine" in orch("stop", *named)[2]
+        assert "to continue: orch run --resume --job mine" in out
+        assert "may train on; type: orch run --resume --job mine" in orch("stop", *named)[2]
         (launcher.path / "summary.json").write_text(json.dumps({"status": "stopped", "steps": 12}))
         assert orch("status", *named)[1].startswith("job mine: stopped, step 12")
     finally:

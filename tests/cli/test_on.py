@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from orch_core.agent import folder as folders
-from orch_core.cli.multihost.launch import _is_unfinished
 from orch_core.contracts.job import JobSpec
 
 Orch = Callable[..., tuple[object, str, str]]
@@ -24,6 +23,8 @@ def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (["--per-host", "2"], "--per-host has no effect without --on ENGINE"),
         (["--on-opt", "a=b"], "--on-opt has no effect without --on ENGINE"),
+        (["--detach"], "--detach has no effect without --on ENGINE"),
+        (["--on", "ssh:h1", "--workers", "2", "--spare-hosts", "-1"], "--spare-hosts must be at least 0"),
         (["--on", "ssh:h1"], "--on needs --workers N"),
         (["--on", "ssh:h1", "--workers", "2", "--resume-from", "best"], "use --resume"),
         (["--on", "ssh:h1", "--workers", "2", "--per-host", "0"], "--per-host must be at least 1, not 0"),
@@ -50,16 +51,20 @@ def test_a_dry_run_shows_the_commands_and_leaves_nothing(orch: Orch, tmp_path: P
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
-def test_a_job_continues_if_only_its_command_has_ended(tmp_path: Path) -> None:
-    def start(on: str) -> folders.JobFolder:
-        claimed = folders.claim(tmp_path, "job", is_unfinished=_is_unfinished)
-        if not claimed.is_reattached:
-            claimed.describe(JobSpec("job"), 1, on=on)
+def test_a_job_is_unfinished_until_it_has_a_summary(tmp_path: Path) -> None:
+    for on in ("", "ssh:h1"):
+        claimed = folders.claim(tmp_path, "job")
+        claimed.describe(JobSpec("job"), 1, on=on)
         claimed.close()
-        return claimed
+        assert folders.is_unfinished(claimed.path) == bool(on)
+    assert folders.living(tmp_path) == [claimed.path]
+    (claimed.path / "summary.json").write_text("{}")
+    assert not folders.is_unfinished(claimed.path)
 
-    assert not start("").is_reattached
-    assert not start("ssh:h1").is_reattached, "that one ran here"
-    assert start("ssh:h1").is_reattached
-    (tmp_path / "job" / "summary.json").write_text("{}")
-    assert not start("ssh:h1").is_reattached, "it is over"
+
+def test_attach_refuses_a_job_of_this_host(orch: Orch, tmp_path: Path) -> None:
+    claimed = folders.claim(tmp_path / ".orch", "job")
+    claimed.describe(JobSpec("job"), 1)
+    claimed.close()
+    code, _, told = orch("attach")
+    assert (code, "was not started with --on" in told) == (2, True)

@@ -39,7 +39,7 @@ def test_the_leaders_answer_has_every_name_of_the_design() -> None:
     assert (status["version"], status["job"], status["status"], status["step"]) == (1, "digits", "running", 57)
     assert (status["leader"], status["term"], status["quorum"], status["stale"]) == ("c0", 3, True, False)
     assert status["view"]["number"] == 2
-    assert status["coordinators"][0] == {"id": "c0", "pid": 7, "address": "127.0.0.1:0", "role": "leader"}
+    assert status["coordinators"][0] == {"id": "c0", "pid": 7, "address": "127.0.0.1:0", "role": "leader", "host": None}
     worker = {"id": "w0.1", "pid": 42, "host": "here", "state": "member", "shards": [0, 1], "step": 57}
     assert worker.items() <= status["workers"][0].items()
     assert (status["workers"][0]["unreachable"], status["workers"][0]["reached"]) == ([], [])

@@ -83,14 +83,29 @@ class Launched:
 
     def start_script(self, *words: str) -> None:
         """Start `orch run` with the caller's script. `words` are the options, the script's path and its arguments."""
+        self._launch("run", "--job", JOB, *words)
+
+    def move_to(self, host: Host) -> None:
+        """Run later commands on another host."""
+        self._host, asker, self._asker = host, self._asker, None
+        if asker is not None:
+            asker.kill()
+            asker.communicate()
+
+    def attach(self) -> None:
+        """Start `orch attach` in place of `orch run`."""
+        self._launch("attach", "--job", JOB)
+
+    def _launch(self, *words: str) -> None:
+        self._launched_at = time.time()
         with (self.folder / "out").open("ab") as out:
             self._command = self._host.popen(
-                [*ORCH, "run", "--job", JOB, *words],
-                cwd=self.folder,
-                env=self._env,
-                stdout=out,
-                stderr=subprocess.STDOUT,
+                [*ORCH, *words], cwd=self.folder, env=self._env, stdout=out, stderr=subprocess.STDOUT
             )
+
+    def agent_pid(self) -> int:
+        """Return the pid of the background process on the submitting host."""
+        return int(json.loads((self.folder / ".orch" / JOB / "job.json").read_text())["agent_pid"])
 
     def signal(self, number: signal.Signals) -> int:
         """Send a signal to `orch run`, wait for it to end, and return its exit code."""
@@ -117,11 +132,13 @@ class Launched:
     def wait_for(self, truth: Callable[[Status], object]) -> Status:
         """Poll the job's status until it satisfies `truth`, and return that status."""
         deadline = time.monotonic() + HANG_S
+        status = None
         while time.monotonic() < deadline:
             if (status := self._ask()) and truth(status):
                 return status
+            assert not (status and status.get("summary") and status["started_at"] > self._launched_at), self.output()
             time.sleep(POLL_S)
-        raise AssertionError(f"it never came about: {self.output()[-5000:]}")
+        raise AssertionError(f"it never came about: {self.output()[-5000:]}\nthe last status: {status}")
 
     def _ask(self) -> Status | None:
         if self._asker is None:

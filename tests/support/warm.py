@@ -61,12 +61,13 @@ class Template:
     def __init__(self, control: socket.socket | None = None) -> None:
         """Create a handle. Pass `control` to use the socket of a template that is already running."""
         self._control = control
+        self._parent = os.getpid()  # of all that the template forks, so a fork of this process cannot use it
         self._process: subprocess.Popen[bytes] | None = None
         self._environment = {k: v for k, v in os.environ.items() if k != "PYTEST_CURRENT_TEST"} | SETTLED
 
     def fits(self, environment: Mapping[str, str]) -> bool:
         """Return whether a process with this environment can be forked from the template."""
-        if sum(len(os.fsencode(k + v)) + 2 for k, v in environment.items()) > ROOM:
+        if os.getpid() != self._parent or sum(len(os.fsencode(k + v)) + 2 for k, v in environment.items()) > ROOM:
             return False
         if any(environment.get(name, value) != value for name, value in SETTLED.items()):
             return False

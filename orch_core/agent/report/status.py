@@ -46,7 +46,8 @@ class Reporter:
     def __init__(self, host: str = "", agent: AgentId | None = None, offer: Offer | None = None) -> None:
         self._host = host or socket.gethostname()
         self.offer = offer
-        self.coming = 0  # see `AgentStatus`
+        self.coming, self.leaving, self.cannot_launch = 0, False, ""  # these and `ports`: see `AgentStatus`
+        self.ports: tuple[str, str] | None = None
         self.agent = agent or AgentId(f"agent-{self._host}")
         self._sequence = first_sequence()
         self._last_words: dict[WorkerId, ExitRecord] = {}
@@ -54,7 +55,7 @@ class Reporter:
 
     def withdraw(self) -> None:
         """Withdraw this host's offer to run workers from all future statuses."""
-        self.offer = Offer(0)
+        self.offer, self.leaving = Offer(0), True
 
     def heard(self, worker: WorkerId, words: ExitRecord) -> None:
         self._last_words[worker] = words
@@ -79,6 +80,9 @@ class Reporter:
             stop=stop,
             offer=self.offer,
             coming=self.coming,
+            ports=self.ports,
+            leaving=self.leaving,
+            cannot_launch=self.cannot_launch,
         )
 
     def _report(self, process: Process) -> ProcessReport:

@@ -59,7 +59,8 @@ def environment(base: Mapping[str, str], job: JobFile, folder: JobFolder) -> dic
     env.update(
         ORCH_JOB=job.job,
         ORCH_HOME=str(folder.path.parent),
-        ORCH_COORDINATORS=",".join(c.address for c in job.coordinators),
+        # Workers find coordinators that move in job.json.
+        ORCH_COORDINATORS="" if job.spec.coordinators_move else ",".join(c.address for c in job.coordinators),
         PYTHONUNBUFFERED="1",
         PYTHONUTF8="1",
         PYTHONIOENCODING="utf-8:backslashreplace",

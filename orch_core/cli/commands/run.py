@@ -2,7 +2,7 @@
 
 The exit code is 0 (finished, or stopped by `orch stop`), 1 (the script failed), 2 (a usage or configuration error) or
 130 (interrupted). SIGTERM and SIGHUP act like Ctrl-C: the job finishes its step and exits cleanly with 130. A second
-signal kills the job.
+signal kills the job. With `--on`, the agent runs in the background instead: see :mod:`orch_core.cli.multihost.launch`.
 """
 
 import os

@@ -47,6 +47,7 @@ def command(as_json: bool, watch: bool, job: str | None) -> None:
     with client.Watcher() as watcher:
         while True:
             status = read(path, watcher.inspect if watch else None)
+            runs = runs or status["status"] not in FINAL  # on other hosts
             if continued:
                 status = {"story": before, **status, "continues": continued}
             running = [folder.job_of(one) for one in folder.living(folder.home())]
@@ -66,20 +67,19 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
     starting. `inspect(addresses, token, tls_token)` queries the coordinators; it defaults to `client.inspect`.
     """
     from orch_core.agent import folder
+    from orch_core.cli import job_client
     from orch_core.cli.output import job_history, job_outcome
     from orch_core.coordinator.report import EVENTS_SHOWN
-    from orch_core.rpc import client
 
     described = folder.read_description(path)
     rows = [{"id": c.id, "pid": None, "address": c.address, "role": "unreachable"} for c in described.coordinators]
-    if folder.is_living(path):
+    if folder.is_living(path) or folder.is_unfinished(path):
         try:
-            addresses = [c.address for c in described.coordinators]
-            return (inspect or client.inspect)(addresses, described.token, described.tls_token)
+            return job_client.inspect(path, inspect)
         except Unreachable:
             time.sleep(ENDING_S)  # when a job ends, its coordinators exit before its agent
-        if (launcher := job_outcome.ended_launcher(path)) is not None:
-            return read(launcher)
+    if (own := folder.submitting_folder(path)) != path and not (folder.is_living(own) and folder.is_living(path)):
+        return read(own)
     summary = job_outcome.read_summary(path)
     if summary is None and folder.is_living(path):
         began = (path / "events.jsonl").exists()  # if so, training continues without any coordinator
@@ -157,9 +157,10 @@ def _render(status: StatusJson) -> str:
     hosts = _table(("host", "workers", "free places", "address"))
     for row in status.get("hosts", ()):
         _add(hosts, row["name"], row["workers"], row["free"], row.get("address"))
-    coordinators = _table(("coordinator", "role", "address", "pid"))
+    placed = ["host"] if any(row.get("host") for row in status.get("coordinators", ())) else []
+    coordinators = _table(("coordinator", "role", *placed, "address", "pid"))
     for row in status.get("coordinators", ()):
-        _add(coordinators, row.get("id"), row.get("role"), row.get("address"), row.get("pid"))
+        _add(coordinators, *(row.get(name) for name in ("id", "role", *placed, "address", "pid")))
     parts: list[Any] = [Text(line) for line in _headlines(status)]
     parts += [Text(""), workers] if status.get("workers") else []
     parts += [Text(""), hosts] if status.get("hosts") and status["status"] not in FINAL else []
@@ -250,9 +251,17 @@ def _headlines(status: StatusJson) -> list[str]:
             "" if status.get("quorum") else "; NO QUORUM: training continues, but workers cannot join or be replaced"
         )
         lines.append(f"leader {status.get('leader') or 'none'}, term {status.get('term')}{quorum}")
+        if (many := status.get("survives")) is not None and not status.get("stale"):
+            lines.append(_survival(many, status.get("manager")))
     if failure := status.get("failure"):
         lines.append(f"failed: {_cell(failure.get('message'))}")
     return lines
+
+
+def _survival(hosts: int, manager: str | None) -> str:
+    which = "any one host" if hosts == 1 else f"any {hosts} hosts at once"
+    survives = f"survives the loss of {which}" if hosts else "cannot replace workers if a coordinator's host is lost"
+    return survives + ("" if manager else "; lost hosts are not replaced until orch attach runs")
 
 
 def _cell(value: Any) -> str:

@@ -1,9 +1,14 @@
 """The `orch stop` subcommand, which ends a job after its current step."""
 
+import os
+import signal
+from pathlib import Path
+
 import click
 
-from orch_core.cli.job_client import running, send_command
+from orch_core.cli.job_client import inspect, running, send_command
 from orch_core.cli.options.shared import job_option
+from orch_core.contracts.errors import Unreachable
 
 
 @click.command("stop")
@@ -11,5 +16,30 @@ from orch_core.cli.options.shared import job_option
 def command(job: str | None) -> None:
     """End a job after its current step. `orch run` then exits with code 0 and the status "stopped"."""
     path = running(job)
-    name = send_command(path, "stop", {})
-    click.echo(f"job {name} ends after its current step")
+    try:
+        name = send_command(path, "stop", {})
+    except Unreachable:
+        if not _stop_agents(path):
+            raise
+        click.echo("the job has no leader, so its agents are stopped; hosts that cannot be reached may train on")
+    else:
+        click.echo(f"job {name} ends after its current step")
+
+
+def _stop_agents(path: Path) -> bool:
+    """End a job of `orch run --on` through its launcher backend, and return whether this host can do that."""
+    from orch_core.agent import folder
+    from orch_core.cli import submission
+
+    path = folder.submitting_folder(path)
+    if folder.is_unfinished(path) and folder.is_held_here(path):
+        os.kill(folder.read_description(path).agent_pid, signal.SIGINT)
+        return True
+    if not submission.is_unattended(path) or folder.read_description(path).spec.cluster is None:
+        return False
+    try:
+        answers = bool(inspect(path))
+    except Unreachable:
+        answers = False
+    submission.abandon(path, answers=answers)
+    return True

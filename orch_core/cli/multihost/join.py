@@ -3,8 +3,10 @@
 import asyncio
 import os
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,11 +21,15 @@ from orch_core.contracts.status import AgentStatus, Offer
 from orch_core.network.hosts import own_address, read_list
 
 if TYPE_CHECKING:
+    from orch_core.cli.multihost.queued import SharedFolder
     from orch_core.contracts.cluster_state import ClusterState
-    from orch_core.contracts.job import JobSpec
+    from orch_core.contracts.job import JobFile, JobSpec
     from orch_core.rpc.stream import LeaderStream
 
+    Revive = Callable[[], ClusterState | None]
+
 ANSWER_S = 60.0  # how long to search for a leader
+SUCCESSOR_S = 600.0  # the same for an agent that may have to restart the coordinators
 LOOK_S = 1.0  # while no leader responds, how often to check for a configuration mismatch
 LOOPBACK = "127.0.0.1"
 
@@ -140,47 +146,74 @@ def run(wanted: Joining) -> int:
     """
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
     from orch_core import failpoints
-    from orch_core.agent import folder
+    from orch_core.agent import folder, launchers
     from orch_core.agent.agent import Part
+    from orch_core.agent.cluster_duties import ClusterHost
     from orch_core.cli.agent_runner import log_to, run_agent
+    from orch_core.cli.multihost.queued import JobIsOver, SharedFolder
     from orch_core.cli.multihost.remote_dashboard import send_to_dashboard
-    from orch_core.cli.output import resume_command
-    from orch_core.contracts.job import JobFile
 
     visible_processes()
+    shared, variables = SharedFolder.find(wanted.secret), launchers.inherited_variables()
+    wanted = wanted if shared is None else replace(wanted, addresses=tuple(shared.addresses()))
     click.echo(f"orch: asking {', '.join(wanted.addresses)} for the job", err=True)
     with asyncio.Runner() as runner:  # a single loop, because gRPC may call back into one that is closed
-        spec = runner.run(_job(wanted))
+        spec = runner.run(_job(wanted)) if shared is None else shared.job.spec
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")
-        claimed = folder.claim_part(folder.home(), spec.name, wanted.name)
-        try:
+        with closing(folder.claim_part(folder.home(), spec.name, wanted.name)) as claimed:
             agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have the same name
-            cluster_state = runner.run(_register(wanted, agent))
-            spec = (
-                cluster_state.job
-                if wanted.script is None
-                else replace(cluster_state.job, script=wanted.script, module=False)
-            )
-            spec = spec if wanted.grace_s is None else replace(spec, grace_s=wanted.grace_s)
-            job = JobFile(
-                spec.name,
-                os.getpid(),
-                folder.coordinators_at(wanted.addresses),
-                wanted.secret,
-                spec,
-                cluster_state.started_at,
-                wanted.insecure,
-                resume_command.as_typed(),
-                os.getcwd(),
-                whereabouts=wanted.whereabouts,
-            )
+            ports = claimed.reserve_ports(wanted.host) if spec.coordinators_move else None
+            make_launcher = partial(launchers.of_job, claimed.path, environment=variables)
+            revive = None
+            if shared is not None and ports is not None:
+                claimed.write(replace(shared.job, on=""))  # the launcher reads the coordinators' addresses from it
+                revive = partial(shared.revive, agent, wanted.name, ports, partial(make_launcher, shared.job))
+            try:
+                cluster_state = runner.run(_register(wanted, agent, shared, revive))
+            except JobIsOver as over:
+                click.echo(f"orch: {over}", err=True)
+                return 0
+            finally:
+                if shared is not None:
+                    shared.close()
+            job = _description(wanted, cluster_state, "" if shared is None else shared.founder)
             claimed.write(job)
             is_watched = send_to_dashboard(claimed.path, wanted.secret)
             part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, is_watched)
+            cluster = None
+            if ports is not None:
+                is_launched = launchers.SUBMITTED_FROM in os.environ
+                cluster = ClusterHost(
+                    agent, wanted.name, ports, partial(make_launcher, job), prints_records=is_launched
+                )
             with log_to(claimed.path / "agent.log"):
-                return run_agent(claimed, job, wanted.summary, part, run=runner.run)
-        finally:
-            claimed.close()
+                return run_agent(claimed, job, wanted.summary, part, cluster=cluster, run=runner.run)
+
+
+def _description(wanted: Joining, cluster_state: "ClusterState", founder: str) -> "JobFile":
+    """Return the content of this agent's job.json."""
+    from orch_core.agent import folder, saved_state
+    from orch_core.cli.output import resume_command
+    from orch_core.contracts.job import JobFile
+
+    spec = (
+        cluster_state.job if wanted.script is None else replace(cluster_state.job, script=wanted.script, module=False)
+    )
+    spec = spec if wanted.grace_s is None else replace(spec, grace_s=wanted.grace_s)
+    job = JobFile(
+        spec.name,
+        os.getpid(),
+        folder.coordinators_at(wanted.addresses),
+        wanted.secret,
+        spec,
+        cluster_state.started_at,
+        wanted.insecure,
+        resume_command.as_typed(),
+        os.getcwd(),
+        whereabouts="" if cluster_state.coordinators else wanted.whereabouts,
+        founder=founder,
+    )
+    return saved_state.moved(job, cluster_state.coordinators, cluster_state.revision)
 
 
 async def _job(wanted: Joining) -> "JobSpec":
@@ -192,34 +225,43 @@ async def _job(wanted: Joining) -> "JobSpec":
         return (await _first(_cluster_states(stream), wanted)).job
 
 
-async def _register(wanted: Joining, agent: AgentId) -> "ClusterState":
+async def _register(
+    wanted: Joining, agent: AgentId, shared: "SharedFolder | None", revive: "Revive | None"
+) -> "ClusterState":
     """Claim the slots that the command line names, and return the cluster state from before this agent offered any.
 
     Any earlier agent with this ID has exited by now, so workers that the returned state attributes to the ID were that
-    agent's, and this one inherits them.
+    agent's, and this one inherits them. While no leader answers, `revive` may provide the state instead.
     """
     from orch_core.rpc.stream import LeaderStream
 
-    async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, wanted.whereabouts) as stream:
+    look = wanted.whereabouts if shared is None else shared.addresses
+    async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, look) as stream:
         states = _cluster_states(stream)
-        first = await _first(states, wanted)
+        first = await _first(states, wanted, revive)
         if wanted.offer.places:
             await _claim(stream, states, agent, wanted)
         return first
 
 
-async def _first(states: AsyncIterator["ClusterState"], wanted: Joining) -> "ClusterState":
+async def _first(
+    states: AsyncIterator["ClusterState"], wanted: Joining, revive: "Revive | None" = None
+) -> "ClusterState":
     from orch_core.rpc.tls_mismatch import check_tls_mode
 
     first = asyncio.ensure_future(anext(states))
+    patience_s = ANSWER_S if revive is None else SUCCESSOR_S
     try:
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(patience_s):
             while not (await asyncio.wait([first], timeout=LOOK_S))[0]:
-                await check_tls_mode(wanted.addresses, wanted.secret, wanted.tls_token, wanted.name)
+                if revive is None:
+                    await check_tls_mode(wanted.addresses, wanted.secret, wanted.tls_token, wanted.name)
+                elif (revived := await asyncio.to_thread(revive)) is not None:
+                    return revived
             return first.result()
     except TimeoutError as error:
         raise ConfigurationError(
-            f"no leader was found at {', '.join(wanted.addresses)} within {ANSWER_S:.0f} s: check that most "
+            f"no leader was found at {', '.join(wanted.addresses)} within {patience_s:.0f} s: check that most "
             f"coordinators run, and that the token is the same"
         ) from error
     finally:

@@ -1,15 +1,12 @@
-"""The implementation of `orch run --on`: coordinators run here, and a launcher backend starts agents on other hosts.
+"""The implementation of `orch run --on`, which describes a job, starts its agent in the background and attaches to it.
 
-If this command is killed, the workers keep training. When it is run again, it recovers from its coordinators' log and
-reconnects to the agents.
+If the job is unfinished, the same command attaches again, and restarts that agent if necessary.
 """
 
 import os
 import socket
 import sys
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,54 +18,48 @@ from orch_core.cli.options.launcher_options import On
 from orch_core.cli.options.run_checks import visible_processes
 from orch_core.cli.options.run_options import RunOptions
 from orch_core.cli.output import resume_command
+from orch_core.contracts.consensus import ReplicaMembership, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import JobName
-from orch_core.contracts.job import JobFile
-from orch_core.contracts.launch import AgentCommand, Launcher
-from orch_core.local.atomic import write_atomically
+from orch_core.contracts.ids import CoordinatorId, JobName
+from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
+from orch_core.contracts.launch import Launcher
 from orch_core.network.hosts import own_address
 
 if TYPE_CHECKING:
     from orch_core.agent.folder import JobFolder
 
 ANY_PORT = 22  # any port will do for looking up the route to a host
-PASSED_ON = ("ORCH_HOME", "ORCH_PROXY", "OTEL_")  # prefixes of the variables that agents inherit
 
 
 def execute(options: RunOptions, on: On) -> int:
     from orch_core.agent import folder
-    from orch_core.agent.fleet import LauncherBackend
-    from orch_core.cli.agent_runner import log_to, run_agent
-    from orch_core.cli.job_dashboard import ENDPOINT, show_dashboard
+    from orch_core.cli.multihost import client, submitter
 
     visible_processes()
     root, name = folder.home(), _name(options)
-    is_watched = options.dashboard_port is not None and ENDPOINT not in os.environ
-    environment = {name: value for name, value in os.environ.items() if name.startswith(PASSED_ON)}
-    make = partial(_launcher, on, name, root / name, environment)
-    host = on.host or _own_host(make(()))
     if on.dry_run:
-        click.echo(_preview(make(_joining([f"{host}:PORT"], insecure=on.insecure)), options, on))
+        click.echo(_preview(options, on, root / name))
         return 0
-    if on.insecure and not _is_unfinished(root / name):
-        warn()
-    claimed = folder.claim(root, name, is_unfinished=_is_unfinished)
+    continues = f"job {name} continues, with the options that it was started with"
+    if folder.is_unfinished(root / name) and folder.is_held_here(root / name):
+        click.echo(f"orch: {continues}", err=True)
+        return client.attach(root / name, owns=True, detaches=on.detach)
+    spec, host = _plan(options, on, root / name)
+    claimed = folder.reclaim(root / name) if folder.is_unfinished(root / name) else folder.claim(root, name)
     try:
         if claimed.is_reattached:
-            job, words = _reattach(claimed), [f"job {name} continues, with the options that it was started with"]
+            job, words = folder.read_description(claimed.path), [continues]
+            if job.spec.cluster is None and spec.cluster is not None:  # an earlier release has submitted it
+                job = replace(job, spec=replace(job.spec, cluster=replace(spec.cluster, coordinators=0)))
         else:
-            job, words = _describe_new_job(claimed, options, on, host), []
-        claimed.outputs.mkdir(mode=0o700, exist_ok=True)
-        write_atomically(claimed.token, f"{job.token}\n".encode(), mode=0o600)
-        with log_to(claimed.path / "agent.log"), show_dashboard(options, claimed, job) as shown:
-            environment |= _watched_by(shown.receiver_for_hosts) if is_watched else {}
-            launcher = make(_joining([one.address for one in job.coordinators], insecure=job.insecure))
-            workers = job.spec.workers + job.spec.servers
-            begins_with = 0 if claimed.is_reattached else workers
-            backend = LauncherBackend(str(on), launcher, on.per_host or launcher.room(workers), is_watched, begins_with)
-            return run_agent(claimed, job, options.summary, words=[*words, *shown.words], backend=backend)
+            job = _describe_new_job(claimed, options, on, spec, host)
+            words = [f"the files of the previous run are now in {claimed.previous}"] if claimed.previous else []
+            words.append(_survival(spec))
+        submitter.remember(claimed, job, options)
+        submitter.start(claimed, job, words)
     finally:
         claimed.close()
+    return client.attach(claimed.path, owns=True, detaches=on.detach, is_new=not claimed.is_reattached)
 
 
 def _name(options: RunOptions) -> JobName:
@@ -86,68 +77,75 @@ def _name(options: RunOptions) -> JobName:
     return folder.made_up_name(options.asked.script)
 
 
-def _preview(launcher: Launcher, options: RunOptions, on: On) -> str:
-    workers = options.asked.workers + options.asked.servers
-    room = on.per_host or launcher.room(workers)
-    return launcher.preview(-(-workers // room), room)
-
-
-def _is_unfinished(path: Path) -> bool:
-    """Return whether the folder holds a job that was started with `--on` and has not written its final summary.
-
-    Such a job may still be training, although the command that launched it has exited.
-    """
-    from orch_core.agent.folder import read_description
-    from orch_core.agent.previous_runs import SUMMARY
-
-    try:
-        return bool(read_description(path).on) and not (path / SUMMARY).exists()
-    except ConfigurationError:
-        return False
-
-
-def _reattach(claimed: "JobFolder") -> JobFile:
-    from orch_core.agent.folder import read_description
-
-    job = replace(read_description(claimed.path), agent_pid=os.getpid())
-    claimed.reserve(job)
-    claimed.write(job)
-    return job
-
-
-def _describe_new_job(claimed: "JobFolder", options: RunOptions, on: On, host: str) -> JobFile:
-    """Reserve ports and write `job.json` for a new job. `host` is the address at which other hosts reach this one."""
-    spec = options.spec(claimed.path.name)
-    typed = resume_command.resumed("run", options, spec.name)
-    return claimed.describe(spec, options.coordinators, typed, os.getcwd(), host=host, insecure=on.insecure, on=str(on))
-
-
-def _joining(coordinators: Sequence[str], *, insecure: bool) -> Sequence[str]:
-    """Return the `orch agent` options with which an agent joins the given coordinators."""
-    return ["--join", ",".join(coordinators), *(["--insecure"] if insecure else [])]
-
-
-def _watched_by(receiver: str) -> dict[str, str]:
-    """Return the environment variables that make remote agents send telemetry to the dashboard on this host.
-
-    `receiver` is the dashboard's address for remote hosts. If it is empty, the variables disable telemetry.
-    """
-    from orch_core.cli.multihost.remote_dashboard import RECEIVER
-
-    return {RECEIVER: receiver} if receiver else {"OTEL_SDK_DISABLED": "true"}
-
-
-def _launcher(on: On, job: JobName, folder: Path, environment: Mapping[str, str], options: Sequence[str]) -> Launcher:
-    """Create the launcher that `--on` names, for agents with the given environment and options.
-
-    Raises ConfigurationError.
-    """
-    from orch_core.agent.folder import OUTPUTS, TOKEN
-
-    command = AgentCommand(
-        job, sys.executable, tuple(options), os.getcwd(), folder / TOKEN, folder / OUTPUTS, environment
+def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str]:
+    """Ask the backend for its defaults, and return the job's spec and the address at which agents reach this host."""
+    spec = options.spec(path.name)
+    moves = options.coordinators > 1 and _can_move(spec.consensus, path)
+    cluster = ClusterSpec(
+        on.backend,
+        on.target,
+        on.options,
+        spares=on.spares,
+        coordinators=options.coordinators if moves else 0,
+        grace_s=on.grace_s,
+        folder=str(path),
+        directory=os.getcwd(),
+        python=sys.executable,
     )
-    return plugins.installed().make_launcher(on.backend, on.target, on.options, command)
+    launcher = _launcher(cluster, on, path, "HOST")
+    try:
+        cluster = replace(cluster, per_host=on.per_host or launcher.room(spec.workers + spec.servers))
+        grace_s = on.grace_s or launcher.default_grace_s() or spec.grace_s
+        return replace(spec, cluster=cluster, grace_s=grace_s), on.host or _own_host(launcher)
+    finally:
+        launcher.detach()
+
+
+def _can_move(consensus: str, path: Path) -> bool:
+    """Return whether a consensus plugin can change its replicas. The replica that is created for this never starts."""
+    only = CoordinatorId("c0")
+    replica = plugins.installed().make_consensus(consensus, ReplicaSpec(only, {only: "127.0.0.1:0"}, path, ""))
+    return isinstance(replica, ReplicaMembership)
+
+
+def _preview(options: RunOptions, on: On, path: Path) -> str:
+    spec, host = _plan(options, on, path)
+    assert spec.cluster is not None
+    return _launcher(spec.cluster, on, path, host).preview(_agents(spec), spec.cluster.per_host)
+
+
+def _agents(spec: JobSpec) -> int:
+    assert spec.cluster is not None
+    return -(-(spec.workers + spec.servers) // spec.cluster.per_host) + spec.cluster.spares
+
+
+def _survival(spec: JobSpec) -> str:
+    """Return a sentence about the loss of which hosts a new job is going to survive."""
+    assert spec.cluster is not None
+    here = "if it is lost, training continues, but no worker is replaced until `orch attach` runs here"
+    if not spec.cluster.coordinators:
+        return f"the coordinators stay on this host: {here}"
+    if _agents(spec) == 1:
+        return f"with one other host, the only coordinator runs on this one: {here}; --spare-hosts 1 avoids that"
+    counted = "this host counts as the third: " if _agents(spec) == 2 else ""
+    return f"{counted}once coordinators run on three hosts, the job survives the loss of any one of them"
+
+
+def _describe_new_job(claimed: "JobFolder", options: RunOptions, on: On, spec: JobSpec, host: str) -> JobFile:
+    """Reserve ports and write `job.json` for a new job. `host` is the address at which other hosts reach this one."""
+    if on.insecure:
+        warn()
+    typed = resume_command.resumed("run", options, spec.name)
+    here = options.coordinators if on.counts_coordinators and not spec.coordinators_move else 1
+    return claimed.describe(spec, here, typed, os.getcwd(), host=host, insecure=on.insecure, on=str(on))
+
+
+def _launcher(cluster: ClusterSpec, on: On, path: Path, host: str) -> Launcher:
+    """Create a launcher that only answers questions, because the job has no ports yet. Raises ConfigurationError."""
+    from orch_core.agent import launchers
+
+    variables = launchers.inherited_variables()
+    return launchers.make(cluster, JobName(path.name), path, variables, lambda: [f"{host}:PORT"], insecure=on.insecure)
 
 
 def _own_host(launcher: Launcher) -> str:

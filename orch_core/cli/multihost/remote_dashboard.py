@@ -11,11 +11,11 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from orch_core import network
+from orch_core.agent.launchers import RECEIVER
 from orch_core.cli.job_dashboard import OTLP, SIGNALS, sending_to
 from orch_core.local.atomic import write_atomically
 from orch_core.network.authority import identity
 
-RECEIVER = "ORCH_DASHBOARD"  # set for an agent by its launcher, to `Dashboard.receiver_for_hosts()`
 FILES = {"CERTIFICATE": "authority.pem", "CLIENT_KEY": "key.pem", "CLIENT_CERTIFICATE": "certificate.pem"}
 
 

@@ -1,6 +1,6 @@
 """The options of `orch run --on`, which starts a job's agents on other hosts through a launcher backend."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,7 +9,7 @@ import click
 from orch_core import plugins
 from orch_core.cli.options import run_checks as checks
 
-NEEDED = ("on_options", "per_host", "host", "insecure", "dry_run")  # options that require --on
+NEEDED = ("on_options", "per_host", "spare_hosts", "host", "insecure", "detach", "dry_run")  # options that require --on
 NAMES = ("on", *NEEDED)
 
 
@@ -24,6 +24,10 @@ class On:
     host: str | None  # address at which other hosts reach this one; None derives it from the route
     insecure: bool
     dry_run: bool
+    detach: bool = False
+    spares: int = 0
+    grace_s: float | None = None  # None lets the backend decide
+    counts_coordinators: bool = False  # `--coordinators` was given
 
     def __str__(self) -> str:
         return f"{self.backend}:{self.target}" if self.target else self.backend
@@ -52,6 +56,17 @@ def on_options() -> list[click.Parameter]:
             "has by --on-opt, or one.",
         ),
         click.Option(
+            ["--spare-hosts"],
+            metavar="N",
+            type=int,
+            help="With --on: keep N more hosts ready, so that a lost one is replaced without waiting in a queue.  [0]",
+        ),
+        click.Option(
+            ["--detach"],
+            is_flag=True,
+            help="With --on: return once training has begun. The job continues, and orch attach shows it again.",
+        ),
+        click.Option(
             ["--host"],
             metavar="ADDRESS",
             help="With --on: address at which the other hosts reach this one. Default: the one that it has on the way "
@@ -62,7 +77,7 @@ def on_options() -> list[click.Parameter]:
     ]
 
 
-def read(given: Mapping[str, Any]) -> On | None:
+def read(given: Mapping[str, Any], is_default: Callable[[str], bool]) -> On | None:
     """Build an `On` from click's parsed parameters, or return None if `--on` was not given."""
     if "on" not in given:
         return None  # `orch coordinator` has no --on, but has its own --insecure
@@ -79,4 +94,16 @@ def read(given: Mapping[str, Any]) -> On | None:
     if given["resume_from"]:
         checks.refuse("--resume-from does not work with --on: use --resume, which takes the newest checkpoint")
     per_host = None if given["per_host"] is None else checks.from_1("--per-host", given["per_host"])
-    return On(backend, target, given["on_options"], per_host, given["host"], given["insecure"], given["dry_run"])
+    return On(
+        backend,
+        target,
+        given["on_options"],
+        per_host,
+        given["host"],
+        given["insecure"],
+        given["dry_run"],
+        given["detach"],
+        checks.from_0("--spare-hosts", given["spare_hosts"] or 0),
+        None if is_default("grace_s") else given["grace_s"],
+        not is_default("coordinators"),
+    )

@@ -55,7 +55,7 @@ def declared() -> list[click.Parameter]:
             "--coordinators",
             "N",
             "Number of coordinators: 1, 3, 5, ... Dead workers can be replaced while more than half of the "
-            f"coordinators are alive.  [{COORDINATORS}]",
+            f"coordinators are alive. With --on they run on different hosts, and 1 stays here.  [{COORDINATORS}]",
             type=int,
             default=COORDINATORS,
             callback=_checked_by(checks.coordinators),

@@ -188,7 +188,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
     installed = plugins.installed()
     script = checks.script_to_run(_script(split), module=split.module)
     location = _location(given.get("checkpoint"))
-    on = read_on(given)
+    on = read_on(given, lambda name: is_default(ctx, name))
     resumed = None if on is not None else _resumed(given, given["job"], script, split.args, location)
     values = {name: given[name] for name in STORED & given.keys()} | _workers(given) | _checkpoints(ctx, location)
     asked = replace(DEFAULTS, **values, script=script, module=split.module, args=split.args)
@@ -203,7 +203,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
     options = RunOptions(
         asked,
         split.own,
-        1 if on is not None and is_default(ctx, "coordinators") else given.get("coordinators", COORDINATORS),
+        given.get("coordinators", COORDINATORS),
         given["job"],
         given.get("summary"),
         _dashboard_port(given),

@@ -61,7 +61,7 @@ class End:
         if self.how == JobStatus.FINISHED:
             return []
         if self.how == KILLED and self.part == LAUNCHER:
-            return [f"to go on: {self.command}"]
+            return [f"to continue: {self.command}"]
         if self.how == LEFT or (self.how == KILLED and self.part):
             return [f"to take part again: {self.command}"]
         saved, way = "nothing is saved", "to begin anew"
@@ -83,6 +83,8 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     saved = None if ended.how == LEFT else _saved(path, described)
     resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
     command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(described, resumes=resumes)
+    if ended.how == KILLED and described.on:
+        command = resume_command.attaching(described)
     return replace(ended, checkpoint=saved, command=command)
 
 
@@ -101,18 +103,6 @@ def outcome(path: Path, summary: Mapping[str, Any] | None = None) -> End:
         part = LAUNCHER
     written = [file.stat().st_mtime for pattern in TRACES for file in path.glob(pattern)]
     return End(how, why, step, max(written, default=described.started_at), None, "", part)
-
-
-def ended_launcher(path: Path) -> Path | None:
-    """Return the folder of the `orch run --on` command that launched a job if that command has exited, else None.
-
-    `path` is that folder, or the folder of one of the job's agents on a shared file system.
-    """
-    own = path.with_name(folder.job_of(path))
-    with suppress(ConfigurationError):
-        if folder.read_description(own).on and not folder.is_living(own):
-            return own
-    return None
 
 
 def describe(path: Path) -> list[str]:
@@ -163,7 +153,7 @@ def _after(step: int | None) -> str:
 
 def _why(described: JobFile, summary: Mapping[str, Any] | None, path: Path) -> tuple[str, str]:
     if summary is None and described.on:
-        return KILLED, f"the command that runs it was killed, but its workers may train on ({described.on})"
+        return KILLED, f"no coordinator answers, but its workers may train on ({described.on})"
     if summary is None and not described.agent_pid:
         return LEFT, "this coordinator ended before the job did"
     if summary is None:

@@ -43,6 +43,11 @@ def typed(job: JobFile, *, resumes: bool = True) -> str:
     return f"cd {shlex.quote(job.directory)} && {shlex.join([program, *words])}"
 
 
+def attaching(job: JobFile) -> str:
+    """Return a shell command that restarts the submitting host's agent of an unfinished job of `orch run --on`."""
+    return typed(job) if job.spec.cluster is None else f"orch attach --job {job.job}"  # earlier releases stored less
+
+
 def _kept(words: Sequence[str]) -> Iterator[str]:
     skipped = 0
     for word in words:

@@ -9,7 +9,7 @@ to the leader, or if it has not reported ARRIVE_S after it started. A launcher b
 host has vanished, so the rule does not wait for that.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from orch_core.contracts.launch import AgentState
@@ -18,6 +18,7 @@ from orch_core.contracts.status import AgentProgress
 ARRIVE_S = 90.0  # the time allowed from an agent's start to its first report
 SILENT_S = 2.0  # all agents report to a new leader within this time
 IDLE_S = 30.0  # an agent without workers is released after this time
+ORPHAN_S = 60.0  # an agent that the backend lists, but that has not reported for this long, is stopped
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 2.0, 30.0  # the backoff after failed starts
 
 
@@ -57,10 +58,23 @@ def observe(
     }
 
 
-def reconcile(wanted: int, room: int, agents: Sequence[AgentRecord], now: float) -> FleetRequest:
-    """Decide which agents to start or release so that `wanted` workers fit, with `room` workers per agent."""
+def orphans(agents: Iterable[AgentRecord], in_use: Collection[str], now: float) -> list[str]:
+    """Return the agents that hold a host for nothing, because they have lost contact with the job for good.
+
+    `in_use` names the agents whose workers may still be training, for example behind a network partition.
+    """
+    silent = [(one, one.since + ARRIVE_S if one.heard_at is None else one.heard_at) for one in agents]
+    lost = [one for one, since in silent if one.is_ours and not one.is_pending and now - since >= ORPHAN_S]
+    return [one.name for one in lost if one.name not in in_use]
+
+
+def reconcile(wanted: int, room: int, agents: Sequence[AgentRecord], now: float, spares: int = 0) -> FleetRequest:
+    """Decide which agents to start or release so that `wanted` workers fit, with `room` workers per agent.
+
+    `spares` more agents are kept ready.
+    """
     coming = [agent for agent in agents if agent.is_coming(now)]
-    spare = len(coming) + sum(agent.is_here(now) for agent in agents) - -(-wanted // room)
+    spare = len(coming) + sum(agent.is_here(now) for agent in agents) - -(-wanted // room) - spares
     if spare <= 0:
         return FleetRequest(start=-spare)
     waiting = sorted((agent for agent in coming if agent.is_pending), key=lambda agent: -agent.since)

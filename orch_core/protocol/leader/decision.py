@@ -10,7 +10,8 @@
 6. mark the view as formed once all its members hold the state (``views.form``);
 7. add events for network partitions that begin or heal (``partitions.watch``);
 8. find members that hang in user code while others wait for them (``hang_detector.find``);
-9. with several agents, assign each slot to one of them (``slot_assignment.assign``).
+9. with several agents, assign each slot to one of them (``slot_assignment.assign``);
+10. choose the agent that starts and replaces hosts (``fleet_manager.choose``).
 
 Safety rests on one invariant: *each view keeps a member of the formed view, or is a counted restart after all of them
 are certainly dead.* Worker ids are never reused, so that member has been in every view since. A step is applied only
@@ -25,11 +26,18 @@ from orch_core.contracts.cursor import Resharding
 from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
-from orch_core.protocol.leader import checkpoint_schedule, commands, hang_detector, log_recovery, replica_events
+from orch_core.protocol.leader import (
+    checkpoint_schedule,
+    commands,
+    fleet_manager,
+    hang_detector,
+    log_recovery,
+    replica_events,
+)
 from orch_core.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, silent_at
 from orch_core.protocol.leader.incarnations import stop, take_in, updated_slots
 from orch_core.protocol.leader.partitions import evict_hint, unheard_members, watch
-from orch_core.protocol.leader.slot_assignment import assign, can_make_room, has_agent, heard_agents, unhosted
+from orch_core.protocol.leader.slot_assignment import LOST_S, assign, can_make_room, has_agent, heard_agents, unhosted
 from orch_core.protocol.leader.views import form, next_view
 
 __all__ = [
@@ -158,6 +166,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     gone = {p.worker for p in new.places if p.state is IncarnationState.GONE}
     new = amended(new, draining=tuple(w for w in new.draining if w not in gone))
     new, loss_at = assign(new, observed, now, wall, trained=_all_done(new, observed))
+    new = fleet_manager.choose(new, observed, now, wall)
     check_times = [at for at in (again, loss_at) if at is not None]
     return NextClusterState(
         _next_revision(cluster_state, new) if new != cluster_state else None, min(check_times, default=None)
@@ -252,7 +261,11 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         )
         return again.told(wall, "restart", text)
     reports = [(r, agent) for r, agent in observed.reports() if r.state is not ProcessState.EXITED]
-    running = any(now <= max(silent_at(r.worker, observed), agent.at + STALL_S) for r, agent in reports)
+    alive = {slot.worker for slot in cluster_state.places if slot.state is not IncarnationState.GONE}
+    running = any(  # the last report of a lost host may still list a worker that has been replaced
+        now <= (max(silent_at(r.worker, observed), agent.at + STALL_S) if r.worker in alive else agent.at + LOST_S)
+        for r, agent in reports
+    )
     if running or not cluster_state.ended or not any(True for _ in observed.reports()):
         return cluster_state
     how = {"interrupted": JobStatus.INTERRUPTED, "stopped": JobStatus.STOPPED}.get(

@@ -109,6 +109,8 @@ def _healed(partition: Partition, cluster_state: ClusterState, observed: Observe
     """
     slots = [SlotId(end) for end in partition.ends if end in {p.id for p in cluster_state.places}]
     if not slots:
+        if cluster_state.coordinators and all(one.id not in partition.ends for one in cluster_state.coordinators):
+            return f"the job continues without coordinator {partition.ends[0]}"
         return None if set(partition.ends) & observed.unheard else f"coordinator {partition.ends[0]} answers again"
     seats, view = cluster_state.seats, cluster_state.view
     if any(slot not in seats for slot in slots):

@@ -1,0 +1,46 @@
+"""Records in an agent's output, which tell the submitting host where the coordinators are and how the job has ended.
+
+Every launcher backend can fetch the output of its agents, also of those that have ended. So this one channel works
+without a shared folder, and without any process of the job.
+"""
+
+import json
+import re
+from dataclasses import dataclass
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState, Replica
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.summary import Summary
+
+LINE = re.compile(rb"^orch: record (\{.*\})\r?\n", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """The coordinators of one revision of the cluster state, and the job's summary once it has ended."""
+
+    started_at: float  # identifies the run
+    revision: int
+    coordinators: tuple[Replica, ...]
+    coordinators_total: int
+    summary: Summary | None = None
+
+
+def message(cluster_state: ClusterState, summary: Summary | None = None) -> str:
+    """Return the message that an agent prints for a record. It is ASCII without spaces, which survive any display."""
+    state = cluster_state
+    record = Record(state.started_at, state.revision, state.coordinators, state.coordinators_total, summary)
+    return "record " + json.dumps(codec.to_json(record), separators=(",", ":")).replace(" ", "\\u0020")
+
+
+def newest(known: Record | None, output: bytes, started_at: float) -> Record | None:
+    """Return the newest of `known` and the records in `output` that belong to the run which began at `started_at`."""
+    found = [] if known is None else [known]
+    for text in LINE.findall(output):
+        try:
+            found.append(codec.decode(Record, text))
+        except MalformedMessage:
+            continue  # cut off by the agent's death
+    ours = [record for record in found if record.started_at == started_at]
+    return max(ours, key=lambda record: (record.summary is not None, record.revision), default=None)

@@ -1,0 +1,42 @@
+"""The `orch attach` subcommand, which shows a job of `orch run --on` again."""
+
+import contextlib
+import os
+
+import click
+
+from orch_core.cli.options.shared import shown_job_option
+from orch_core.contracts.errors import ConfigurationError
+
+
+@click.command("attach")
+@click.option("--detach", is_flag=True, help="Only restart this host's background process, and return.")
+@shown_job_option
+def command(detach: bool, job: str | None) -> int:
+    """Show the progress, output and dashboard of a job that `orch run --on` has started. Ctrl-C detaches.
+
+    If the job's background process on the submitting host is gone, as after a reboot, this starts it again. If the job
+    has ended, this fetches its logs and prints its summary. The exit code is then that of `orch run`.
+    """
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    from orch_core.agent import folder
+    from orch_core.cli import submission
+    from orch_core.cli.multihost import client, submitter
+    from orch_core.cli.output import job_outcome, resume_command
+
+    path = folder.submitting_folder(folder.to_show(folder.home(), job))
+    described = folder.read_description(path)
+    if described.spec.cluster is None:
+        if folder.is_unfinished(path):  # submitted by an earlier release
+            raise ConfigurationError(f"to attach to job {described.job}, type: {resume_command.typed(described)}")
+        raise ConfigurationError(f"job {described.job} was not started with --on: use orch status --watch, or logs -f")
+    if submission.is_unattended(path):
+        with contextlib.suppress(folder.InUse):  # another command was faster
+            with contextlib.closing(folder.reclaim(path)) as claimed:
+                if folder.is_unfinished(path):
+                    with contextlib.suppress(OSError):
+                        os.chdir(described.directory)  # the backend's options may name files
+                    submitter.start(claimed, folder.read_description(path))
+    if not folder.is_living(path) and job_outcome.read_summary(path) is not None:
+        return client.show_ended(path)
+    return client.attach(path, owns=False, detaches=detach)
