@@ -66,6 +66,7 @@ class Launched:
         self._env = {**environment, "OMP_NUM_THREADS": "1"}
         (folder / "train.py").write_text(SCRIPT)
         self._command: subprocess.Popen[bytes] | None = None
+        self._launched_at = time.time()
         self._asker: subprocess.Popen[str] | None = None
 
     def __enter__(self) -> Self:
@@ -137,8 +138,15 @@ class Launched:
             if (status := self._ask()) and truth(status):
                 return status
             assert not (status and status.get("summary") and status["started_at"] > self._launched_at), self.output()
-            time.sleep(POLL_S)
+            time.sleep(3 * POLL_S)
         raise AssertionError(f"it never came about: {self.output()[-5000:]}\nthe last status: {status}")
+
+    def until(self, truth: Callable[[], object]) -> None:
+        """Poll until `truth()` holds, without asking for the job's status, which would fetch its output."""
+        deadline = time.monotonic() + HANG_S
+        while not truth():
+            assert time.monotonic() < deadline, f"it never came about: {self.output()[-5000:]}"
+            time.sleep(5 * POLL_S)
 
     def _ask(self) -> Status | None:
         if self._asker is None:

@@ -3,10 +3,10 @@
 import os
 import subprocess
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from orch_core.testing.netns import Host, Hosts
+from orch_core.testing.netns import Host
 
 CONFIGURATION = """\
 ClusterName=lab
@@ -38,7 +38,7 @@ START_S = 20.0
 class Cluster:
     """A real Slurm cluster that ends with its hosts. `folder` must be a short path, because it holds a Unix socket."""
 
-    def __init__(self, hosts: Hosts, folder: Path) -> None:
+    def __init__(self, hosts: Iterable[Host], folder: Path) -> None:
         self._folder = folder
         self.environment: Mapping[str, str] = {**os.environ, "SLURM_CONF": str(folder / "slurm.conf")}
         all_hosts = [*hosts]

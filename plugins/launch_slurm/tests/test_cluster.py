@@ -50,17 +50,3 @@ def test_a_job_on_a_cluster(job: Launched) -> None:
     assert job.wait_for(lambda status: status["status"] == "running" and status["step"])["step"] >= both["step"]
     job.orch("stop")
     assert job.end() == 0
-
-
-def test_a_job_outlives_the_time_limit_of_its_hosts(job: Launched) -> None:
-    """Slurm counts in minutes, and warns a minute before the end."""
-    job.start("--on", "slurm", "--on-opt", "time=2", "--workers", "2")
-    first = job.wait_for(lambda status: len(members(status)) == 2)
-    replaced = {worker["host"] for worker in first["workers"]}
-
-    later = job.wait_for(
-        lambda status: len(members(status)) == 2 and replaced.isdisjoint(one["host"] for one in status["workers"])
-    )
-    assert later["lost_steps"] == 0
-    assert later["step"] > first["step"]
-    assert job.signal(signal.SIGINT) == 130

@@ -11,10 +11,14 @@ from orch_core.testing.netns import Host
 SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
 
 
-def start_servers(hosts: Iterable[Host], folder: Path) -> Mapping[str, object]:
-    """Start an sshd on each host, which ends with the host, and return the ssh options for logging in."""
+def start_servers(hosts: Iterable[Host], folder: Path, *, private: Path | None = None) -> Mapping[str, object]:
+    """Start an sshd on each host, which ends with the host, and return the ssh options for logging in.
+
+    Each host gets its own empty file system at the path `private`, if that is given.
+    """
     key = folder / "key"
-    subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", key], check=True)
+    if not key.exists():
+        subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", key], check=True)
     Path("/run/sshd").mkdir(exist_ok=True)
     options = {
         "AuthorizedKeysFile": f"{key}.pub",
@@ -27,5 +31,8 @@ def start_servers(hosts: Iterable[Host], folder: Path) -> Mapping[str, object]:
     }
     for host in hosts:
         words = [f"-o{name}={value}" for name, value in options.items()]
-        host.popen([str(SSHD), "-D", "-f", "/dev/null", *words], stderr=subprocess.DEVNULL)
+        hidden = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(private)]
+        host.popen(
+            [*(hidden if private else ()), str(SSHD), "-D", "-f", "/dev/null", *words], stderr=subprocess.DEVNULL
+        )
     return {"IdentityFile": key, "StrictHostKeyChecking": "no", "UserKnownHostsFile": folder / "known"}

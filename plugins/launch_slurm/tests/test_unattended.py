@@ -1,0 +1,84 @@
+"""Tests that a job on a real Slurm cluster outlives its hosts while nobody is attached."""
+
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster import Cluster
+from orch_core.testing.netns import Hosts, why_not
+from tests.support import lost_hosts
+from tests.support.launched import Launched, Status, members
+
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.timeout(500),
+    pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
+    pytest.mark.skipif(
+        shutil.which("slurmctld") is None or shutil.which("munged") is None,
+        reason="Slurm is not installed (Debian: slurm-wlm munge)",
+    ),
+]
+
+
+@pytest.fixture
+def hosts() -> Iterator[Hosts]:
+    """Yield the controller `z`, five nodes, and the submitting host `a`."""
+    with Hosts("zbcdefa") as found:
+        yield found
+
+
+@pytest.fixture
+def job(hosts: Hosts, tmp_path: Path) -> Iterator[Launched]:
+    with tempfile.TemporaryDirectory(prefix="slurm-") as folder:
+        cluster = Cluster([*hosts][:-1], Path(folder))
+        with Launched(hosts["a"], tmp_path, cluster.environment) as one:
+            yield one
+        hosts.close()
+
+
+def allocations(job: Launched, states: str = "PD,R") -> set[str]:
+    return {*job.run("squeue", "--noheader", "--format=%i", f"--states={states}").split()}
+
+
+@pytest.mark.clock
+def test_a_job_survives_the_loss_of_its_submitting_host_its_leader_and_a_worker(hosts: Hosts, job: Launched) -> None:
+    lost_hosts.submit(job, "--on", "slurm")
+    lost_hosts.lose_three_hosts(job, hosts, hosts["a"], hosts["z"])
+    job.until(lambda: not allocations(job))
+
+
+@pytest.mark.parametrize("submitting_host", ["lost", pytest.param("stays", marks=pytest.mark.thorough)])
+def test_a_job_outlives_the_time_limit_of_all_its_hosts(hosts: Hosts, job: Launched, submitting_host: str) -> None:
+    def end_all_allocations() -> set[str]:
+        """Move the time limits so close that Slurm's next check, which is at most 30 s away, warns all agents."""
+        running = allocations(job, "R")
+        for number in running:
+            job.run("scontrol", "update", f"JobId={number}", "EndTime=now+90")
+        return {f"slurm-{number}" for number in running}
+
+    def has_replaced(status: Status, old: set[str]) -> bool:
+        rows = (*status["workers"], *status["coordinators"])
+        return len(members(status)) == 2 and status["survives"] == 1 and old.isdisjoint(row["host"] for row in rows)
+
+    lost_hosts.submit(job, "--on", "slurm", "--on-opt", "time=60", "--spare-hosts", "1", workers=2)
+    job.move_to(hosts["z"])
+    job.wait_for(lambda status: status["survives"] == 1 and len(status["hosts"]) == 3)
+    if submitting_host == "lost":
+        lost_hosts.power_off(hosts, set(), hosts["a"])
+        job.wait_for(lambda status: has_replaced(status, set()) and "c0" not in str(status["coordinators"]))
+
+    first = end_all_allocations()  # with free nodes
+    job.wait_for(lambda status: has_replaced(status, first))
+
+    job.run("scontrol", "update", "PartitionName=main", "State=DOWN")  # with a queue that is longer than the warning
+    second = end_all_allocations()
+    job.until(lambda: not allocations(job, "R,CG"))
+    assert len(allocations(job, "PD")) == 3
+    job.run("scontrol", "update", "PartitionName=main", "State=UP")
+    job.wait_for(lambda status: has_replaced(status, second))
+
+    lost_hosts.finish(job, workers=2)
+    job.until(lambda: not allocations(job, "PD,R,CG"))
