@@ -342,6 +342,7 @@ class Agent:
             self._coordinators.reconcile(now),
             workers.observe(cluster_state, self._leader_connection.step or GlobalStep(0), now),
         ]
+        closing.watch_workers(workers.processes, cluster_state, self._job.spec, now)
         self._judge_coordinators(now)
         intent = closing.intent(cluster_state, now)
         if self._submits and self._fleet is not None and intent in (Intent.END, Intent.KILL):
@@ -415,16 +416,17 @@ class Agent:
         self._event_reporter.close()
 
     def _outcome(self) -> Outcome:
-        cluster_state, closing = self._leader_connection.cluster_state, self._closing
         if self._duties is not None and (ended := self._duties.ended) is not None:
             return Outcome(ended, ended.failure, exit_code(ended.status, ended.failure))
+        closing, connection = self._closing, self._leader_connection
+        cluster_state, progress = closing.completed(connection.cluster_state, connection.progress)
         failure = first_failure(cluster_state, closing.failures)
         status = closing.status(cluster_state, failure)
         job_continues = cluster_state is not None and not cluster_state.status.final
         summary = summarize(
             self._job.spec,
             cluster_state,
-            self._leader_connection.progress,
+            progress,
             status,
             self._job.started_at,
             time.time(),

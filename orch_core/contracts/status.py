@@ -130,6 +130,7 @@ class ProcessReport:
     failure: Failure | None = None
     stacks: Stacks | None = None
     saw: ViewNumber | None = None  # for a dead worker: the newest view that it knew of; None: unknown
+    agreed: Finished | None = None  # the end of training on which the members have agreed without a leader
 
 
 @dataclass(frozen=True, slots=True)

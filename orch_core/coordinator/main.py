@@ -29,6 +29,7 @@ from orch_core.coordinator.leader_loop import Leader
 from orch_core.coordinator.obstacles import Obstacles
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.service import Service
+from orch_core.local.folder_archive import ARCHIVE
 from orch_core.local.priority import raise_priority
 from orch_core.network import calls, links
 from orch_core.network.hosts import leaves_host, to_listen_on
@@ -115,7 +116,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             alone=me == job.founder if moves else len(job.coordinators) == 1,
             first=_saved_state(folder.parent / SAVED_STATE) if me == job.founder else None,
         )
-        service = Service(job, consensus, board, leader)
+        service = Service(job, consensus, board, leader, folder.parent / ARCHIVE)
         await _start(consensus, stack)
         await start_server(service, _listening(row.address), stack, job.tls_token)
         logger.info("event=serving address=%s peers=%s", row.address, row.peer_address)

@@ -9,6 +9,7 @@ import logging
 import os
 import time
 from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -26,6 +27,7 @@ from orch_core.coordinator.obstacles import say
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.report import coordinators, status_json
 from orch_core.rpc import wire
+from orch_core.rpc.folder_transfer import send_archive
 from orch_core.rpc.tls_mismatch import difference
 from orch_core.rpc.v1 import control_pb2 as pb
 from orch_core.rpc.v1 import control_pb2_grpc
@@ -43,8 +45,11 @@ Context = Any  # grpc.aio.ServicerContext of untyped stubs
 class Service(control_pb2_grpc.CoordinatorServicer):
     """The gRPC service through which workers, agents and the command line talk to one replica."""
 
-    def __init__(self, job: JobFile, consensus: Consensus, board: Board, leader: Leader) -> None:
+    def __init__(
+        self, job: JobFile, consensus: Consensus, board: Board, leader: Leader, archive: Path | None = None
+    ) -> None:
         self._job = job
+        self._archive = archive  # of the script's folder
         self._consensus = consensus
         self._board = board
         self._leader = leader
@@ -101,6 +106,11 @@ class Service(control_pb2_grpc.CoordinatorServicer):
             logger.warning("event=command-refused who=%s name=%r why=%r", who, request.name, str(error))
             return pb.CommandReply(version=wire.VERSION, error=str(error))
         return pb.CommandReply(version=wire.VERSION, revision=revision)
+
+    async def FetchFolder(self, request: pb.FolderRequest, context: Context) -> None:  # noqa: N802
+        await self._authenticate(context)
+        if self._archive is not None:
+            await send_archive(self._archive, context)
 
     async def _read(self, requests: AsyncIterator[pb.StatusUp], who: str) -> None:
         try:

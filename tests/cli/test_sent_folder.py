@@ -3,7 +3,6 @@
 import asyncio
 import shutil
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -38,10 +37,10 @@ def project(tmp_path, monkeypatch):
 
 @pytest.fixture
 def spec(project):
-    spec, folder = JobSpec("job", script="src/train.py"), project / ".orch" / "job"
+    folder = project / ".orch" / "job"
     folder.mkdir(parents=True)
-    sha256, _ = sent_folder.pack(spec, folder)
-    return replace(spec, cluster=ClusterSpec("ssh", folder=str(folder), directory=str(project), code=sha256))
+    cluster = ClusterSpec("ssh", folder=str(folder), directory=str(project))
+    return sent_folder.pack(JobSpec("job", script="src/train.py", cluster=cluster), folder)[0]
 
 
 def install(spec, home, archives=()):

@@ -66,6 +66,19 @@ def test_sigterm_to_everybody_loses_no_step(whom, tmp_path):
     assert ended.summary["weights_sha256"] == plain_weights(SMALL, shards=SHARDS, EPOCHS="12")
 
 
+@pytest.mark.thorough  # the workers first wait 15 s for a leader
+def test_a_job_whose_coordinators_are_gone_finishes_with_a_true_summary(tmp_path):
+    env = {"EPOCHS": "12", "PAUSE": "0.02", "CRAWL_AT": "50", "GATE": str(tmp_path / "gate")}
+    with LiveJob(tmp_path, SMALL, workers=2, shards=SHARDS, env=env) as job:
+        job.wait_step(17)
+        for pid in job.coordinator_pids().values():
+            job.kill(pid, signal.SIGSTOP)
+        (tmp_path / "gate").touch()
+        ended = job.finish()
+    assert (ended.code, ended.summary["status"], ended.summary["steps"]) == (0, "finished", 60), ended.output
+    assert ended.summary["weights_sha256"] == plain_weights(SMALL, shards=SHARDS, EPOCHS="12")
+
+
 def test_steps_that_take_longer_than_the_grace_are_not_waited_for(tmp_path):
     """`docker stop`: SIGTERM to `orch run`, and SIGKILL to everything soon after."""
     env = {"EPOCHS": "1", "PAUSE": "0.8"}

@@ -98,6 +98,7 @@ class Reporter:
             failure=words.failure,
             saw=words.saw,
             stacks=self._stacks.get(process.worker),
+            agreed=process.leaderless.result,
         )
 
 

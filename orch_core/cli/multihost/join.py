@@ -150,6 +150,7 @@ def run(wanted: Joining) -> int:
     from orch_core.agent.agent import Part
     from orch_core.agent.cluster_duties import ClusterHost
     from orch_core.cli.agent_runner import log_to, run_agent
+    from orch_core.cli.multihost import sent_folder
     from orch_core.cli.multihost.queued import JobIsOver, SharedFolder
     from orch_core.cli.multihost.remote_dashboard import send_to_dashboard
 
@@ -178,6 +179,12 @@ def run(wanted: Joining) -> int:
                     shared.close()
             job = _description(wanted, cluster_state, "" if shared is None else shared.founder)
             claimed.write(job)
+            summary = wanted.summary and wanted.summary.absolute()
+            if job.spec.cluster is not None and job.spec.cluster.code and wanted.script is None:
+                sources = [one.address for one in job.coordinators]
+                installed = runner.run(sent_folder.install(job.spec, claimed.path, sources, job.token, job.tls_token))
+                click.echo(f"orch: {installed.message}", err=True)
+                installed.enter()
             is_watched = send_to_dashboard(claimed.path, wanted.secret)
             part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, is_watched)
             cluster = None
@@ -187,7 +194,7 @@ def run(wanted: Joining) -> int:
                     agent, wanted.name, ports, partial(make_launcher, job), prints_records=is_launched
                 )
             with log_to(claimed.path / "agent.log"):
-                return run_agent(claimed, job, wanted.summary, part, cluster=cluster, run=runner.run)
+                return run_agent(claimed, job, summary, part, cluster=cluster, run=runner.run)
 
 
 def _description(wanted: Joining, cluster_state: "ClusterState", founder: str) -> "JobFile":

@@ -33,7 +33,7 @@ ANY_PORT = 22  # any port will do for looking up the route to a host
 
 def execute(options: RunOptions, on: On) -> int:
     from orch_core.agent import folder
-    from orch_core.cli.multihost import client, submitter
+    from orch_core.cli.multihost import client, sent_folder, submitter
 
     visible_processes()
     root, name = folder.home(), _name(options)
@@ -52,9 +52,10 @@ def execute(options: RunOptions, on: On) -> int:
             if job.spec.cluster is None and spec.cluster is not None:  # an earlier release has submitted it
                 job = replace(job, spec=replace(job.spec, cluster=replace(spec.cluster, coordinators=0)))
         else:
+            spec, sent = sent_folder.pack(spec, claimed.path) if on.sends_folder else (spec, "")
             job = _describe_new_job(claimed, options, on, spec, host)
             words = [f"the files of the previous run are now in {claimed.previous}"] if claimed.previous else []
-            words.append(_survival(spec))
+            words += [_survival(spec), *([sent] if sent else [])]
         submitter.remember(claimed, job, options)
         submitter.start(claimed, job, words)
     finally:
@@ -91,6 +92,7 @@ def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str]:
         folder=str(path),
         directory=os.getcwd(),
         python=sys.executable,
+        code="not packed yet" if on.sends_folder else "",
     )
     launcher = _launcher(cluster, on, path, "HOST")
     try:

@@ -12,7 +12,7 @@ import random
 import shutil
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from orch_core.contracts.errors import ConfigurationError
@@ -35,8 +35,8 @@ class Installed:
         os.chdir(self.directory)
 
 
-def pack(spec: JobSpec, job_folder: Path) -> tuple[str, str]:
-    """Pack the script's folder into `job_folder`, and return the archive's SHA-256 and a message for the user.
+def pack(spec: JobSpec, job_folder: Path) -> tuple[JobSpec, str]:
+    """Pack the script's folder into `job_folder`, and return `spec` with its digest, and a message for the user.
 
     Raises ConfigurationError.
     """
@@ -52,7 +52,8 @@ def pack(spec: JobSpec, job_folder: Path) -> tuple[str, str]:
         f"{job_folder.parent.name}/{_copy_name(spec, sha256)}. Outputs with relative paths go to {Path.cwd()} on "
         "hosts that share that folder. Those of other hosts, and paths built from __file__, go to the copy"
     )
-    return sha256, message
+    assert spec.cluster is not None
+    return replace(spec, cluster=replace(spec.cluster, code=sha256)), message
 
 
 async def install(

@@ -9,7 +9,8 @@ import click
 from orch_core import plugins
 from orch_core.cli.options import run_checks as checks
 
-NEEDED = ("on_options", "per_host", "spare_hosts", "host", "insecure", "detach", "dry_run")  # options that require --on
+# The options that require --on.
+NEEDED = ("on_options", "per_host", "spare_hosts", "send_folder", "host", "insecure", "detach", "dry_run")
 NAMES = ("on", *NEEDED)
 
 
@@ -28,6 +29,7 @@ class On:
     spares: int = 0
     grace_s: float | None = None  # None lets the backend decide
     counts_coordinators: bool = False  # `--coordinators` was given
+    sends_folder: bool = False
 
     def __str__(self) -> str:
         return f"{self.backend}:{self.target}" if self.target else self.backend
@@ -60,6 +62,11 @@ def on_options() -> list[click.Parameter]:
             metavar="N",
             type=int,
             help="With --on: keep N more hosts ready, so that a lost one is replaced without waiting in a queue.  [0]",
+        ),
+        click.Option(
+            ["--send-folder"],
+            is_flag=True,
+            help="With --on: send the script's folder to the hosts, without what .gitignore lists; at most 100 MB.",
         ),
         click.Option(
             ["--detach"],
@@ -106,4 +113,5 @@ def read(given: Mapping[str, Any], is_default: Callable[[str], bool]) -> On | No
         checks.from_0("--spare-hosts", given["spare_hosts"] or 0),
         None if is_default("grace_s") else given["grace_s"],
         not is_default("coordinators"),
+        given["send_folder"],
     )

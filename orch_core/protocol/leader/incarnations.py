@@ -99,6 +99,9 @@ def _record_exits(cluster_state: ClusterState, observed: Observed, wall: float) 
     for report, _ in observed.reports():
         if report.state is not ProcessState.EXITED or report.worker in ended:
             continue
+        if report.exit_code == 0 and report.agreed and cluster_state.finished is None and report.worker in members:
+            text = f"training ended after {report.agreed.steps} steps, while there was no leader"
+            cluster_state = replace(cluster_state, finished=report.agreed).told(wall, "finished", text)
         if report.exit_code == 0 and cluster_state.finished is not None and report.worker in members:
             ended.append(report.worker)  # only members have the final state
         if report.worker in members and _may_know_forgotten_view(report, cluster_state):

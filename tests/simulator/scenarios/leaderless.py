@@ -57,6 +57,14 @@ def a_leader_returns_while_the_rest_of_the_script_runs(play: Play) -> None:
     play.never_restarts()
 
 
+@_job(agents={"a": 1, "b": 1, "c": 1})
+def a_leader_returns_when_the_script_has_ended(play: Play) -> None:
+    """The members have completed the script by themselves. The leader adopts that end, and starts no worker."""
+    play.when(play.applies("w0.1", 4), play.lose_leader(OUTAGE_S + 8))
+    play.when(lambda: play.checks.rested == 2 and not play.simulation.living() and not play.has_ended(), play.reached)
+    play.expect("nothing runs twice", lambda: len(play.simulation.workers) == 2)
+
+
 @_job(workers=3)
 def a_member_is_behind_when_the_leader_is_gone(play: Play) -> None:
     """w1.1 stalls in the last step for longer than the outage limit. The others wait for it."""
