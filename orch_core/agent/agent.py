@@ -163,13 +163,12 @@ class Agent:
 
     async def run(self) -> Outcome | None:
         """Supervise the job until it ends or this host leaves it. Returns None if the submitting host has left it."""
-        loop = asyncio.get_running_loop()
+        loop, has_ended = asyncio.get_running_loop(), True
         hangup = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN  # nohup ignores SIGHUP
         numbers = (signal.SIGINT, signal.SIGTERM, *([signal.SIGHUP] if hangup else []))
         for number in numbers:
-            loop.add_signal_handler(
-                number, self._retire if self._submits and number != signal.SIGINT else self._interrupt
-            )
+            leaves = self._submits and number != signal.SIGINT  # its host shuts down
+            loop.add_signal_handler(number, self._retire if leaves else self._interrupt)
         try:
             self._pump.start()
             self._event_reporter.start()
@@ -196,7 +195,7 @@ class Agent:
                         task.cancel()
                     await asyncio.wait([listener, fits])
             if self._duties is not None:
-                await self._duties.close(leaves=self._leaves)  # agents learn from the coordinators that the job is over
+                has_ended = await self._duties.close(leaves=self._leaves)  # while agents can still ask the coordinators
                 await asyncio.sleep(LINGER_S if self._coordinators.alive and not self._submits else 0.0)
             await self._end_coordinators()
         finally:
@@ -204,7 +203,7 @@ class Agent:
             for number in numbers:
                 loop.remove_signal_handler(number)
                 signal.signal(number, signal.SIG_IGN)  # only the summary is left to print
-        return None if self._submits and self._leaves else self._outcome()
+        return None if self._submits and not has_ended else self._outcome()
 
     @property
     def _leaves(self) -> bool:
@@ -243,7 +242,7 @@ class Agent:
         self._event_reporter.tasks.do(task, *arguments)
 
     def adopt(self, cluster_state: ClusterState) -> None:
-        """Use a cluster state that no leader has sent, because a coordinator on this host is about to begin with it."""
+        """Use a cluster state that no leader has sent, because the job has been revived from it."""
         self._leader_connection.cluster_state = cluster_state
         self._on_update(cluster_state, None)
 
@@ -258,7 +257,7 @@ class Agent:
         self.changed()
 
     def _retire(self) -> None:
-        """Hand the submitting host's duties to other hosts, and exit without ending the job, as before a reboot."""
+        """Give the leader time to move the submitting host's duties, and exit without ending the job."""
         self._retires_until = self._retires_until or time.monotonic() + self._job.spec.grace_s
         self._reporter.withdraw()
         self.changed()
@@ -342,7 +341,8 @@ class Agent:
             self._coordinators.reconcile(now),
             workers.observe(cluster_state, self._leader_connection.step or GlobalStep(0), now),
         ]
-        closing.watch_workers(workers.processes, cluster_state, self._job.spec, now)
+        if not self._submits:  # it has no workers, and learns of an end without a leader from the other agents
+            closing.watch_workers(workers.processes, cluster_state, self._job.spec, now)
         self._judge_coordinators(now)
         intent = closing.intent(cluster_state, now)
         if self._submits and self._fleet is not None and intent in (Intent.END, Intent.KILL):

@@ -5,6 +5,7 @@ collect the workers' output, and to find the job through the backend when no lea
 """
 
 import asyncio
+import contextlib
 import logging
 import math
 import threading
@@ -105,7 +106,8 @@ class ClusterDuties:
         if cluster_state is not None:
             before, self._cluster_state = self._cluster_state, cluster_state
             has_moved = cluster_state.coordinators != (() if before is None else before.coordinators)
-            if has_moved and self._host.prints_records:
+            has_new_hosts = before is not None and before.hosts_in_use != cluster_state.hosts_in_use
+            if self._host.prints_records and (has_moved or (has_new_hosts and self._own_coordinators())):
                 self._owner.announce(records.message(cluster_state))
             if has_moved or self._own_coordinators() or (self.is_submitter and cluster_state.coordinators):
                 self._job = saved_state.moved(self._job, cluster_state.coordinators, cluster_state.revision)
@@ -125,6 +127,9 @@ class ClusterDuties:
         is_manager = self._cluster_state.manager == self._host.agent
         if self.fleet is not None:
             self.fleet.manages = is_manager and is_led
+            if trouble := self.fleet.trouble:  # for example, the user's credentials have expired
+                self.cannot_launch, self.fleet.trouble = f"{self._host.name}: {trouble}", ""
+                self._retry_at = now + RETRY_S
         if self.is_submitter or (self._switching is not None and not self._switching.done()):
             return
         if is_manager and self.fleet is None and not self.cannot_launch:
@@ -140,12 +145,28 @@ class ClusterDuties:
             return False
         return bool(self._own_coordinators()) or (bool(state.coordinators) and state.manager == self._host.agent)
 
-    async def close(self, *, leaves: bool) -> None:
-        """Release the fleet. Unless this agent only `leaves` the job, also end what remains of the job's agents."""
+    async def close(self, *, leaves: bool) -> bool:
+        """Release the fleet. Unless this agent only `leaves` the job, also end what remains of the job's agents.
+
+        Returns whether the job has ended. It has not if no leader knows of the end and the agents cannot be reached.
+        """
+        has_ended = not leaves
+
+        def may_end(launcher: Launcher) -> bool:
+            nonlocal has_ended
+            state = self._cluster_state
+            if has_ended and self.is_submitter and self.ended is None and (state is None or not state.is_ending):
+                saved = saved_state.newest(self._folder.path, self._job) or state
+                has_ended = launchers.reaches(launcher, () if saved is None else saved.hosts_in_use)
+                if not has_ended:
+                    self._owner.announce("neither a leader nor the hosts answer, so the job cannot be ended from here")
+            return has_ended
+
         if self._switching is not None:
             await self._switching
         if self.fleet is not None:
-            await asyncio.to_thread(self.fleet.detach if leaves else self.fleet.close)
+            await asyncio.to_thread(self.fleet.close, may_end)
+        return has_ended
 
     def report_end(self, summary: Summary, *, is_final: bool) -> None:
         """Print the job's summary for the submitting host, unless the job may continue on other hosts.
@@ -157,6 +178,10 @@ class ClusterDuties:
             return
         if state.status.final or (is_final and summary.weights_sha256 is not None):
             self._owner.announce(records.message(state, summary))
+            ended = replace(state, status=summary.status, revision=state.revision + revival.REVISIONS // 2)
+            with contextlib.suppress(OSError):  # a queued agent must not revive the job
+                if not state.status.final:
+                    saved_state.save(self._folder.path, ended)
 
     # ---------------------------------------------------------------- the coordinator
 
@@ -229,7 +254,10 @@ class ClusterDuties:
         The job may have ended, its coordinators may have moved, or all of its hosts may be gone.
         """
         now, job = time.monotonic(), self._job
-        if not job.spec.coordinators_move or now < max(self._led_at + SEARCH_AFTER_S, self._search_at):
+        if now < self._search_at:
+            return
+        self._search_at = now + SEARCH_AFTER_S
+        if self._follow_revival() or now < self._led_at + SEARCH_AFTER_S:
             return
         self._search_at = now + SEARCH_EVERY_S
         launcher.collect()
@@ -243,21 +271,27 @@ class ClusterDuties:
             self._loop.call_soon_threadsafe(self._owner.changed)
         elif known:
             state = max(known, key=lambda one: one.revision)
-            if record is not None and record.revision > state.revision:
+            if record is not None and record.revision > state.revision:  # the rest of the newer state is unknown
                 moved = {name: getattr(record, name) for name in ("revision", "coordinators", "coordinators_total")}
-                state = replace(state, **moved)
+                state, is_empty = replace(state, **moved), is_empty and all(map(is_dead, record.hosts))
                 self._folder.write(saved_state.moved(job, state.coordinators, state.revision))
             runs = bool(self._own_coordinators(state))
             if is_empty and revival.is_abandoned(state, is_dead, time.monotonic() - self._led_at, submitter_runs=runs):
                 self._revive(state)
 
+    def _follow_revival(self) -> bool:
+        """Adopt the state of another host's revival, if there was one, and return whether there was.
+
+        That ends this host's coordinator, which may have been suspended and still lead a group of one.
+        """
+        own, saved = self._cluster_state, saved_state.newest(self._folder.path, self._job, saved_state.RECENT)
+        if own is None or saved is None or saved.revision // revival.REVISIONS <= own.revision // revival.REVISIONS:
+            return False
+        self._loop.call_soon_threadsafe(self._owner.adopt, saved)
+        return True
+
     def _revive(self, before: ClusterState) -> None:
         assert self._host.ports is not None
         revived = revival.revived(before, SUBMITTER, self._host.name, self._host.ports, time.time())
-
-        def found() -> None:
-            self._job = replace(self._job, founder=revived.coordinators[0].id)
-            self._owner.adopt(revived)
-
-        if saved_state.claim_revival(self._folder.path, before, revived):
-            self._loop.call_soon_threadsafe(found)
+        if saved_state.claim_revival(self._folder.path, revived):
+            self._loop.call_soon_threadsafe(self._owner.adopt, revived)

@@ -28,6 +28,7 @@ from orch_core.protocol.agent.fleet import AgentRecord, observe, orphans, pause_
 READ_S = 0.2
 LOOK_S = 1.0
 QUEUE_S = 10.0  # agents that wait longer than this for a host are reported to the user
+TROUBLE_S, TROUBLE_STARTS = 30.0, 4  # after so long without an answer, or so many failed starts, another host may try
 EXIT_WAIT_S = 10.0  # time for agents to exit by themselves after the job
 
 logger = logging.getLogger(__name__)
@@ -64,7 +65,10 @@ class Fleet:
         self._backend, self._launcher, self._outputs = backend, backend.launcher, outputs
         self._announce, self._fail, self._search = announce, fail, search
         self.manages = True  # a leader that is heard right now names this agent as the fleet manager
-        self._has_managed = self._leaves = False
+        self.trouble = ""  # why this host keeps failing to use the backend
+        self._has_managed = False
+        self._answered_at = time.monotonic()
+        self._may_end: Callable[[Launcher], bool] = lambda _: True
         self._addresses: Sequence[str] = ()  # the coordinators' addresses that pending agents know
         self._abandoned: set[str] = set()  # orphans that were stopped
         self._cluster_state: ClusterState | None = None
@@ -101,20 +105,20 @@ class Fleet:
         """Request that all remote agents be stopped, although the job has not ended."""
         self._stop_requested = True
 
-    def close(self) -> None:
+    def close(self, may_end: Callable[[Launcher], bool] = lambda _: True) -> None:
         """Wait briefly for the agents to exit, stop those that remain, and read their final output. Blocks.
 
         On a host other than the submitting one, only pending agents are stopped, because the backend has to keep the
-        output of the others.
+        output of the others. If `may_end` returns false, the agents are left as they are.
         """
+        self._may_end = may_end
         self._closing.set()
         if self._thread.ident is not None:
             self._thread.join()
 
     def detach(self) -> None:
         """Stop the thread, and leave the agents as they are. Blocks."""
-        self._leaves = True
-        self.close()
+        self.close(lambda _: False)
 
     # ---------------------------------------------------------------- the thread
 
@@ -128,12 +132,13 @@ class Fleet:
                     self._safely(self._search)
                 look_at = time.monotonic() + LOOK_S
             self._closing.wait(READ_S)
-        if self._leaves or self._search is None:
-            if not self._leaves:
-                self._safely(self._is_awaited)
-            self._safely(self._launcher.detach)
-        else:
+        may_end = self._safely(partial(self._may_end, self._launcher))
+        if may_end and self._search is not None:
             self._end_agents()
+            return
+        if may_end:
+            self._safely(self._is_awaited)
+        self._safely(self._launcher.detach)
 
     def _end_agents(self) -> None:
         has_leader = self._cluster_state is not None or not self._backend.begins_with  # who tells them of the end
@@ -167,8 +172,10 @@ class Fleet:
         cluster_state, now = self._cluster_state, time.monotonic()
         wanted = self._backend.begins_with if cluster_state is None else len(cluster_state.seats)
         if self._stop_requested:
-            self._dismiss(self._launcher.agents())
-            self._stopped = True
+            try:
+                self._dismiss(self._launcher.agents())
+            finally:
+                self._stopped = True
             return
         if not wanted:
             return
@@ -180,9 +187,11 @@ class Fleet:
             self._take_stock(now)
         except OrchError as error:
             if ends or self._has_met or self._connected or self.busy:
+                self.trouble = str(error) if now - self._answered_at >= TROUBLE_S else self.trouble
                 raise  # the backend will be asked again, and the workers keep training meanwhile
             self._start_failed(self._backend.name, str(error), now)
             return
+        self._answered_at = now
         if not self._has_managed or not self.manages:  # the backend may have taken seconds to answer
             self.dead, self.coming = (), 0
             return
@@ -241,7 +250,7 @@ class Fleet:
     def _recall_agents(self, cluster_state: ClusterState, now: float) -> None:
         """Record the agents that have connected under earlier managers, so that a lost one is not waited for."""
         met = {slot.host for slot in cluster_state.places if slot.host} | cluster_state.hosts_in_use
-        self._agents = {**self._agents, **{name: AgentRecord(name, now, heard_at=now) for name in met}}
+        self._agents = {**{name: AgentRecord(name, now, heard_at=now) for name in met}, **self._agents}
         self._has_met = self._has_met or bool(cluster_state.places)
 
     def _take_stock(self, now: float) -> None:
@@ -306,6 +315,8 @@ class Fleet:
         self._failures += 1
         self._start_at = now + pause_s(self._failures)
         logger.warning("event=agent-lost agent=%s why=%r", name, why)
+        if self._has_met and not self._failures % TROUBLE_STARTS:
+            self.trouble = why
         if self._has_met or self._agents or self._failures < self._launcher.attempts():
             self._announce(f"{name}: {why}")
         else:

@@ -1,12 +1,12 @@
 """The creation of a job's launcher, on the submitting host or on any other host of the job."""
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from orch_core import plugins
 from orch_core.agent.folder import OUTPUTS, TOKEN, read_description
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import ClusterSpec, JobFile
 from orch_core.contracts.launch import AgentCommand, Launcher
@@ -69,3 +69,11 @@ def dead_agents(launcher: Launcher) -> Callable[[str], bool]:
     """Ask the backend for its agents, and return a function that tells whether a named one has certainly exited."""
     listed = launcher.agents()
     return lambda name: name not in listed and launcher.is_dead(name)
+
+
+def reaches(launcher: Launcher, hosts: Collection[str]) -> bool:
+    """Return whether the backend answers, and knows of any of `hosts`. If not, this host is probably cut off."""
+    try:
+        return not hosts or bool(launcher.agents()) or any(map(launcher.is_dead, hosts))
+    except (OSError, OrchError):
+        return False

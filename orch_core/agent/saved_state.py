@@ -17,8 +17,9 @@ from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.job import SAVED_STATE, CoordinatorAddress, JobFile
 from orch_core.local.atomic import write_atomically
+from orch_core.protocol.agent.revival import REVISIONS
 
-REVIVED = "revived-after-{}.json"
+REVIVED = "revived-{}.json"
 RECENT = 8  # how many of the most recently written copies suffice to find the coordinators
 
 
@@ -40,8 +41,14 @@ def newest(folder: Path, job: JobFile, among: int | None = None) -> ClusterState
     return max(ours, key=lambda state: state.revision, default=None)
 
 
-def claim_revival(folder: Path, before: ClusterState, revived: ClusterState) -> bool:
-    """Save `revived` as the successor of `before` in the submitting host's folder, unless another process has.
+def is_visible(folder: Path, job: JobFile, host: str) -> bool:
+    """Return whether the copies of the agent `host` are visible from `folder`, so that none of them can be missed."""
+    own = f"{job.job}@{host}"
+    return any(own in (file.parent.name, file.parent.name.rpartition("-")[0]) for _, file in _files(folder, job))
+
+
+def claim_revival(folder: Path, revived: ClusterState) -> bool:
+    """Save the first state of a new group of coordinators in the submitting host's folder, unless another process has.
 
     Returns whether this process has won. The file appears with its content, so a winner that dies blocks nobody.
     """
@@ -50,7 +57,7 @@ def claim_revival(folder: Path, before: ClusterState, revived: ClusterState) -> 
         file.flush()
         os.fsync(file.fileno())
         try:
-            os.link(file.name, folder / REVIVED.format(before.revision))
+            os.link(file.name, folder / REVIVED.format(revived.revision))
         except FileExistsError:
             return False
     return True
@@ -60,10 +67,11 @@ def moved(job: JobFile, coordinators: tuple[Replica, ...], revision: int) -> Job
     """Return the job's description with the coordinators of a cluster state, unless it has newer ones."""
     if not coordinators or revision < job.revision:
         return job
+    founder = coordinators[0].id if revision and not revision % REVISIONS else job.founder  # a revival's first state
     return replace(
         job,
         coordinators=tuple(CoordinatorAddress(one.id, one.address, one.peer_address) for one in coordinators),
-        founder=job.founder if [one.id for one in coordinators] == [job.founder] else "",
+        founder=founder if [one.id for one in coordinators] == [founder] else "",
         revision=revision,
     )
 

@@ -67,7 +67,7 @@ def abandon(path: Path, *, answers: bool) -> None:
     `answers` is true if a coordinator does answer. Raises Unreachable if neither that nor the backend shows that this
     host can reach the job at all.
     """
-    from orch_core.agent.launchers import dead_agents
+    from orch_core.agent.launchers import reaches
     from orch_core.coordinator.report import unheard
     from orch_core.protocol.job_summary import summarize
 
@@ -77,7 +77,7 @@ def abandon(path: Path, *, answers: bool) -> None:
         job, launcher = found
         state = saved_state.newest(path, job)
         hosts = set() if state is None else state.hosts_in_use
-        if hosts and not answers and not launcher.agents() and not any(map(dead_agents(launcher), hosts)):
+        if not answers and not reaches(launcher, hosts):
             raise Unreachable(f"neither the coordinators nor the hosts of job {job.job} answer: check the network")
         launcher.close()
         progress = None if state is None else unheard(state)

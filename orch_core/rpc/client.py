@@ -68,9 +68,9 @@ class Inspector:
         moved = [row["address"] for row in merge(answers).get("coordinators", ()) if row.get("host")]
         if moved:
             answers += self._ask([address for address in moved if address not in self._addresses], timeout_s)[0]
-            for address in self._connections.keys() - {*moved}:
+            self._addresses = [*{*moved, *self._addresses}] if merge(answers)["stale"] else moved
+            for address in self._connections.keys() - {*self._addresses}:
                 self._hang_up(address)
-            self._addresses = moved
         return merge(answers)
 
     def _ask(self, addresses: Sequence[str], timeout_s: float) -> tuple[list[StatusJson], int]:

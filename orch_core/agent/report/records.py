@@ -18,19 +18,20 @@ LINE = re.compile(rb"^orch: record (\{.*\})\r?\n", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """The coordinators of one revision of the cluster state, and the job's summary once it has ended."""
+    """The coordinators and hosts of one revision of the cluster state, and the job's summary once it has ended."""
 
     started_at: float  # identifies the run
     revision: int
     coordinators: tuple[Replica, ...]
     coordinators_total: int
+    hosts: tuple[str, ...]  # see `ClusterState.hosts_in_use`
     summary: Summary | None = None
 
 
 def message(cluster_state: ClusterState, summary: Summary | None = None) -> str:
     """Return the message that an agent prints for a record. It is ASCII without spaces, which survive any display."""
-    state = cluster_state
-    record = Record(state.started_at, state.revision, state.coordinators, state.coordinators_total, summary)
+    state, hosts = cluster_state, tuple(sorted(cluster_state.hosts_in_use))
+    record = Record(state.started_at, state.revision, state.coordinators, state.coordinators_total, hosts, summary)
     return "record " + json.dumps(codec.to_json(record), separators=(",", ":")).replace(" ", "\\u0020")
 
 

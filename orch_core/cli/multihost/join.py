@@ -156,7 +156,7 @@ def run(wanted: Joining) -> int:
 
     visible_processes()
     shared, variables = SharedFolder.find(wanted.secret), launchers.inherited_variables()
-    wanted = wanted if shared is None else replace(wanted, addresses=tuple(shared.addresses()))
+    wanted = wanted if shared is None else replace(wanted, addresses=shared.addresses(wanted.addresses))
     click.echo(f"orch: asking {', '.join(wanted.addresses)} for the job", err=True)
     with asyncio.Runner() as runner:  # a single loop, because gRPC may call back into one that is closed
         spec = runner.run(_job(wanted)) if shared is None else shared.job.spec
@@ -177,7 +177,7 @@ def run(wanted: Joining) -> int:
             finally:
                 if shared is not None:
                     shared.close()
-            job = _description(wanted, cluster_state, "" if shared is None else shared.founder)
+            job = _description(wanted, cluster_state)
             claimed.write(job)
             summary = wanted.summary and wanted.summary.absolute()
             if job.spec.cluster is not None and job.spec.cluster.code and wanted.script is None:
@@ -188,7 +188,7 @@ def run(wanted: Joining) -> int:
             is_watched = send_to_dashboard(claimed.path, wanted.secret)
             part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, is_watched)
             cluster = None
-            if ports is not None:
+            if job.spec.cluster is not None:
                 is_launched = launchers.SUBMITTED_FROM in os.environ
                 cluster = ClusterHost(
                     agent, wanted.name, ports, partial(make_launcher, job), prints_records=is_launched
@@ -197,7 +197,7 @@ def run(wanted: Joining) -> int:
                 return run_agent(claimed, job, summary, part, cluster=cluster, run=runner.run)
 
 
-def _description(wanted: Joining, cluster_state: "ClusterState", founder: str) -> "JobFile":
+def _description(wanted: Joining, cluster_state: "ClusterState") -> "JobFile":
     """Return the content of this agent's job.json."""
     from orch_core.agent import folder, saved_state
     from orch_core.cli.output import resume_command
@@ -218,7 +218,6 @@ def _description(wanted: Joining, cluster_state: "ClusterState", founder: str) -
         resume_command.as_typed(),
         os.getcwd(),
         whereabouts="" if cluster_state.coordinators else wanted.whereabouts,
-        founder=founder,
     )
     return saved_state.moved(job, cluster_state.coordinators, cluster_state.revision)
 
@@ -242,7 +241,7 @@ async def _register(
     """
     from orch_core.rpc.stream import LeaderStream
 
-    look = wanted.whereabouts if shared is None else shared.addresses
+    look = wanted.whereabouts if shared is None else partial(shared.addresses, wanted.addresses)
     async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, look) as stream:
         states = _cluster_states(stream)
         first = await _first(states, wanted, revive)

@@ -7,13 +7,13 @@ the coordinators are now, or let this agent restart them (:mod:`orch_core.protoc
 import logging
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from orch_core.agent import folder, launchers, saved_state
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError, OrchError
-from orch_core.contracts.ids import AgentId
+from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import Launcher
 from orch_core.protocol.agent import revival
@@ -30,9 +30,8 @@ class SharedFolder:
 
     def __init__(self, path: Path, job: JobFile) -> None:
         self.path, self.job = path, job
-        self.founder = ""  # this agent's coordinator, once it has revived the job
         self._launcher: Launcher | None = None
-        self._began = time.monotonic()
+        self._dead_since = (-1, 0.0)  # a revision whose hosts are all dead, and since when that is known
 
     @staticmethod
     def find(token: str) -> "SharedFolder | None":
@@ -45,8 +44,9 @@ class SharedFolder:
             return None
         return SharedFolder(Path(named), job) if job.token == token and job.spec.coordinators_move else None
 
-    def addresses(self) -> list[str]:
-        return [one.address for one in folder.read_description(self.path).coordinators]
+    def addresses(self, given: Sequence[str]) -> tuple[str, ...]:
+        """Return the coordinators' addresses in this folder, and those `given` to the agent. Either may be outdated."""
+        return tuple(dict.fromkeys([*(one.address for one in folder.read_description(self.path).coordinators), *given]))
 
     def revive(
         self, agent: AgentId, host: str, ports: tuple[str, str], make_launcher: Callable[[], Launcher]
@@ -64,18 +64,22 @@ class SharedFolder:
                 self._launcher.take_over()
             is_dead = launchers.dead_agents(self._launcher)
             saved = saved_state.newest(self.path, self.job)  # now it includes the last words of those that are dead
-            waited_s, runs = time.monotonic() - self._began, folder.is_living(self.path)
-            if saved is None or not revival.is_abandoned(saved, is_dead, waited_s, submitter_runs=runs):
+            if saved is None or not all(map(is_dead, saved.hosts_in_use)):
                 return None
+            if self._dead_since[0] != saved.revision:
+                self._dead_since = saved.revision, time.monotonic()
+            waited_s, runs = time.monotonic() - self._dead_since[1], folder.is_living(self.path)
+            if not revival.is_abandoned(saved, is_dead, waited_s, submitter_runs=runs):
+                return None
+            hosts = [replica.host for replica in saved.coordinators if replica.agent != SUBMITTER]
+            if not all(saved_state.is_visible(self.path, self.job, one) for one in hosts):
+                return None  # they do not share this folder, and the job may have moved on without a trace here
             revived = revival.revived(saved, agent, host, ports, time.time())
-            if not saved_state.claim_revival(self.path, saved, revived):
-                return None
+            return revived if saved_state.claim_revival(self.path, revived) else None
         except (OrchError, OSError) as error:
             logger.info("event=not-revived why=%r", str(error))
             self.close()
             return None
-        self.founder = revived.coordinators[0].id
-        return revived
 
     def close(self) -> None:
         launcher, self._launcher = self._launcher, None

@@ -80,7 +80,7 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     """
     described = folder.read_description(path)
     ended = outcome(path, summary)
-    saved = None if ended.how == LEFT else _saved(path, described)
+    saved = None if ended.how == LEFT else _saved(path, described, has_failed=ended.how == JobStatus.FAILED)
     resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
     command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(described, resumes=resumes)
     if ended.how == KILLED and described.on:
@@ -179,7 +179,7 @@ def _failure(summary: Mapping[str, Any], path: Path) -> str:
     return "".join(str(event.get("text", "")) for event in last_events(path, 1, "failed"))
 
 
-def _saved(path: Path, described: JobFile) -> Saved | None:
+def _saved(path: Path, described: JobFile, *, has_failed: bool) -> Saved | None:
     """Return the checkpoint that `--resume` would use, or None.
 
     A checkpoint in a remote store is identified from the event log, to avoid waiting for the network.
@@ -192,10 +192,12 @@ def _saved(path: Path, described: JobFile) -> Saved | None:
         stored = next((stored for stored in search.of_folder(path) if stored.resumed() is not None), None)
     except (OrchError, OSError):
         return None  # the plugin or the disk is unavailable
-    if stored is None or (found := stored.resumed()) is None or found.has_finished:
+    if stored is None or (found := stored.resumed()) is None:
         return None
     name = found.names[-1]
     run = manifests.run_of(manifests.name_of(described.started_at, 0, 0))
     is_ours = manifests.run_of(name) == run or name in described.spec.resume
+    if found.has_finished and not (is_ours and has_failed):
+        return None
     planned = manifests.planned(stored.runs.next.manifest) if stored.runs.next is not None else None
     return Saved(name, found.step, not is_ours, planned)

@@ -28,6 +28,7 @@ PREFIX = "slurm-"  # of an agent's name; the job's number follows
 KILL_WAIT_S = 30  # Slurm's default time from SIGTERM to SIGKILL
 ASK_S, NEVER = 3.0, float("-inf")  # polling more often would burden the Slurm controller
 SPREAD_S = 10.0  # how long a job waits for a node of its own before it may take any
+NOT_FOR_NODES = ("Assoc", "BeginTime", "Dependency", "JobHeld", "PartitionDown", "PartitionInactive", "QOS")  # reasons
 UNLISTED_S = 20.0  # a submitted job that squeue has not shown for this long has failed
 
 logger = logging.getLogger(__name__)
@@ -259,7 +260,11 @@ class Slurm(Launcher):
             return
         self._restricted |= dict.fromkeys(due, now)
         try:
-            excluded, may_change = Placement(self._commands, self._options).lasting_exclusion(jobs.values())
+            placement = Placement(self._commands, self._options)
+            due = [number for number in due if number not in jobs or not jobs[number].reason.startswith(NOT_FOR_NODES)]
+            if not due or placement.is_full():
+                return  # jobs that start together after a long queue must still be apart
+            excluded, may_change = placement.lasting_exclusion(jobs.values())
             for number in due:
                 self._commands.run("scontrol", "update", f"JobId={number}", f"ExcNodeList={','.join(excluded)}")
                 if not may_change:

@@ -2,7 +2,7 @@
 
 Slurm packs small jobs onto one node, and has no option that keeps two jobs apart. So the nodes with free processors are
 dealt out among the jobs that are submitted together, and each job excludes all nodes but its share. This is only a
-preference: the launcher lifts the exclusion of a job that does not start soon.
+preference: the launcher lifts the exclusion of a job that does not start soon although a node is free.
 """
 
 import os
@@ -43,10 +43,15 @@ class Placement:
         usable = [name for name, node in nodes.items() if node.idle_cpus >= cpus and name not in unwanted]
         lost = self._lost(nodes, jobs) if sum(not load[name] for name in usable) < count else []
         usable = sorted((name for name in usable if name not in lost), key=lambda name: -nodes[name].idle_cpus)
+        usable = usable or [name for name in nodes if name not in (*unwanted, *lost)]  # whichever becomes free
         if not usable:
             return [[*unwanted, *lost]] * count
         failed = {job.node for job in jobs if job.has_ended and job.state not in ("CD", "TO")}
         return [sorted({*nodes, *unwanted} - share) for share in deal(count, usable, load, failed)]
+
+    def is_full(self) -> bool:
+        """Return whether no node has a free processor, so that a job would wait without its exclusion, too."""
+        return not any(node.idle_cpus for node in self._nodes().values())
 
     def lasting_exclusion(self, jobs: Collection[Job]) -> tuple[Sequence[str], bool]:
         """Return the nodes that a waiting job must still exclude, and whether a lost node is among them."""

@@ -258,6 +258,17 @@ def test_jobs_exclude_each_others_nodes_until_they_have_waited(site: Site, monke
     assert site.typed("scontrol update") == [f"scontrol update JobId={n} ExcNodeList=d" for n in (101, 102)]
 
 
+def test_jobs_stay_apart_while_they_wait_for_something_else_than_a_node(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(launcher, "SPREAD_S", 0.0)
+    monkeypatch.setattr(launcher, "ASK_S", 0.0)
+    site.nodes(a="", b="")
+    slurm = site.launcher({})
+    slurm.start(2, 1)
+    site.queue("101|PD||PartitionDown", "102|PD||QOSMaxJobsPerUserLimit")
+    slurm.agents()
+    assert not site.typed("scontrol update")
+
+
 def test_a_node_that_does_not_answer_gets_no_agent_unless_none_answers(site: Site) -> None:
     site.nodes(a="127.0.0.2", b="127.0.0.1")
     site.queue("7|R|a|None", "8|R|b|None")
