@@ -7,7 +7,8 @@ coordinators from the newest saved state, and training continues from the checkp
 
 Two groups must never train at once. So the launcher backend has to confirm that every agent with a worker or a
 coordinator is dead; silence is not enough. Because a coordinator is saved before it can vote, a group that has moved on
-has always left a newer state behind.
+has always left a newer state behind. Processes that revive a job at the same time may begin from different states of
+the old group. All of them arrive at the same revision, which only one can claim.
 """
 
 from collections.abc import Callable
@@ -17,7 +18,7 @@ from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.ids import SUBMITTER, AgentId, CoordinatorId
 
 LEADERLESS_S = 10.0  # a live group has elected a leader, and has saved its membership, within this time
-REVISIONS = 1_000_000  # the last coordinator may have committed states that were never saved
+REVISIONS = 1_000_000_000  # each group of coordinators has a range of so many revisions to itself
 
 
 def is_abandoned(
@@ -28,11 +29,14 @@ def is_abandoned(
     Args:
         cluster_state: The newest saved cluster state.
         is_dead: Returns whether the backend confirms that the agent with the given name has exited.
-        leaderless_s: For how many seconds the caller has not found a leader.
-        submitter_runs: Whether the agent of the submitting host, which no backend knows, may be running.
+        leaderless_s: For how many seconds the caller has not found a leader. A host other than the submitting one
+            may merely be cut off. It must count only the time in which this state was the newest, its hosts were dead,
+            and the submitting host's agent did not start.
+        submitter_runs: Whether the agent of the submitting host, which no backend knows, holds its lock. On some
+            file systems other hosts cannot see that.
     """
     agents = {replica.agent for replica in cluster_state.coordinators}
-    if submitter_runs and SUBMITTER in agents and (len(agents) == 1 or leaderless_s < LEADERLESS_S):
+    if SUBMITTER in agents and ((submitter_runs and len(agents) == 1) or leaderless_s < LEADERLESS_S):
         return False  # its coordinator may be the only voter
     return bool(agents) and not cluster_state.status.final and all(map(is_dead, cluster_state.hosts_in_use))
 
@@ -47,5 +51,5 @@ def revived(
         coordinators=(replica,),
         coordinators_total=cluster_state.coordinators_total + 1,
         manager=agent,
-        revision=cluster_state.revision + REVISIONS,
+        revision=(cluster_state.revision // REVISIONS + 1) * REVISIONS,
     ).told(wall, "revived", f"all of the job's hosts had ended: {host} continues it from the saved cluster state")
