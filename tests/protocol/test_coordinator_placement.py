@@ -1,0 +1,311 @@
+"""Tests of coordinator placement, the choice of the fleet manager and revival, in a simulation without I/O."""
+
+from dataclasses import replace
+from itertools import count, permutations
+
+import pytest
+
+from orch_core.contracts.cluster_state import IncarnationState, Slot
+from orch_core.contracts.job import JobStatus
+from orch_core.protocol.agent import revival
+from orch_core.protocol.leader.coordinator_placement import CATCH_UP_S, EVEN_S
+from tests.simulator.mutants import Edit, Mutant
+from tests.simulator.placement import GRACE_S, HEAL_S, TICK_S, World, anything, require, single_losses
+from tests.simulator.world import Violation
+
+SEEDS, THOROUGH_SEEDS = 30, 1500
+SCENARIOS = {}
+
+
+def scenario(function):
+    SCENARIOS[function.__name__] = function
+    return function
+
+
+def never(world, seconds, condition, promise):
+    require(not world.run(seconds, condition), promise)
+
+
+def with_learners():
+    """Return a new job in which c0 is the only voter, and has just added two learners."""
+    world = World(hosts=2)
+    assert world.run(HEAL_S, lambda: len(world.group.learners) == 2)
+    assert world.group.voters == {"c0"}
+    return world
+
+
+# ---------------------------------------------------------------- placement
+
+
+@scenario
+def the_leader_is_deposed_at_each_point_of_a_replacement():
+    for fault in (World.kill, World.terminate, World.start, World.cut_off):
+        for victim in range(2):  # the leader and a follower
+            for point in count(1):
+                world = World(hosts=3).settle()
+                at = world.writes + point
+                world.deposes = lambda world=world, at=at: world.writes == at
+                host = world.voting[victim]
+                fault(world, host)
+                world.run(HEAL_S)
+                host.is_cut_off = False
+                require(len(world.settle().groups) == 1, "the quorum was lost")
+                if world.writes < at:
+                    break
+
+
+@scenario
+def a_job_outlives_all_of_its_first_hosts():
+    world = World(hosts=2).settle()
+    for host in world.living:
+        world.add()
+        world.kill(host)
+        world.settle()
+    require(len(world.groups) == 1 and len(world.voting) == 3, "the quorum was lost")
+
+
+@scenario
+def two_machines_have_one_voter():
+    world = World(hosts=2).settle()
+    world.add(world.living[1].machine)
+    world.kill(world.living[2])
+    world.run(HEAL_S)
+    require(len(world.voting) == 1, "two machines have more than one voter")
+
+
+@scenario
+def hosts_leave_together_or_seconds_apart():
+    for gap_s in (0.0, 0.5, 1.0, 2.0, 5.0):
+        for order in permutations(range(3)):
+            world = World(hosts=3).settle()
+            world.terminate(world.submitter)
+            hosts = world.settle().voting
+            for index in order:
+                world.terminate(hosts[index])
+                world.run(gap_s)
+            world.run(GRACE_S / 3)
+            require(world.living == world.voting == [world.leading], "more than the last coordinator stays")
+            world.add()
+            require(len(world.settle().groups) == 1, "the last coordinator has not moved to the successor")
+
+
+@scenario
+def a_host_that_has_left_returns_at_once():
+    for index in range(3):
+        world = World(hosts=2).settle()
+        world.run(CATCH_UP_S)
+        host = world.voting[index]
+        world.terminate(host)
+        require(world.run(HEAL_S, lambda host=host: not host.alive), "the host cannot leave")
+        world.start(host)
+        world.settle()
+
+
+@scenario
+def the_leaders_host_returns_just_as_its_coordinator_is_removed():
+    for ticks in range(4, 16):
+        world = World(ticks, hosts=2).settle()
+        assert world.leading is world.submitter
+        world.kill(world.submitter)
+        world.run(ticks * TICK_S)
+        world.start(world.submitter)
+        world.run(5.0)
+        world.settle()
+
+
+@scenario
+def the_agent_of_a_learner_restarts():
+    world = with_learners()
+    world.start(world.living[1])
+    world.settle()
+
+
+@scenario
+def a_coordinator_crashes_or_loses_its_log():
+    world = World(hosts=3).settle()
+    before = {*world.group.voters}
+    world.crash_coordinator(world.voting[1])
+    never(world, HEAL_S, lambda: world.group.voters != before, "a coordinator that restarts is replaced")
+    world.crash_coordinator(world.voting[1], loses_log=True)
+    world.settle()
+
+
+@scenario
+def the_third_machine_is_behind_a_firewall():
+    world = World(hosts=1)
+    world.add(firewalled=True)
+    never(world, 300.0, lambda: len(world.voting) > 1, "a second voter adds a single point of failure")
+    require(world.group.state.coordinators_total <= 7, "coordinators are started again and again")
+    world.add()
+    world.settle()
+
+
+@scenario
+def a_learner_waits_for_a_partner_behind_firewalls():
+    world = World(hosts=1)
+    for firewalled in (True, True, False):
+        world.add(firewalled=firewalled)
+    world.settle(2 * CATCH_UP_S + HEAL_S)
+
+
+@scenario
+def all_replacements_are_behind_a_firewall():
+    world = World(hosts=2).settle()
+    for _ in range(8):
+        world.add(firewalled=True)
+    world.kill(world.voting[2])
+    world.settle(EVEN_S + HEAL_S)
+
+
+@scenario
+def the_submitting_host_returns_after_a_successor_on_its_machine_got_a_vote():
+    world = World(hosts=0).settle()
+    world.add(world.submitter.machine)
+    world.terminate(world.submitter)
+    assert world.run(HEAL_S, lambda: bool(world.group.learners))
+    world.start(world.submitter)
+    world.add()
+    world.run(HEAL_S)
+    world.add()
+    world.settle()
+
+
+# ---------------------------------------------------------------- the fleet manager
+
+
+@scenario
+def the_fleet_goes_to_a_host_that_can_launch_and_returns_to_the_submitting_one():
+    world = World(hosts=3).settle()
+    world.living[1].cannot_launch = "no key"
+    world.cut_off(world.submitter)
+    world.run(HEAL_S)
+    require(world.group.state.manager == "n02", "the manager cannot launch")
+    world.hosts["n01"].cannot_launch = ""
+    never(world, HEAL_S, lambda: world.group.state.manager != "n02", "a working manager is replaced")
+    world.submitter.is_cut_off = False
+    world.settle()
+
+
+@scenario
+def an_election_keeps_a_manager_that_finds_the_new_leader_late():
+    world = World(hosts=2).settle()
+    world.cut_off(world.submitter)
+    world.run(2.5)
+    world.submitter.is_cut_off = False
+    assert world.settle().leading is not world.submitter
+    require(all(event.kind != "manager" for event in world.group.state.events), "the manager has changed")
+
+
+# ---------------------------------------------------------------- revival
+
+
+@scenario
+def successors_arrive_after_all_hosts_have_ended():
+    world = World(hosts=3).settle()
+    for _ in range(2):
+        for host in world.living:
+            world.kill(host)
+        for _ in range(3):
+            world.add()
+        world.settle(revival.LEADERLESS_S + HEAL_S)
+    world.start(world.submitter)
+    require(len(world.settle().groups) == 3, "the job was not revived once after each end")
+
+
+@scenario
+def a_host_that_is_cut_off_revives_nothing():
+    for hosts in (0, 2, 3):
+        world = World(hosts=hosts).settle()
+        if hosts == 3:
+            world.terminate(world.submitter)
+            world.settle()
+        world.cut_off(world.add())
+        never(world, 60.0, lambda world=world: len(world.groups) > 1, "a job with a leader was revived")
+
+
+@scenario
+def the_learners_die_while_a_new_host_is_cut_off():
+    world = World(hosts=0).settle()
+    world.cut_off(world.add())
+    world.run(HEAL_S)
+    learners = [world.add(), world.add()]
+    assert world.run(HEAL_S, lambda: len(world.group.learners) == 2)
+    for host in learners:
+        world.kill(host)
+    never(world, 60.0, lambda: len(world.groups) > 1, "a job with a leader was revived")
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_a_scenario_keeps_every_promise(name):
+    SCENARIOS[name]()
+
+
+@pytest.mark.parametrize("schedule", [single_losses, anything])
+@pytest.mark.parametrize("seeds", [SEEDS, pytest.param(THOROUGH_SEEDS, marks=pytest.mark.thorough)])
+def test_random_faults_keep_every_promise(schedule, seeds):
+    for seed in range(seeds):
+        try:
+            schedule(seed)
+        except Violation as violation:
+            pytest.fail(f"{schedule.__name__}({seed}): {violation}")
+
+
+PLACEMENT = "leader.coordinator_placement"
+CHANGES = f"{PLACEMENT}.Placement.changes"
+FAULTS = [  # the function, a piece of its source, the replacement, the scenario and the promise that it then breaks
+    (CHANGES, "_removal(replica, lost[replica.id])", "without(cluster_state, replica)", "a_host_that_has", "a voter"),
+    (CHANGES, "(len(healthy) + len(free) - 1) | 1", "len(healthy) + len(free)", "two_machines", "one voter"),
+    (CHANGES, "if group.id in lost:", "if False:", "a_host_that_has", "cannot leave"),
+    (CHANGES, "len(voters) % 2 == 1", "False", "the_third_machine", "single point"),
+    (CHANGES, ">= EVEN_S", "< 0", "all_replacements", "not settled"),
+    (CHANGES, "self._avoid(replica, observed, now)", "pass", "the_third_machine", "again and again"),
+    (CHANGES, "lost |= _sharing", "_sharing", "the_submitting_host_returns", "not settled"),
+    (f"{PLACEMENT}.Placement._avoid", " or _why_given_up(replica, heard.status)", "", "a_host_that_has", "not settled"),
+    (f"{PLACEMENT}.Placement._avoid", "heard.phase_since", "-CATCH_UP_S", "the_leaders_host", "not settled"),
+    (f"{PLACEMENT}.Placement._listed", " + len(new)", "", "a_job_outlives", "reused"),
+    (f"{PLACEMENT}.Placement._free_agents", "host_of(status.ports[0]) not in taken and", "", "two_machines", "share"),
+    (f"{PLACEMENT}.Placement._promotions", "now - LOST_S", "0.0", "a_learner_waits", "not settled"),
+    (f"{PLACEMENT}._why_given_up", '"its agent has restarted"', '""', "the_agent_of_a_learner", "not settled"),
+    ("leader.fleet_manager.choose", " and not status.cannot_launch", "", "the_fleet_goes", "cannot launch"),
+    ("leader.fleet_manager.choose", "current not in observed.agents", "False", "an_election", "has changed"),
+    (
+        "agent.revival.is_abandoned",
+        "all(map(is_dead, cluster_state.hosts_in_use))",
+        "True",
+        "a_host_that_is",
+        "revived",
+    ),
+    ("agent.revival.is_abandoned", "leaderless_s < LEADERLESS_S", "False", "the_learners_die", "revived"),
+]
+
+
+@pytest.mark.parametrize(("target", "old", "new", "prefix", "promise"), FAULTS, ids=[fault[1] for fault in FAULTS])
+def test_a_planted_fault_is_noticed(target, old, new, prefix, promise):
+    (name,) = [name for name in SCENARIOS if name.startswith(prefix)]
+    with Mutant(promise, [Edit(target, old, new)]).planted(), pytest.raises(Violation, match=promise):
+        SCENARIOS[name]()
+
+
+def test_only_a_job_without_live_workers_that_has_not_ended_is_abandoned():
+    state = World(hosts=3).settle().group.state
+    state = replace(state, places=(Slot("w0", "w0.1", IncarnationState.MEMBER, "n03"),))
+
+    def is_abandoned(state, is_dead):
+        return revival.is_abandoned(state, is_dead, revival.LEADERLESS_S, submitter_runs=False)
+
+    assert is_abandoned(state, lambda _: True)
+    assert not is_abandoned(state, lambda name: name != "n03")
+    assert not is_abandoned(replace(state, status=JobStatus.FINISHED), lambda _: True)
+
+
+def test_a_lock_that_looks_free_does_not_let_the_first_agent_revive_a_new_job():
+    assert not revival.is_abandoned(World().group.state, lambda _: True, 1.0, submitter_runs=False)
+
+
+def test_all_states_of_a_group_are_revived_with_one_revision_above_all_of_them():
+    def revived(state, revision):
+        return revival.revived(replace(state, revision=revision), "n", "n", ("n:1", "n:2"), 0.0)
+
+    first = revived(World().group.state, 50)
+    assert first.revision == revived(World().group.state, 5_000_000).revision > 5_000_000
+    assert revived(first, first.revision).revision == revived(first, first.revision + 7).revision > first.revision + 7
