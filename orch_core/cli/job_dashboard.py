@@ -11,6 +11,7 @@ from orch_core.cli.options.shared import DASHBOARD_PLUGIN
 
 if TYPE_CHECKING:
     from orch_core.agent.folder import JobFolder
+    from orch_core.contracts.exporter import Dashboard
     from orch_core.contracts.job import JobFile
 
 OTLP, SIGNALS = "OTEL_EXPORTER_OTLP_", ("METRICS", "TRACES", "LOGS")  # standard OpenTelemetry variables
@@ -36,19 +37,22 @@ class DashboardOptions(Protocol):
 class DashboardInfo:
     """The startup messages and remote telemetry address of a job's dashboard.
 
-    Both are empty if there is no dashboard.
+    All fields are empty if there is no dashboard.
     """
 
     words: Sequence[str] = ()  # messages to print at startup
     receiver_for_hosts: str = ""  # see `Dashboard.receiver_for_hosts`
+    dashboard: "Dashboard | None" = None
 
 
 @contextlib.contextmanager
-def show_dashboard(options: DashboardOptions, folder: "JobFolder", job: "JobFile") -> Iterator[DashboardInfo]:
+def show_dashboard(
+    options: DashboardOptions, folder: "JobFolder", job: "JobFile", host: str = ""
+) -> Iterator[DashboardInfo]:
     """Run the job's dashboard in a separate process during the `with` block, if `--dashboard` was given.
 
     Unless the user has set an OTLP endpoint, `os.environ` is updated so that the job's processes on this host send
-    their telemetry to the dashboard.
+    their telemetry to the dashboard. `host` is the address at which other hosts reach this one, if it is known.
     """
     if options.dashboard_port is None:
         yield DashboardInfo()
@@ -59,6 +63,8 @@ def show_dashboard(options: DashboardOptions, folder: "JobFolder", job: "JobFile
         yield DashboardInfo()
         return
     try:
+        if host:
+            dashboard.receive_at(host)
         words = [f"dashboard: {dashboard.start()}", *filter(None, [dashboard.note])]
         configured = {name: os.environ[name] for name in _endpoints() if os.environ.get(name)}
         words += [
@@ -67,7 +73,7 @@ def show_dashboard(options: DashboardOptions, folder: "JobFolder", job: "JobFile
         ]
         if ENDPOINT not in configured and (receiver := dashboard.receiver()):
             os.environ.update(sending_to(receiver, os.environ))
-        yield DashboardInfo(words, dashboard.receiver_for_hosts())
+        yield DashboardInfo(words, dashboard.receiver_for_hosts(), dashboard)
     finally:
         dashboard.close()
 

@@ -7,6 +7,7 @@ import threading
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
+from orch_core.contracts.errors import PluginError
 from orch_core.contracts.ids import JobName
 
 
@@ -71,9 +72,35 @@ class Dashboard(ABC):
         """Return the OTLP endpoint for processes on other hosts that `orch run --on` started, or "" for none.
 
         An https://HOST:PORT endpoint requires a certificate of the job (:mod:`orch_core.network.authority`). An
-        http://HOST:PORT endpoint requires the job's token as ``authorization: Bearer``.
+        http://HOST:PORT endpoint requires the job's token as ``authorization: Bearer``. If the job's coordinators move,
+        senders connect through a relay on their own host, so the certificate must also be valid for 127.0.0.1.
         """
         return ""
+
+    def receive_at(self, host: str) -> None:
+        """Set the address at which other hosts reach this one, for `receiver_for_hosts`. Called before `start`."""
+
+    def alert_settings(self) -> str:
+        """Return the text with which a dashboard on another host would send the same alerts. It may contain secrets.
+
+        Called about once per second while the dashboard runs on the submitting host.
+        """
+        return ""
+
+    def stand_in(self, alert_settings: str) -> None:
+        """Prepare to replace the dashboard of the submitting host, whose `alert_settings` are given.
+
+        Called before `start`, on a worker's host. Other users may share that host, so the page must ask for a token
+        even on loopback.
+
+        Raises:
+            PluginError: This dashboard cannot do that.
+        """
+        raise PluginError("this dashboard runs only on the submitting host")
+
+    def has_exited(self) -> bool:
+        """Return whether the dashboard has stopped by itself. The caller may then call `close` and `start` again."""
+        return False
 
     def wait(self) -> None:
         """Block until the dashboard stops serving, for any reason. The default blocks forever."""

@@ -54,7 +54,8 @@ def check_random(token: str) -> None:
 def identity(token: str, host: str = "") -> Identity:
     """Return this process's TLS credentials for the job with `token`, creating them on first use.
 
-    `host` is an additional name or address for the certificate, for third-party clients that verify it. Raises
+    `host` is an additional name or address for the certificate, for third-party clients that verify it. The
+    certificate is then also valid for 127.0.0.1, for those that connect through a local relay. Raises
     ConfigurationError if the token can be guessed.
     """
     check_random(token)
@@ -75,10 +76,11 @@ def _named(host: str) -> "list[x509.GeneralName]":
 
     if not host:
         return []
+    relay = x509.IPAddress(ipaddress.ip_address("127.0.0.1"))
     try:
-        return [x509.IPAddress(ipaddress.ip_address(host))]
+        return [x509.IPAddress(ipaddress.ip_address(host)), relay]
     except ValueError:
-        return [x509.DNSName(host)]
+        return [x509.DNSName(host), relay]
 
 
 def authority_key(token: str) -> "ec.EllipticCurvePrivateKey":

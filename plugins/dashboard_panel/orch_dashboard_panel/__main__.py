@@ -31,7 +31,8 @@ FAILED = 1
 
 def main(argv: Sequence[str] | None = None) -> int:
     args = _parser().parse_args(argv)
-    settings = Settings(args.job_folder, args.host, args.port, args.rules, args.insecure, args.url, cache_folder())
+    page = args.job_folder, args.host, args.port, args.rules, args.insecure, args.url, cache_folder()
+    settings = Settings(*page, receive_at=args.receive_at, stands_in=args.stand_in)
     running = existing(args.job_folder) if args.job_folder.is_dir() else None
     if running is not None:
         _announce(asdict(running), args.announce_fd)
@@ -85,6 +86,12 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--insecure", action="store_true", help="receive telemetry at that address, too, without encryption"
+    )
+    parser.add_argument(
+        "--receive-at", default="", metavar="ADDRESS", help="the address at which the job's other hosts reach this one"
+    )
+    parser.add_argument(
+        "--stand-in", action="store_true", help="replace the dashboard of the submitting host; always ask for the token"
     )
     parser.add_argument(
         "--announce-fd", type=int, help="where to write the addresses, one line of JSON; default: stdout"

@@ -3,7 +3,8 @@
 * On loopback, any local user may read, query and send OTLP. Other requests with a method besides GET and HEAD need a
   token.
 * On other addresses, and under any other host name, everything except ``/healthz`` needs a token. So a proxy needs no
-  special permission, and a site that points its name at this host (DNS rebinding) gets nothing.
+  special permission, and a site that points its name at this host (DNS rebinding) gets nothing. The same holds on a
+  worker's host, where the user has not chosen to run a dashboard.
 * Cross-site WebSockets and writes are rejected by their Origin header. A proxy may pass on the original host name in
   X-Forwarded-Host. A site cannot forge that header, because browsers first send a CORS preflight request.
 
@@ -44,7 +45,14 @@ class Guard:
     """ASGI middleware that checks the Host, Origin and token of each request before passing it to the application."""
 
     def __init__(
-        self, app: ASGIApp, *, token: str, host: str, names: frozenset[str] = frozenset(), url: str = ""
+        self,
+        app: ASGIApp,
+        *,
+        token: str,
+        host: str,
+        names: frozenset[str] = frozenset(),
+        url: str = "",
+        is_private: bool = False,
     ) -> None:
         """Wrap `app` with access control.
 
@@ -54,11 +62,12 @@ class Guard:
             host: The address that the server listens on.
             names: Additional host names to treat like localhost.
             url: The dashboard's public URL behind a proxy, or "" if none is configured.
+            is_private: Whether to ask for a token on loopback, too.
         """
         self._app = app
         self._cookie = cookie_name(token)
         self._tokens, self._cookie_value = (token, page_token(token)), cookie_value(token)
-        self._is_open = is_loopback(host) and not url
+        self._is_open = is_loopback(host) and not url and not is_private
         self._names = LOCAL_NAMES | names
         self._url = url
 

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import socket
 import sqlite3
 import time
 from collections import deque
@@ -17,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from orch_dashboard_panel import rule_copy
 from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, restored
 from orch_dashboard_panel.connectivity import reach
 from orch_dashboard_panel.earlier_runs import EarlierRuns
@@ -33,6 +35,7 @@ from orch_dashboard_panel.rules import RuleError
 from orch_dashboard_panel.store import Event, Logged, Phase, Span, Store, Value
 
 TICK_S = 0.25
+HOSTS_S = 1.0
 INSIGHTS_S = 10.0
 SEAL_S = 30.0
 LATE_S = 2.0  # points of the last seconds may still be on their way to the store
@@ -41,6 +44,7 @@ NEW_PHASES_LIMIT = 20_000  # between two ticks
 NEW_SPANS_LIMIT = 2_000
 ALERT_EVENT = "orch.alert."
 HISTORY_EVENTS = frozenset({f"{ALERT_EVENT}{state}" for state in (State.FIRING, State.RESOLVED)})
+STAND_IN_ALERT = "SubmittingHostLost"
 DROPS = "orch.dashboard.dropped"
 SILENCES, ALERTS = "silence", "alert"  # kinds of records for `History.keep`
 UNREADABLE_RECORD = (RuleError, ValueError, TypeError, KeyError)  # from records of another version, which are skipped
@@ -75,6 +79,10 @@ class Board:
         self.sender = Sender()
         self._grouping = Grouping()
         self._due_s = {self._update_insights: 0.0, self._seal: clock() + SEAL_S}
+        if job.coordinators_move:
+            self._due_s[self._measure_hosts] = 0.0
+        self._is_relieved = False
+        self._copied: str | None = None  # the text of `rule_copy`
         self._sent_s: dict[str, float] = {}
         self._new_phases: deque[Phase] = deque(maxlen=NEW_PHASES_LIMIT)
         self._new_spans: deque[Span] = deque(maxlen=NEW_SPANS_LIMIT)
@@ -94,7 +102,7 @@ class Board:
                 silence = restored(body)
                 self.alerts.silences[silence.id] = silence
         kept_s = 0.0
-        for body in self.history.kept(ALERTS):
+        for body in () if self.job.stands_in else self.history.kept(ALERTS):  # others have sent alerts since then
             with contextlib.suppress(*UNREADABLE_RECORD):
                 kept_s = max(kept_s, self.alerts.resume([body], self.now_s))
         self._grouping.resume(self.alerts, kept_s)
@@ -137,8 +145,7 @@ class Board:
         ):  # after the job ends `now_s` is constant, so each group is evaluated only once
             self._record_transition(transition)
         if not self.job.is_over:
-            for notification in self._grouping.due(self.alerts, now_s):
-                self.sender.send(notification)
+            self._notify(now_s)
         self._send_changes()
         for act, due_s in self._due_s.items():
             if now_s >= due_s:
@@ -151,12 +158,41 @@ class Board:
 
     # ---- alerts
 
+    def _notify(self, now_s: float) -> None:
+        """Send the notifications that are due.
+
+        A relieved stand-in gets no telemetry, so its alerts only seem to be resolved. It sends nothing but the end of
+        its own alert, and begins anew if it is needed again.
+        """
+        was_relieved, self._is_relieved = self._is_relieved, self.job.stands_in and not self.job.needs_stand_in
+        if was_relieved and not self._is_relieved:
+            self._grouping = Grouping()
+        for notification in self._grouping.due(self.alerts, now_s):
+            if not self._is_relieved or notification.alertname == STAND_IN_ALERT:
+                self.sender.send(notification)
+
     def _take_rules(self, now_s: float) -> None:
         if self.rulebook.error:
             self.store.add_event(Event(now_s, "orch.alert.rules", self.rulebook.error, "error"))
             logger.error("event=bad-rules error=%r", self.rulebook.error)
             return
         self.alerts.replace_rules(self.rulebook.rules)
+
+    async def _measure_hosts(self, now_s: float) -> None:
+        """Record the gauges of a job whose coordinators move, and copy the rules for a stand-in."""
+        self._due_s[self._measure_hosts] = now_s + HOSTS_S
+        status = self.job.status
+        if self.job.is_over:
+            return
+        self.store.set("orch.coordinators.move", now_s, 1.0)
+        if not status.get("stale") and status.get("survives") is not None:
+            self.store.set("orch.coordinators.redundancy", now_s, float(status["survives"]))
+        if self.job.stands_in:
+            here = (("host_name", socket.gethostname()),)
+            self.store.set("orch.dashboard.standin", now_s, float(self.job.needs_stand_in), here)
+        elif not self.rulebook.error and self._copied != (text := self.rulebook.text):
+            await asyncio.to_thread(rule_copy.write, self.job.folder, text)
+            self._copied = text
 
     def _record_transition(self, transition: Transition) -> None:
         """Record an alert's transition as an event, which the page shows, and in the log."""

@@ -62,8 +62,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'No coordinator leads: training continues, but workers cannot join or be replaced'
-      - alert: QuorumLost
-        expr: max by (orch_process) (max_over_time(orch_raft_quorum_ratio[10s])) == 0
+      - alert: QuorumLost # not if coordinators move: a new one has no quorum yet, and one that is cut off is replaced
+        expr: max by (orch_process) (max_over_time(orch_raft_quorum_ratio[10s])) == 0 unless on () orch_coordinators_move
         for: 8s
         keep_firing_for: 5s
         labels: {severity: critical}
@@ -80,10 +80,21 @@ groups:
         expr: >-
           count(count by (instance) (count_over_time(orch_raft_term[2m])))
           < count(count by (instance) (count_over_time(orch_raft_term[10m])))
+          unless on () orch_coordinators_move
         for: 10s
         labels: {severity: warning}
         annotations:
           summary: 'Only {{ $value }} coordinators report: if one more fails, workers may not be replaced any more'
+      - alert: CoordinatorNotReplaced # if coordinators move; a new host may take some minutes to start
+        expr: max_over_time(orch_coordinators_redundancy[3m]) < max_over_time(orch_coordinators_redundancy[1h])
+        labels: {severity: warning}
+        annotations:
+          summary: 'A lost coordinator has no host to move to: the job survives the loss of {{ $value }} more hosts'
+      - alert: SubmittingHostLost
+        expr: last_over_time(orch_dashboard_standin[10m]) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: 'The submitting host is lost or has left, so {{ $labels.host_name }} sends the alerts: run orch attach'
 
   - name: elections
     interval: 5s

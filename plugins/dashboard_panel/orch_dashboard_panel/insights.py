@@ -240,8 +240,11 @@ def slow_commit(figures: Figures) -> Iterator[Insight]:
 def fragile_quorum(figures: Figures) -> Iterator[Insight]:
     """Yield advice if the number of coordinators is even or less than three.
 
-    Every coordinator that reported in the last ten minutes counts, even if it is silent at the moment.
+    Every coordinator that reported in the last ten minutes counts, even if it is silent at the moment. If
+    coordinators move, orch chooses their number.
     """
+    if figures.value("last_over_time(orch_coordinators_move[10m])"):
+        return
     reported = "count(count by (instance) (count_over_time(orch_raft_term[10m]{})))"
     count, before = figures.value(reported.format("")), figures.value(reported.format(" offset 1m"))
     if count is None or count != before or count >= 3 and count % 2:

@@ -16,6 +16,8 @@ from typing import Any, Final
 
 from orch_core.contracts.address import split
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import SUBMITTER
+from orch_core.network.hosts import own_address
 
 DESCRIPTION = "job.json"
 FINAL: Final = frozenset({"finished", "stopped", "failed", "interrupted"})
@@ -35,16 +37,21 @@ class JobError(Exception):
 class Job:
     """A handle on one job: its description from `job.json`, its latest status, and commands to it."""
 
-    def __init__(self, folder: Path) -> None:
-        """Read `job.json` in `folder`. Raises JobError if it is missing or invalid."""
-        self.folder = folder.absolute()
+    def __init__(self, folder: Path, host: str = "", *, stands_in: bool = False) -> None:
+        """Read `job.json` in `folder`. Raises JobError if it is missing or invalid.
+
+        `host` is this host's address for remote agents, if known. `stands_in` is true if this dashboard replaces that
+        of the submitting host.
+        """
+        self.folder, self.stands_in = folder.absolute(), stands_in
         try:
             described = json.loads((self.folder / DESCRIPTION).read_bytes())
             self.name, self.token = str(described["job"]), str(described["token"])
             self.spec: dict[str, Any] = dict(described.get("spec") or {})
             self.is_insecure = bool(described.get("insecure"))
+            self.coordinators_move = bool((self.spec.get("cluster") or {}).get("coordinators"))
             # this host's address for remote agents; "" if the job has none
-            self.host = _host(described) if described.get("on") else ""
+            self.host = host or (_host(described, moves=self.coordinators_move) if described.get("on") else "")
             self.started_s = float(described.get("started_at") or 0.0)
         except (OSError, ValueError, LookupError, TypeError, ConfigurationError) as error:
             raise JobError(f"{folder} is no job's folder: {error}") from error
@@ -53,7 +60,17 @@ class Job:
 
     @property
     def is_over(self) -> bool:
-        return self.status.get("status") in FINAL
+        """Whether the job has ended.
+
+        A stand-in runs until its agent ends it. Without a leader, `orch status` cannot tell on a worker's host whether
+        the job still runs, and that is when alerts matter.
+        """
+        return self.status.get("status") in FINAL and (not self.stands_in or self.status.get("by") is not None)
+
+    @property
+    def needs_stand_in(self) -> bool:
+        """Whether the submitting host's dashboard is away. Only a leader can tell that it is back."""
+        return bool(self.status.get("stale")) or self.status.get("dashboard") != SUBMITTER
 
     @property
     def is_running(self) -> bool:
@@ -134,9 +151,13 @@ class Job:
         )
 
 
-def _host(described: Mapping[str, Any]) -> str:
-    """Return the host of the first coordinator. For a job started with `--on`, that is the local host."""
-    return split(str(described["coordinators"][0]["address"]))[0]
+def _host(described: Mapping[str, Any], *, moves: bool) -> str:
+    """Return the submitting host's address in a job of `--on`, or "" if it has no route to the coordinators."""
+    host, port = split(str(described["coordinators"][0]["address"]))
+    try:
+        return own_address(host, port) if moves else host
+    except (OSError, ConfigurationError):
+        return ""
 
 
 async def _last_line(output: asyncio.StreamReader) -> str:

@@ -38,11 +38,12 @@ class OtlpPorts:
             ConfigurationError: No port can be opened.
         """
         job = self._job
-        self.here = f"http://{joined(host, await self._open(host, here, None if is_loopback(host) else job.token))}"
+        token = None if is_loopback(host) and not job.stands_in else job.token
+        self.here = f"http://{joined(host, await self._open(host, here, token))}"
         if not job.host or job.is_over:
             return
         bound = to_listen_on(job.host)
-        if job.is_insecure:
+        if job.is_insecure or is_loopback(job.host):
             self.hosts = f"http://{joined(job.host, await self._open(bound, hosts, job.token))}"
         else:
             self.hosts = f"https://{joined(job.host, await self._open(bound, hosts, None, job.token))}"

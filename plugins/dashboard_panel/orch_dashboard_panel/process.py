@@ -15,6 +15,7 @@ from typing import Any
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.exporter import Dashboard
 from orch_core.contracts.ids import JobName
+from orch_dashboard_panel import rule_copy
 
 START_S = 60.0  # enough for imports and for fetching the job's status on a busy machine
 END_S = 30.0  # enough to save the history on a busy machine
@@ -27,7 +28,7 @@ class DashboardProcess(Dashboard):
         """Prepare a dashboard that will listen on `host` and `port`. `url` is its public URL behind a proxy, if any."""
         self._job = job
         self._folder = folder
-        self._listen_options = ("--port", str(port), "--host", host, "--url", url)
+        self._options = ["--port", str(port), "--host", host, "--url", url]
         self._child: subprocess.Popen[bytes] | None = None
         self.addresses: dict[str, Any] = {}  # server.Addresses
 
@@ -66,6 +67,22 @@ class DashboardProcess(Dashboard):
     def receiver_for_hosts(self) -> str:
         return str(self.addresses.get("otlp_hosts", ""))
 
+    def receive_at(self, host: str) -> None:
+        self._options += ["--receive-at", host]
+
+    def alert_settings(self) -> str:
+        return rule_copy.read(self._folder)
+
+    def stand_in(self, alert_settings: str) -> None:
+        try:
+            rule_copy.write(self._folder, alert_settings)
+        except OSError as error:
+            raise PluginError(f"the alert rules cannot be written to {self._folder}: {error}") from error
+        self._options += ["--stand-in", "--rules", str(self._folder / rule_copy.FILE)]
+
+    def has_exited(self) -> bool:
+        return self._child is not None and self._child.poll() is not None
+
     def wait(self) -> None:
         if self._child is not None:
             self._child.wait()
@@ -84,4 +101,4 @@ class DashboardProcess(Dashboard):
 
     def _command(self, announce: int) -> list[str]:
         package = [sys.executable, "-m", "orch_dashboard_panel", "--job-folder", str(self._folder)]
-        return [*package, *self._listen_options, "--announce-fd", str(announce), "--until-stdin-closes"]
+        return [*package, *self._options, "--announce-fd", str(announce), "--until-stdin-closes"]

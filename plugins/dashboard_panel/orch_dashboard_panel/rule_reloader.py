@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from orch_dashboard_panel.rules import RuleError, RuleFile, check_file, default_rules
+from orch_dashboard_panel.rules import RuleError, RuleFile, default_rules, file_text, read
 
 FILE = "alerts.yaml"
 
@@ -14,6 +14,7 @@ class RuleBook:
         self.path = path
         self.error = ""  # why the current file is invalid, or ""
         self.rules: RuleFile = default_rules()
+        self.text = ""  # of the file from which `rules` were read
         self._seen: tuple[int, int] | None = None
 
     def poll(self) -> bool:
@@ -26,8 +27,9 @@ class RuleBook:
             return False
         self._seen = found
         try:
-            self.rules = default_rules() + (check_file(self.path) if found is not None else RuleFile())
-            self.error = ""
+            text = "" if found is None else file_text(self.path)
+            self.rules = default_rules() + read(text, str(self.path))
+            self.text, self.error = text, ""
         except RuleError as error:
             self.error = str(error)
         return True

@@ -138,13 +138,17 @@ def default_rules() -> RuleFile:
 
 def check_file(path: Path) -> RuleFile:
     """Read and parse a rule file. Raises RuleError if it is unreadable, too large or invalid."""
+    return read(file_text(path), str(path))
+
+
+def file_text(path: Path) -> str:
+    """Return the text of a rule file. Raises RuleError if it is unreadable or too large."""
     try:
         if path.stat().st_size > SIZE_LIMIT:
             raise RuleError(f"{path}: a rule file may have at most {SIZE_LIMIT} bytes")
-        text = path.read_text(encoding="utf-8")
+        return path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise RuleError(f"cannot read {path}: {error}") from error
-    return read(text, str(path))
 
 
 def read(text: str, source: str) -> RuleFile:

@@ -60,6 +60,8 @@ class Settings:
     insecure: bool = False
     url: str = ""  # the public URL behind a proxy
     cache: Path | None = None  # the folder that caches the rendered page
+    receive_at: str = ""  # the address at which the job's other hosts reach this one, if known
+    stands_in: bool = False  # for the dashboard of the submitting host
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +89,7 @@ async def serve(settings: Settings, announce: Any, ended: asyncio.Event) -> None
     Raises:
         ServeError, JobError, HistoryError, ConfigurationError: The dashboard cannot start.
     """
-    job = Job(settings.job_folder)
+    job = Job(settings.job_folder, settings.receive_at, stands_in=settings.stands_in)
     with _only_one(job.folder):
         if (job.folder / HISTORY).exists():  # loading history requires knowing whether, and when, the job ended
             asking = asyncio.create_task(job.ask(), name="ask")
@@ -107,7 +109,13 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
     app = create_app(board)
     site.add_to(app)
     priority = CpuPriority(own_session())
-    guarded = Guard(priority.noticing(app), token=board.job.token, host=settings.host, url=settings.url)
+    guarded = Guard(
+        priority.noticing(app),
+        token=board.job.token,
+        host=settings.host,
+        url=settings.url,
+        is_private=settings.stands_in,
+    )
     page = ReverseProxyMiddleware(guarded, settings.url)
     web = _Web(uvicorn.Config(page, log_config=None, access_log=False, lifespan="off", ws_max_size=MESSAGE_LIMIT,
                               timeout_graceful_shutdown=END_S))  # fmt: skip
@@ -230,7 +238,7 @@ def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, note:
     host = settings.host
     page = f"http://{joined('localhost' if host == '127.0.0.1' else host, port)}/"
     visit, notes = page, [note]
-    if settings.url or not is_loopback(host):
+    if settings.url or settings.stands_in or not is_loopback(host):
         named = f"http://{joined(socket.gethostname(), port)}/" if host in ANY_ADDRESS else page
         visit = f"{settings.url or named}?token={page_token(token)}"
     if not (settings.url or settings.insecure or is_loopback(host)):

@@ -37,3 +37,10 @@ def test_an_answer_is_taken_whatever_else_is_said(
     asyncio.run(job.ask())
     assert job.is_over
     assert not caplog.messages
+
+
+@pytest.mark.parametrize(("by", "is_over"), [(None, False), ("c1", True)])
+def test_a_stand_in_believes_only_a_coordinator_that_the_job_has_ended(job: Job, by: str | None, is_over: bool) -> None:
+    stand_in = Job(job.folder, stands_in=True)
+    stand_in.status = {"status": "failed", "by": by}
+    assert stand_in.is_over is is_over

@@ -60,6 +60,8 @@ def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: P
         for credentials in (None, grpc.ssl_channel_credentials(authority)):
             assert await asyncio.to_thread(send, first.hosts, credentials) is grpc.StatusCode.UNAVAILABLE
         assert await asyncio.to_thread(send, first.hosts, member) is grpc.StatusCode.OK
+        relayed = first.hosts.replace(HOST, "127.0.0.1")
+        assert await asyncio.to_thread(send, relayed, member) is grpc.StatusCode.OK
         assert await asyncio.to_thread(send, first.here, None) is grpc.StatusCode.OK
         await first.close()
 

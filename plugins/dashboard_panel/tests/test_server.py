@@ -200,3 +200,23 @@ def test_an_order_to_a_job_that_does_not_run_is_refused_by_the_command_line(runn
     assert refused.value.code == 409
     assert json.loads(refused.value.read())["detail"]
     refused.value.close()
+
+
+def test_a_stand_in_has_the_rules_of_the_submitting_host_and_always_asks_for_the_token(folder: Path) -> None:
+    described = json.loads((folder / "job.json").read_text())
+    described["spec"]["cluster"] = {"backend": "ssh", "coordinators": 3}
+    (folder / "job.json").write_text(json.dumps(described))
+    notified = folder / "notified"
+    dashboard = DashboardProcess(JobName("demo"), folder, 0)
+    dashboard.stand_in(f"x-orch: {{receivers: [{{name: ops, group_wait: 0, command: [tee, {notified}]}}]}}")
+    try:
+        assert "?token=" in dashboard.start()
+        with pytest.raises(urllib.error.HTTPError, match="401") as refused:
+            get(dashboard, "api/v1/query?query=1")
+        refused.value.close()
+        deadline = time.monotonic() + WAIT_S
+        while not (notified.exists() and "SubmittingHostLost" in notified.read_text()):
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+    finally:
+        dashboard.close()

@@ -80,6 +80,8 @@ DEATHS = [
          minutes=8, silence_s={"w1": lambda t: np.where((t > 300) & (t < 305), t - 300, 0.1)}),
 ]  # fmt: skip
 
+MOVE = (Metric("orch.coordinators.move", Kind.GAUGE), {}, 1.0)
+REDUNDANCY, QUORUM = Metric("orch.coordinators.redundancy", Kind.GAUGE), Metric("orch.raft.quorum", Kind.GAUGE, "1")
 COORDINATORS = [
     made("one-election", "the leader dies once", minutes=15, elections=[600]),
     made("elections", "five leaders in four minutes",
@@ -89,6 +91,15 @@ COORDINATORS = [
     made("two-are-lost", "c1 and c2 are gone for good",
          {"NoLeader": "one of three leads nobody", "QuorumLost c0": "it is alone", "CoordinatorLost": "for good"},
          minutes=12, gone_s={"c1": 300, "c2": 310}),
+    made("one-is-replaced", "coordinators move, and c2 is replaced after a minute",
+         minutes=12, coordinators=4, gone_s={"c2": 300}, others=[MOVE, (REDUNDANCY, {}, between(300, 360, 1, 0))]),
+    made("one-is-not-replaced", "coordinators move, but there is no host for the successor of c2",
+         {"CoordinatorNotReplaced": "for seven minutes"},
+         minutes=12, gone_s={"c2": 300}, others=[MOVE, (REDUNDANCY, {}, after(300, 1, 0))]),
+    made("slow-learner", "a new coordinator hears no leader for 20 s",
+         minutes=8, others=[MOVE, (QUORUM, {"orch_process": "c3", "instance": "made/c3"}, after(20, 0, 1))]),
+    made("stand-in", "a worker's host runs the dashboard", {"SubmittingHostLost": "nobody attaches"},
+         minutes=3, others=[MOVE, (Metric("orch.dashboard.standin", Kind.GAUGE), {}, 1.0)]),
     made("behind", "c2 has not heard of the last election", {"TermsDiffer": "for good"}, minutes=8, behind={"c2": 1}),
     made("two-leaders", "c1 acts as leader beside c0", {"SplitBrain": "for a minute"}, minutes=8, rival_s=(300, 360)),
     made("single-coordinator", "a job with --coordinators 1", {"fragile-quorum": "one failure ends all replacing"},
