@@ -1,0 +1,29 @@
+"""The messages with which the agents and the leader of an `orch run --on --dashboard` job move its dashboard.
+
+The alert settings can contain secrets, such as a webhook's URL. They are replicated with the cluster state, but are
+never printed, and are not sent to workers.
+"""
+
+from dataclasses import dataclass, field
+
+from orch_core.contracts.ids import AgentId
+
+SETTINGS_LIMIT = 64 * 1024  # characters; every commit contains the alert settings
+
+
+@dataclass(frozen=True, slots=True)
+class DashboardStatus:
+    """The part of an agent's status that concerns the dashboard."""
+
+    receiver: str = ""  # `Dashboard.receiver_for_hosts()` of the dashboard that runs on the agent's host, if any
+    declined: str = ""  # why the agent cannot run a dashboard
+    alert_settings: str | None = field(default=None, repr=False)  # of the submitting host, until they are committed
+
+
+@dataclass(frozen=True, slots=True)
+class DashboardPlacement:
+    """The part of the cluster state that names the agent which runs the dashboard."""
+
+    agent: AgentId | None  # None: no agent can
+    receiver: str = ""  # "" until the dashboard has started
+    alert_settings: str = field(default="", repr=False)
