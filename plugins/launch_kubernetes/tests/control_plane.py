@@ -5,14 +5,14 @@ import re
 import secrets
 import subprocess
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from kubelet import Kubelet
-from orch_core.testing.netns import Hosts
+from orch_core.testing.netns import Host
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
 CONTROLLERS = (
@@ -46,7 +46,7 @@ class ControlPlane:
     permissions.
     """
 
-    def __init__(self, hosts: Hosts, folder: Path) -> None:
+    def __init__(self, hosts: Iterable[Host], folder: Path) -> None:
         self._host, *self._nodes = [*hosts]
         self._folder, self._server = folder, f"{self._host.address}:6443"
         self._tokens = {user: secrets.token_hex(16) for user in (ADMIN, USER)}

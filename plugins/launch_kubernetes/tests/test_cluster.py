@@ -5,7 +5,8 @@ import os
 import shutil
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,11 +14,14 @@ import yaml
 
 from control_plane import PROGRAMS, ControlPlane, readme
 from kubelet import NO_IMAGE
-from orch_core.testing.live import HANG_S, POLL_S
+from orch_core.testing.live import HANG_S
 from orch_core.testing.netns import Hosts, why_not
+from tests.support import lost_hosts
 from tests.support.launched import Launched, members
 
 MISSING = [program for program in PROGRAMS if shutil.which(program) is None]
+OURS = "--selector=app.kubernetes.io/name=orch"
+POLL_S = 0.5  # each look starts kubectl
 
 pytestmark = [
     pytest.mark.live,
@@ -55,6 +59,13 @@ def on(job: Launched) -> list[str]:
     return ["--on", "kubernetes", "--on-opt", "image=here", "--on-opt", f"workdir={job.folder}"]
 
 
+def until(truth: Callable[[], object], describe: Callable[[], object]) -> None:
+    deadline = time.monotonic() + HANG_S
+    while not truth():
+        assert time.monotonic() < deadline, describe()
+        time.sleep(POLL_S)
+
+
 def test_a_job_on_a_cluster(hosts: Hosts, cluster: ControlPlane, job: Launched, on: list[str]) -> None:
     job.start("--workers", "2", *on)
     begun = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
@@ -76,7 +87,7 @@ def test_a_job_on_a_cluster(hosts: Hosts, cluster: ControlPlane, job: Launched, 
     job.wait_for(lambda status: len(members(status)) == 1)
     assert job.signal(signal.SIGINT) == 130
     assert {"w0.1 | hello", "w1.1 | hello"} <= {*job.orch("logs").splitlines()}
-    assert "No resources found" in cluster.kubectl("get", "jobs,secrets", "--selector=app.kubernetes.io/name=orch")
+    assert "No resources found" in cluster.kubectl("get", "jobs,secrets", OURS)
 
     job.start("--workers", "1", "--resume", *on)
     resumed = job.wait_for(lambda status: status["status"] == "running" and status["step"])
@@ -104,10 +115,7 @@ def test_a_host_with_the_command_itself_is_lost(hosts: Hosts, cluster: ControlPl
         cluster.kubectl("apply", "--filename=-", text=json.dumps(manifest))
 
     log = job.folder / ".orch" / "vision" / "logs" / "w0.1.out"
-    deadline = time.monotonic() + HANG_S
-    while not log.exists():
-        assert time.monotonic() < deadline, cluster.kubectl("get", "pods", "--output=wide")
-        time.sleep(POLL_S)
+    until(log.exists, lambda: cluster.kubectl("get", "pods", "--output=wide"))
     lost = hosts[cluster.host_of("vision")]
     hosts.isolate({lost.name})
     for process in lost.pids():
@@ -118,3 +126,49 @@ def test_a_host_with_the_command_itself_is_lost(hosts: Hosts, cluster: ControlPl
     cluster.kubectl("wait", "--for=condition=complete", "job/vision", f"--timeout={HANG_S}s")
     summary = json.loads((job.folder / ".orch" / "vision" / "summary.json").read_text())
     assert (summary["steps"], len(summary["views"])) == (600, 1)
+
+
+def test_a_job_that_ends_unattended_releases_its_pods_and_keeps_their_output(
+    cluster: ControlPlane, job: Launched, on: list[str]
+) -> None:
+    def phases() -> list[str]:
+        return cluster.kubectl("get", "pods", OURS, "--output=jsonpath={.items[*].status.phase}").split()
+
+    until(lambda: not phases(), phases)
+    lost_hosts.submit(job, *on, "--on-opt", "service-account=orch", "--on-opt", "cpu=2")
+    os.kill(job.agent_pid(), signal.SIGTERM)
+    job.wait_for(lambda status: status["manager"] not in (None, "submitter"))
+    job.orch("scale", "2")
+    until(lambda: phases().count("Running") == 2, phases)
+    assert len(phases()) == 3, "the pod that was handed back has kept its output"
+    job.orch("scale", "4")  # there are three nodes
+    job.wait_for(lambda status: len(members(status)) == 3)
+    assert "Pending" in phases()
+
+    (job.folder / "enough").touch()
+    until(lambda: {*phases()} <= {"Succeeded", "Failed"}, phases)
+    assert len(phases()) == 4
+    assert json.loads(job.orch("status", "--json"))["summary"]["status"] == "finished"
+    printed = [line.rpartition(" | ")[2] for line in job.orch("logs").splitlines()]
+    assert (printed.count("hello"), printed.count("goodbye")) == (4, 3)
+    assert "No resources found" in cluster.kubectl("get", "jobs,secrets", OURS)
+
+
+@pytest.mark.clock
+def test_a_job_survives_the_loss_of_its_submitting_host_its_leader_and_a_worker(tmp_path: Path) -> None:
+    own, template = tmp_path / "kubernetes", tmp_path / "pod.yaml"
+    own.mkdir()
+    template.write_text("spec: {containers: [{name: orch, image: here}]}")
+    options = [f"template={template}", f"workdir={tmp_path}", "service-account=orch", "cpu=2"]
+    with (
+        Hosts("zabcdef") as hosts,
+        ControlPlane([hosts[name] for name in "zbcdef"], own) as cluster,
+        Launched(hosts["a"], tmp_path, cluster.environment) as job,
+    ):
+        lost_hosts.submit(job, "--on", "kubernetes", *(word for option in options for word in ("--on-opt", option)))
+        template.unlink()  # pods do not have it
+        lost_hosts.lose_three_hosts(job, hosts, hosts["a"], hosts["z"])
+        assert "No resources found" in cluster.kubectl("get", "jobs,secrets", OURS)
+        hosts.heal()  # only its kubelet can confirm that a lost node's pod has ended
+        left = partial(cluster.kubectl, "get", "pods", OURS)
+        until(lambda: "No resources found" in left(), left)

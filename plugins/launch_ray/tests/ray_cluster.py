@@ -3,7 +3,7 @@
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from orch_core.testing.netns import Host, Hosts
@@ -15,10 +15,13 @@ STORE = 80_000_000  # bytes of memory for objects; there are none
 
 
 class RayCluster:
-    """A real Ray cluster that ends with its hosts. `folder` must be a short path, because it holds Unix sockets."""
+    """A real Ray cluster that ends with its hosts. `folder` must be a short path, because it holds Unix sockets.
 
-    def __init__(self, hosts: Hosts, folder: Path) -> None:
-        self._folder = folder
+    The hosts named in `without_room` have no CPUs and GPUs for agents.
+    """
+
+    def __init__(self, hosts: Hosts, folder: Path, without_room: Collection[str] = ()) -> None:
+        self._folder, self._without_room = folder, without_room
         head, *others = hosts
         address = f"{head.address}:{PORT}"
         token = folder / "token"
@@ -27,6 +30,7 @@ class RayCluster:
             **os.environ,
             "RAY_ADDRESS": address,
             "RAY_AUTH_TOKEN_PATH": str(token),
+            "TMPDIR": str(folder),
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_raylet_start_wait_time_s": f"{START_S:.0f}",
         }
@@ -39,10 +43,11 @@ class RayCluster:
         own = self._folder / host.name
         own.mkdir()
         words = [f"--node-ip-address={host.address}", f"--temp-dir={own}", f"--object-store-memory={STORE}"]
+        words += [f"--num-{kind}={0 if host.name in self._without_room else 2}" for kind in ("cpus", "gpus")]
         said = self._folder / f"{host.name}.out"
         with said.open("wb") as out:
             started = host.popen(
-                [RAY, "start", *options, *words, "--num-cpus=2", "--num-gpus=2", "--disable-usage-stats"],
+                [RAY, "start", *options, *words, "--disable-usage-stats"],
                 env=self.environment,
                 stdout=out,
                 stderr=subprocess.STDOUT,

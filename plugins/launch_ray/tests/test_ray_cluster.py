@@ -1,6 +1,8 @@
 """`orch run --on ray` with a real Ray."""
 
 import importlib.util
+import json
+import os
 import signal
 import sys
 import tempfile
@@ -11,6 +13,7 @@ import pytest
 
 from orch_core.testing.netns import Hosts, why_not
 from ray_cluster import RayCluster, runs_an_agent
+from tests.support import lost_hosts
 from tests.support.launched import Launched, members
 
 HAS_RAY = importlib.util.find_spec("ray") is not None
@@ -25,6 +28,15 @@ pytestmark = [
 
 SEES = 'import os; print("sees GPU", os.environ["CUDA_VISIBLE_DEVICES"], "with threads", os.environ["OMP_NUM_THREADS"])'
 ACTORS = "import ray; ray.init(log_to_driver=False); print('actors:', ray.util.list_named_actors(all_namespaces=True))"
+RELEASED = """
+import time, ray
+ray.init(log_to_driver=False)
+def actors():
+    return [one["name"] for one in ray.util.list_named_actors(all_namespaces=True)]
+while actors() != ["store"] or ray.available_resources().get("CPU") != ray.cluster_resources()["CPU"]:
+    time.sleep(0.2)
+print("only the store is left")
+"""
 
 
 @pytest.fixture
@@ -66,3 +78,33 @@ def test_a_job_on_a_cluster(cluster: tuple[Hosts, RayCluster], tmp_path: Path) -
         job.wait_for(lambda status: status["status"] == "running" and status["step"] >= found["step"])
         assert job.signal(signal.SIGINT) == 130
         assert "actors: []" in job.run(sys.executable, "-c", ACTORS)
+
+
+def test_a_job_that_ends_unattended_releases_its_nodes_and_keeps_their_output(tmp_path: Path) -> None:
+    with tempfile.TemporaryDirectory(prefix="ray-") as folder, Hosts("abcd") as hosts:
+        ray = RayCluster(hosts, Path(folder), without_room="a")
+        with Launched(hosts["a"], tmp_path, ray.environment) as job:
+            lost_hosts.submit(job, "--on", "ray", "--on-opt", "num_cpus=2", "--spare-hosts", "1")  # the spare waits
+            os.kill(job.agent_pid(), signal.SIGTERM)
+            job.wait_for(lambda status: status["manager"] not in (None, "submitter"))
+            assert job.run(sys.executable, "-c", ACTORS).count("'name': 'ray-") == 4
+
+            (tmp_path / "enough").touch()
+            assert "only the store is left" in job.run(sys.executable, "-c", RELEASED)
+            assert json.loads(job.orch("status", "--json"))["summary"]["status"] == "finished"
+            printed = [line.rpartition(" | ")[2] for line in job.orch("logs").splitlines()]
+            assert (printed.count("hello"), printed.count("goodbye")) == (3, 3)
+            assert "actors: []" in job.run(sys.executable, "-c", ACTORS)
+
+
+@pytest.mark.clock
+def test_a_job_survives_the_loss_of_its_submitting_host_its_leader_and_a_worker(tmp_path: Path) -> None:
+    """A node has room for two agents, so the three coordinators depend on the launcher spreading them."""
+    with tempfile.TemporaryDirectory(prefix="ray-") as folder, Hosts("zabcdef") as hosts:
+        ray = RayCluster(hosts, Path(folder), without_room="za")
+        with Launched(hosts["a"], tmp_path, ray.environment) as job:
+            lost_hosts.submit(job, "--on", "ray")
+            assert sum(runs_an_agent(hosts[name]) for name in "bcdef") == lost_hosts.WORKERS
+            lost_hosts.lose_three_hosts(job, hosts, hosts["a"], hosts["z"])
+            assert "actors: []" in job.run(sys.executable, "-c", ACTORS)
+            assert not [*Path(folder).glob("orch-*")], "the store's folder"
