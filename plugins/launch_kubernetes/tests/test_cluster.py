@@ -79,7 +79,9 @@ def test_a_job_on_a_cluster(hosts: Hosts, cluster: ControlPlane, job: Launched, 
     hosts.heal()
 
     assert job.signal(signal.SIGKILL) < 0
+    os.kill(job.agent_pid(), signal.SIGKILL)
     job.start("--workers", "2", *on)
+    job.wait_for(lambda _: "job far continues, with the options" in job.output())
     found = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
     assert found["views"] == whole["views"], "the workers have trained on"
 
