@@ -98,6 +98,12 @@ def test_a_job_on_a_cluster(hosts: Hosts, cluster: ControlPlane, job: Launched, 
     assert job.end() == 0
 
 
+def test_a_sent_script_needs_no_volume(job: Launched) -> None:
+    job.start("--workers", "1", "--on", "kubernetes", "--on-opt", "image=here", "--send-folder", steps=100)
+    assert job.end() == 0, job.output()
+    assert "| hello" in job.orch("logs")
+
+
 def test_a_job_whose_image_is_nowhere_ends(job: Launched, on: list[str]) -> None:
     job.start("--workers", "1", *on, "--on-opt", f"image={NO_IMAGE}")
     assert job.end() == 2

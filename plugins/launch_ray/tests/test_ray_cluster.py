@@ -35,6 +35,8 @@ def actors():
     return [one["name"] for one in ray.util.list_named_actors(all_namespaces=True)]
 while actors() != ["store"] or ray.available_resources().get("CPU") != ray.cluster_resources()["CPU"]:
     time.sleep(0.2)
+[store] = ray.util.list_named_actors(all_namespaces=True)
+ray.kill(ray.get_actor(**store), no_restart=False)  # Ray restarts it, as after a crash
 print("only the store is left")
 """
 
