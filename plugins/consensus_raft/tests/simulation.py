@@ -315,6 +315,8 @@ class RaftCluster:
         """Stop injecting faults, heal the network and restart all crashed replicas."""
         self.faults = Faults(proposals=0.0)
         self._blocked.clear()
+        for check in range(round(CALM_S * OPERATOR_RATE)):  # at random times, the operator might not check at all
+            self.at(check / OPERATOR_RATE, self._replace_lost)
         for process in self.processes.values():
             if process.node is None:
                 self.start(process.id)
