@@ -187,6 +187,15 @@ def the_fleet_goes_to_a_host_that_can_launch_and_returns_to_the_submitting_one()
 
 
 @scenario
+def the_submitting_host_loses_its_credentials():
+    world = World(hosts=1).settle()
+    world.submitter.cannot_launch = "expired"
+    require(world.settle().group.state.manager == "n01", "the manager cannot launch")
+    world.hosts["n01"].cannot_launch = "no key"
+    require(world.settle().group.state.manager == world.submitter.name, "nobody tries to launch")
+
+
+@scenario
 def an_election_keeps_a_manager_that_finds_the_new_leader_late():
     world = World(hosts=2).settle()
     world.cut_off(world.submitter)

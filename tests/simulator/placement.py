@@ -334,7 +334,7 @@ class World:
         size = min(self.wanted, (len(usable) - 1) | 1)
         serving = [host for host in map(group.host, group.voters) if host is not None and host.has_log]
         able = [host.name for host in living if not host.cannot_launch]
-        managers = [SUBMITTER] if SUBMITTER in able else able or [None]
+        managers = [SUBMITTER] if SUBMITTER in able else able or [SUBMITTER if self.submitter.alive else None]
         keeps_trying = any(host.firewalled for host in living)
         return (
             len(group.voters) == len({host.machine for host in serving}) == size

@@ -1,7 +1,8 @@
 """The choice of the *fleet manager*: the one agent that uses the launcher backend to start and stop the others.
 
 The submitting host has the user's keys and environment, so it is the manager whenever it reports. Otherwise the leader
-tries the other agents, until one does not report that it cannot use the backend.
+tries the other agents, until one does not report that it cannot use the backend. The same happens if the submitting
+host reports that, for example because its credentials have expired, but it keeps trying if no other agent is able to.
 
 Backends know nothing of terms, so they cannot reject a former manager. Instead a manager acts only while it hears a
 leader that names it. Two managers can therefore overlap for one request at most, and the new one finds the surplus
@@ -31,7 +32,8 @@ def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         return leaves, leaves and agent not in coordinating, agent != SUBMITTER, agent != current, agent
 
     able = [agent for agent, status in reporting.items() if status.ports is not None and not status.cannot_launch]
-    best = min(able, key=rank, default=None)
+    stays = SUBMITTER in reporting and not reporting[SUBMITTER].leaving
+    best = min(able, key=rank, default=SUBMITTER if stays else None)
     if best == current:
         return cluster_state
     cluster_state = replace(cluster_state, manager=best)
