@@ -78,6 +78,7 @@ class ClusterDuties:
         self.ended: Summary | None = None  # the job has ended while this agent had no leader
         self._cluster_state: ClusterState | None = None
         self._progress: Progress | None = None
+        self._met: set[str] = set()  # the agents that the leader has listed so far
         self._unsaved: tuple[ClusterState, JobFile] | None = None
         self._switching: asyncio.Task[None] | None = None  # creates or releases the fleet
         self._led_at = time.monotonic()
@@ -103,6 +104,7 @@ class ClusterDuties:
     def on_update(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
         """Handle a new cluster state, new progress, or both."""
         self._progress = progress or self._progress
+        self._met.update(agent.host for agent in (() if progress is None else progress.agents))
         if cluster_state is not None:
             before, self._cluster_state = self._cluster_state, cluster_state
             has_moved = cluster_state.coordinators != (() if before is None else before.coordinators)
@@ -240,10 +242,9 @@ class ClusterDuties:
             logger.warning("event=cannot-launch why=%r", str(error), exc_info=not isinstance(error, OrchError))
             self.cannot_launch, self._retry_at = f"{self._host.name}: {error}", time.monotonic() + RETRY_S
         else:
-            self.fleet, fleet.manages = (
-                fleet,
-                False,
-            )  # until the next look, because the leader may have changed its mind
+            self.fleet = fleet
+            fleet.manages = False  # until the next look, because the leader may have changed its mind
+            fleet.met = frozenset(self._met)
             fleet.on_update(self._cluster_state, self._progress)
             fleet.start()
         self._owner.changed()

@@ -12,7 +12,7 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -66,6 +66,7 @@ class Fleet:
         self._announce, self._fail, self._search = announce, fail, search
         self.manages = True  # a leader that is heard right now names this agent as the fleet manager
         self.trouble = ""  # why this host keeps failing to use the backend
+        self.met: Collection[str] = ()  # agents that had connected before this fleet existed
         self._has_managed = False
         self._answered_at = time.monotonic()
         self._may_end: Callable[[Launcher], bool] = lambda _: True
@@ -249,7 +250,7 @@ class Fleet:
 
     def _recall_agents(self, cluster_state: ClusterState, now: float) -> None:
         """Record the agents that have connected under earlier managers, so that a lost one is not waited for."""
-        met = {slot.host for slot in cluster_state.places if slot.host} | cluster_state.hosts_in_use
+        met = {slot.host for slot in cluster_state.places if slot.host} | cluster_state.hosts_in_use | {*self.met}
         self._agents = {**{name: AgentRecord(name, now, heard_at=now) for name in met}, **self._agents}
         self._has_met = self._has_met or bool(cluster_state.places)
 

@@ -273,6 +273,16 @@ def test_a_new_manager_does_not_wait_for_a_lost_agent_that_the_backend_still_lis
     assert (job.hosts.detached, job.hosts.closed, [*job.hosts.running]) == (True, False, ["x0", "x1", "a0"])
 
 
+def test_a_new_manager_does_not_take_a_leaving_spare_for_one_that_is_starting(tmp_path: Path, quick: None) -> None:
+    job = Job(tmp_path, submits=False)
+    job.hosts.running |= {"x0": AgentState.RUNNING, "x1": AgentState.RUNNING}
+    job.fleet.met = {"x0", "x1"}
+    job.on_update()
+    job.fleet.start()
+    job.until(lambda: job.hosts.started == 2)
+    job.fleet.detach()
+
+
 def test_a_manager_on_a_workers_host_cancels_only_pending_agents_at_the_end(tmp_path: Path, quick: None) -> None:
     job = Job(tmp_path, submits=False)
     job.hosts.running |= {"x0": AgentState.RUNNING, "x1": AgentState.PENDING}
