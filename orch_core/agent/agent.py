@@ -380,6 +380,7 @@ class Agent:
         elsewhere = () if self._fleet is None else self._fleet.dead
         self._reporter.coming = 0 if self._fleet is None else self._fleet.coming
         self._reporter.cannot_launch = "" if self._duties is None else self._duties.cannot_launch
+        self._reporter.dashboard = None if self._duties is None else self._duties.dashboard_status
         self._leader_connection.report((*self._workers.processes, *elsewhere), self._closing.reported, stop, now)
 
     def _snapshot(self) -> JobSnapshot:

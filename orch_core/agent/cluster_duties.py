@@ -16,11 +16,13 @@ from typing import Protocol
 
 from orch_core.agent import launchers, saved_state
 from orch_core.agent.coordinators import Coordinators
+from orch_core.agent.dashboard_duty import DashboardDuty
 from orch_core.agent.fleet import Fleet, LauncherBackend
 from orch_core.agent.folder import JobFolder, read_description
 from orch_core.agent.report import records
 from orch_core.agent.report.remote_logs import RemoteLogs
 from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.dashboard import DashboardStatus
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import SUBMITTER, AgentId, CoordinatorId
 from orch_core.contracts.job import JobFile
@@ -47,6 +49,7 @@ class ClusterHost:
     is_new: bool = False  # on the submitting host: the job has no agents yet
     is_watched: bool = False  # a dashboard runs on the submitting host, whose agent therefore exports the events
     prints_records: bool = False  # a launcher collects this agent's output
+    dashboard: DashboardDuty | None = None  # if the job has a dashboard that can move
 
 
 class Owner(Protocol):
@@ -89,6 +92,10 @@ class ClusterDuties:
     def is_submitter(self) -> bool:
         return self._host.agent == SUBMITTER
 
+    @property
+    def dashboard_status(self) -> DashboardStatus | None:
+        return None if self._host.dashboard is None else self._host.dashboard.status
+
     def start(self) -> None:
         """Start the submitting host's fleet. Raises ConfigurationError if its launcher cannot be created."""
         self._loop = asyncio.get_running_loop()
@@ -107,6 +114,8 @@ class ClusterDuties:
         self._met.update(agent.host for agent in (() if progress is None else progress.agents))
         if cluster_state is not None:
             before, self._cluster_state = self._cluster_state, cluster_state
+            if self._host.dashboard is not None:
+                self._host.dashboard.placement = cluster_state.dashboard
             has_moved = cluster_state.coordinators != (() if before is None else before.coordinators)
             has_new_hosts = before is not None and before.hosts_in_use != cluster_state.hosts_in_use
             if self._host.prints_records and (has_moved or (has_new_hosts and self._own_coordinators())):

@@ -13,6 +13,7 @@ from typing import Literal, TypeVar
 
 from orch_core.contracts.address import host_of
 from orch_core.contracts.cursor import Cursor, Resharding, Reshardings
+from orch_core.contracts.dashboard import DashboardPlacement
 from orch_core.contracts.ids import (
     SUBMITTER,
     AgentId,
@@ -332,6 +333,7 @@ class ClusterState:
     coordinators: tuple[Replica, ...] = ()  # none unless they move: see `coordinator_placement`
     coordinators_total: int = 0  # all that were ever listed, because their ids are not reused
     manager: AgentId | None = SUBMITTER  # with `--on`, the agent that starts the others: see `fleet_manager`
+    dashboard: DashboardPlacement | None = None  # None unless it can move: see `dashboard_placement`
 
     @property
     def is_ending(self) -> bool:

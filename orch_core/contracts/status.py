@@ -12,6 +12,7 @@ from typing import Literal, TypeAlias
 
 from orch_core.contracts.cluster_state import Failure, Finished, Recovery, Training
 from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.dashboard import DashboardStatus
 from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, ViewNumber, WorkerId
 
 
@@ -157,6 +158,7 @@ class AgentStatus:
     ports: tuple[str, str] | None = None  # the two addresses that it has reserved for a coordinator
     leaving: bool = False  # it has received SIGTERM, and waits until its coordinator has moved
     cannot_launch: str = ""  # why it has failed to use the launcher backend
+    dashboard: DashboardStatus | None = None  # None unless the job has a dashboard that can move
 
 
 Status: TypeAlias = WorkerStatus | AgentStatus

@@ -85,5 +85,5 @@ class Board:
 
 
 def for_workers(cluster_state: ClusterState) -> ClusterState:
-    """Return the short form of the cluster state that workers receive, which omits the job's history."""
-    return replace(cluster_state, views=cluster_state.views[-1:], events=(), recoveries=(), deaths=())
+    """Return the short form of the cluster state that workers receive, which omits history and alert settings."""
+    return replace(cluster_state, views=cluster_state.views[-1:], events=(), recoveries=(), deaths=(), dashboard=None)

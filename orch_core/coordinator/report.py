@@ -51,6 +51,7 @@ def status_json(
         "coordinators": [_coordinator(row, pid, consensus) for row in coordinators(job, cluster_state)],
         "survives": _hosts_to_lose(cluster_state, consensus),
         "manager": _manager(cluster_state),
+        "dashboard": None if cluster_state.dashboard is None else cluster_state.dashboard.agent,
         "end": None,  # `orch status` fills this in when the job is over
     }
 

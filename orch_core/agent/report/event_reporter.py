@@ -29,7 +29,8 @@ class EventReporter:
     """The component of an agent that writes the event log, exports events and logged values, and calls plugin hooks.
 
     Only one agent of a job exports events and logged values. `exports` specifies whether this one does; if it is None,
-    the agent that runs the main worker does. `agent` is this agent's ID, or None if the job has no other agent.
+    the agent that runs the main worker does. An agent that runs a stand-in dashboard exports them, too. `agent` is this
+    agent's ID, or None if the job has no other agent.
     """
 
     def __init__(self, job: JobFile, events: EventLog, agent: AgentId | None, exports: bool | None = None) -> None:
@@ -88,7 +89,8 @@ class EventReporter:
         most.
         """
         if self._always is not None:
-            return self._always
+            placement = cluster_state.dashboard
+            return self._always or (placement is not None and placement.agent == self._agent)
         return self._agent is None or any(a.agent == self._agent for a in cluster_state.assignments if a.place == MAIN)
 
     def _export_deaths(self, cluster_state: ClusterState, view: View, processes: Iterable[Process]) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 from orch_core import telemetry
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure
+from orch_core.contracts.dashboard import DashboardStatus
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
 from orch_core.contracts.status import AgentStatus, Note, Offer, ProcessReport, ProcessState, Stacks
@@ -48,6 +49,7 @@ class Reporter:
         self.offer = offer
         self.coming, self.leaving, self.cannot_launch = 0, False, ""  # these and `ports`: see `AgentStatus`
         self.ports: tuple[str, str] | None = None
+        self.dashboard: DashboardStatus | None = None
         self.agent = agent or AgentId(f"agent-{self._host}")
         self._sequence = first_sequence()
         self._last_words: dict[WorkerId, ExitRecord] = {}
@@ -83,6 +85,7 @@ class Reporter:
             ports=self.ports,
             leaving=self.leaving,
             cannot_launch=self.cannot_launch,
+            dashboard=self.dashboard,
         )
 
     def _report(self, process: Process) -> ProcessReport:

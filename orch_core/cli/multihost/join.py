@@ -152,7 +152,7 @@ def run(wanted: Joining) -> int:
     from orch_core.cli.agent_runner import log_to, run_agent
     from orch_core.cli.multihost import sent_folder
     from orch_core.cli.multihost.queued import JobIsOver, SharedFolder
-    from orch_core.cli.multihost.remote_dashboard import send_to_dashboard
+    from orch_core.cli.multihost.remote_dashboard import follow_dashboard
 
     visible_processes()
     shared, variables = SharedFolder.find(wanted.secret), launchers.inherited_variables()
@@ -185,15 +185,16 @@ def run(wanted: Joining) -> int:
                 installed = runner.run(sent_folder.install(job.spec, claimed.path, sources, job.token, job.tls_token))
                 click.echo(f"orch: {installed.message}", err=True)
                 installed.enter()
-            is_watched = send_to_dashboard(claimed.path, wanted.secret)
+            is_watched = bool(os.environ.get(launchers.RECEIVER))
             part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, is_watched)
-            cluster = None
-            if job.spec.cluster is not None:
-                is_launched = launchers.SUBMITTED_FROM in os.environ
-                cluster = ClusterHost(
-                    agent, wanted.name, ports, partial(make_launcher, job), prints_records=is_launched
-                )
-            with log_to(claimed.path / "agent.log"):
+            with (
+                log_to(claimed.path / "agent.log"),
+                follow_dashboard(claimed.path, job.spec, wanted.secret, agent, wanted.host) as duty,
+            ):
+                cluster = None
+                if job.spec.cluster is not None:
+                    is_launched, make = launchers.SUBMITTED_FROM in os.environ, partial(make_launcher, job)
+                    cluster = ClusterHost(agent, wanted.name, ports, make, prints_records=is_launched, dashboard=duty)
                 return run_agent(claimed, job, summary, part, cluster=cluster, run=runner.run)
 
 

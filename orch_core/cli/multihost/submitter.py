@@ -24,7 +24,7 @@ from orch_core.cli.agent_runner import log_to, supervise
 from orch_core.cli.job_dashboard import ENDPOINT, show_dashboard
 from orch_core.cli.options.run_options import RunOptions
 from orch_core.cli.submission import MESSAGES, Submission
-from orch_core.contracts.address import split
+from orch_core.contracts.address import host_of, split
 from orch_core.contracts.cluster_state import Replica
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import SUBMITTER
@@ -133,10 +133,15 @@ def _leave_terminal(messages: int) -> None:
 def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[str]) -> int:
     from orch_core.agent.agent import Agent
     from orch_core.agent.cluster_duties import ClusterHost
+    from orch_core.cli.multihost.remote_dashboard import duty_of_submitter
 
     display, environment = Messages(), launchers.inherited_variables()
     is_watched = own.dashboard_port is not None and ENDPOINT not in os.environ
-    with log_to(claimed.path / "agent.log"), show_dashboard(own, claimed, job) as shown:
+    with (
+        log_to(claimed.path / "agent.log"),
+        show_dashboard(own, claimed, job, host_of(own.ports[0]) if own.ports else "") as shown,
+        duty_of_submitter(claimed.path, job.spec, own, shown if is_watched else None, display.announce) as duty,
+    ):
         if is_watched:  # without a receiver, remote agents must not export to the default one
             receiver = shown.receiver_for_hosts
             environment |= {launchers.RECEIVER: receiver} if receiver else {"OTEL_SDK_DISABLED": "true"}
@@ -144,6 +149,6 @@ def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[st
             display.announce(word)
         make = partial(launchers.of_job, claimed.path, job, environment)
         host = ClusterHost(SUBMITTER, socket.gethostname(), own.ports, make, not claimed.is_reattached, is_watched)
-        agent = partial(Agent, claimed, job, display, cluster=host)
+        agent = partial(Agent, claimed, job, display, cluster=replace(host, dashboard=duty))
         outcome = supervise(agent, "agent", claimed, job, Path(own.summary) if own.summary else None, display)
     return INTERRUPTED if outcome is None else outcome.exit_code

@@ -11,7 +11,8 @@
 7. add events for network partitions that begin or heal (``partitions.watch``);
 8. find members that hang in user code while others wait for them (``hang_detector.find``);
 9. with several agents, assign each slot to one of them (``slot_assignment.assign``);
-10. choose the agent that starts and replaces hosts (``fleet_manager.choose``).
+10. choose the agent that starts and replaces hosts (``fleet_manager.choose``);
+11. choose the agent that runs the dashboard (``dashboard_placement.choose``).
 
 Safety rests on one invariant: *each view keeps a member of the formed view, or is a counted restart after all of them
 are certainly dead.* Worker ids are never reused, so that member has been in every view since. A step is applied only
@@ -29,6 +30,7 @@ from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProg
 from orch_core.protocol.leader import (
     checkpoint_schedule,
     commands,
+    dashboard_placement,
     fleet_manager,
     hang_detector,
     log_recovery,
@@ -167,6 +169,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     new = amended(new, draining=tuple(w for w in new.draining if w not in gone))
     new, loss_at = assign(new, observed, now, wall, trained=_all_done(new, observed))
     new = fleet_manager.choose(new, observed, now, wall)
+    new = dashboard_placement.choose(new, observed, now, wall)
     check_times = [at for at in (again, loss_at) if at is not None]
     return NextClusterState(
         _next_revision(cluster_state, new) if new != cluster_state else None, min(check_times, default=None)
