@@ -287,7 +287,9 @@ class ClusterDuties:
                 self._folder.write(saved_state.moved(job, state.coordinators, state.revision))
             runs = bool(self._own_coordinators(state))
             if is_empty and revival.is_abandoned(state, is_dead, time.monotonic() - self._led_at, submitter_runs=runs):
-                self._revive(state)
+                last = saved_state.newest(self._folder.path, job)  # a host may have handed over before it died
+                if last is None or last.revision <= state.revision:
+                    self._revive(state)
 
     def _follow_revival(self) -> bool:
         """Adopt the state of another host's revival, if there was one, and return whether there was.

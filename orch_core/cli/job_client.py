@@ -10,8 +10,17 @@ import click
 from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachable
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobStatus
+from orch_core.contracts.launch import AgentState
 
 Inspect = Callable[[Sequence[str], str, str], dict[str, Any]]
+
+
+class OnlyAgents(Unreachable):
+    """The error for a job whose coordinators do not answer, although its launcher backend lists `agents`."""
+
+    def __init__(self, message: str, agents: Mapping[str, AgentState]) -> None:
+        super().__init__(message)
+        self.agents = agents
 
 
 def running(job: str | None) -> Path:
@@ -69,17 +78,23 @@ def inspect(path: Path, ask: Inspect | None = None) -> dict[str, Any]:
         job = folder.read_description(path)
         return (ask or client.inspect)([one.address for one in job.coordinators], job.token, job.tls_token)
 
+    agents: Mapping[str, AgentState] = {}
     if submission.is_unattended(path):
         with suppress(Unreachable):
             if not (status := query())["stale"] and not JobStatus(status["status"]).final:
                 return status
         try:
-            submission.collect(path)
+            agents = submission.collect(path)
         except OrchError as error:
             click.echo(f"orch: the hosts of job {path.name} cannot be asked: {error}", err=True)
         if not folder.is_unfinished(path):
             raise Unreachable(f"job {path.name} has ended")
-    return query()
+    try:
+        return query()
+    except Unreachable as error:
+        if agents:
+            raise OnlyAgents(str(error), agents) from error
+        raise
 
 
 def current_incarnation(path: Path, worker: str) -> str:

@@ -6,7 +6,7 @@ yields the workers' logs, the coordinators' addresses and, in the end, the summa
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,7 +16,7 @@ from orch_core.cli.options.shared import DASHBOARD_HOST
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Unreachable
 from orch_core.contracts.job import JobFile, JobStatus
-from orch_core.contracts.launch import Launcher
+from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.summary import Summary
 from orch_core.local.atomic import write_atomically
 
@@ -52,13 +52,14 @@ def is_unattended(path: Path) -> bool:
     return folder.is_unfinished(path) and not folder.is_living(path)
 
 
-def collect(path: Path) -> None:
+def collect(path: Path) -> Mapping[str, AgentState]:
     """Fetch the output of an unattended job's agents, and update the logs, addresses and summary in its folder.
 
-    Does nothing for any other job. Raises OrchError if the backend cannot be used.
+    Returns the agents that the backend lists. Does nothing for any other job. Raises OrchError if the backend cannot
+    be used.
     """
-    with _backend(path):
-        pass
+    with _backend(path) as found:
+        return {} if found is None else found[1].agents()
 
 
 def abandon(path: Path, *, answers: bool) -> None:

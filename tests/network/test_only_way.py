@@ -11,6 +11,7 @@ SOURCES = [path for folder in (ROOT / "orch_core", *ROOT.glob("plugins/*/orch_*"
 STRANGERS = {  # these files connect to something other than a process of the job
     "plugins/dashboard_panel/orch_dashboard_panel/notify.py": {"build_opener"},  # the web hooks that a user names
     "plugins/launch_ray/orch_launch_ray/driver.py": {"create_connection"},  # probes the user's Ray cluster
+    "plugins/launch_slurm/orch_launch_slurm/placement.py": {"create_connection"},  # probes the user's Slurm nodes
     "orch_core/testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
     "plugins/check/orch_check/sandbox/overlay.py": {"socket"},  # brings up the loopback interface of a sandbox
     "orch_core/worker/internals/rank_patches.py": {"bind"},  # inspect.Signature.bind

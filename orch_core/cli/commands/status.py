@@ -11,6 +11,7 @@ import click
 
 from orch_core.cli.options.shared import json_option, shown_job_option
 from orch_core.contracts.errors import Unreachable
+from orch_core.contracts.launch import AgentState
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -76,6 +77,8 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
     if folder.is_living(path) or folder.is_unfinished(path):
         try:
             return job_client.inspect(path, inspect)
+        except job_client.OnlyAgents as error:
+            return _without_coordinators(path, described, [*error.agents.values()], rows)
         except Unreachable:
             time.sleep(ENDING_S)  # when a job ends, its coordinators exit before its agent
     if (own := folder.submitting_folder(path)) != path and not (folder.is_living(own) and folder.is_living(path)):
@@ -101,6 +104,19 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
     facts |= {"means": summary.get("final") or {}, "evaluated": summary.get("evaluated") or {}}
     facts["evaluated_at"] = summary.get("evaluated_at")
     return {**status, **facts, **known, "summary": summary}
+
+
+def _without_coordinators(
+    path: Path, described: "JobFile", agents: Sequence[AgentState], coordinators: list[dict[str, Any]]
+) -> StatusJson:
+    """Build the status of a job of which only the launcher backend knows, for example while its hosts are queued."""
+    from orch_core.agent import saved_state
+    from orch_core.coordinator.report import unheard
+
+    queued, saved = agents.count(AgentState.PENDING), saved_state.newest(path, described, saved_state.RECENT)
+    status = _offline_status(described, "waiting" if queued == len(agents) else "running", coordinators)
+    message = f"no coordinator answers; {len(agents) - queued} of the job's agents run, and {queued} wait for a host"
+    return {**status, "step": 0 if saved is None else unheard(saved).step, "message": message}
 
 
 def _offline_status(described: "JobFile", status: str, coordinators: list[dict[str, Any]]) -> StatusJson:
@@ -237,6 +253,8 @@ def _headlines(status: StatusJson) -> list[str]:
         lines.append(f"also running: {', '.join(status['others'])} (--job NAME shows one)")
     if end and how != "finished":
         return lines  # the instructions for resuming matter more than the remaining details
+    if not end and status.get("message"):
+        return [*lines, _cell(status["message"])]
     if status["status"] == "waiting":
         lines.append(f"paused until there are at least {status.get('min_workers', 1)} workers")
     if (many := status.get("unhosted")) and status["status"] not in FINAL:

@@ -31,7 +31,7 @@ class SharedFolder:
     def __init__(self, path: Path, job: JobFile) -> None:
         self.path, self.job = path, job
         self._launcher: Launcher | None = None
-        self._dead_since = (-1, 0.0)  # a revision whose hosts are all dead, and since when that is known
+        self._dead_since = ((-1, 0), 0.0)  # the revision and the submitting host's pid, since all hosts are dead
 
     @staticmethod
     def find(token: str) -> "SharedFolder | None":
@@ -63,11 +63,12 @@ class SharedFolder:
                 self._launcher = make_launcher()
                 self._launcher.take_over()
             is_dead = launchers.dead_agents(self._launcher)
-            saved = saved_state.newest(self.path, self.job)  # now it includes the last words of those that are dead
             if saved is None or not all(map(is_dead, saved.hosts_in_use)):
                 return None
-            if self._dead_since[0] != saved.revision:
-                self._dead_since = saved.revision, time.monotonic()
+            if saved_state.newest(self.path, self.job) != saved:
+                return None  # one of them has handed its coordinator over before it died
+            if self._dead_since[0] != (seen := (saved.revision, folder.read_description(self.path).agent_pid)):
+                self._dead_since = seen, time.monotonic()
             waited_s, runs = time.monotonic() - self._dead_since[1], folder.is_living(self.path)
             if not revival.is_abandoned(saved, is_dead, waited_s, submitter_runs=runs):
                 return None

@@ -77,6 +77,8 @@ def test_a_job_outlives_the_time_limit_of_all_its_hosts(hosts: Hosts, job: Launc
     second = end_all_allocations()
     job.until(lambda: not allocations(job, "R,CG"))
     assert len(allocations(job, "PD")) == 3
+    if submitting_host == "lost":
+        assert "0 of the job's agents run, and 3 wait for a host" in job.orch("status")
     job.run("scontrol", "update", "PartitionName=main", "State=UP")
     job.wait_for(lambda status: has_replaced(status, second))
 
