@@ -29,6 +29,7 @@ from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
+from orch_core.local.priority import carry_data
 from orch_core.protocol.agent import revival
 
 SEARCH_AFTER_S, SEARCH_EVERY_S = 3.0, 10.0  # without a leader, when the submitting host asks the backend for the job
@@ -237,6 +238,7 @@ class ClusterDuties:
 
     async def _take_over(self) -> None:
         def connect() -> Fleet:
+            carry_data()  # see `Fleet`
             launcher = self._host.make_launcher()
             try:
                 launcher.take_over()

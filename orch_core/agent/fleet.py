@@ -22,6 +22,7 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
+from orch_core.local.priority import carry_data
 from orch_core.protocol.agent.children import Process
 from orch_core.protocol.agent.fleet import AgentRecord, observe, orphans, pause_s, reconcile
 
@@ -124,6 +125,7 @@ class Fleet:
     # ---------------------------------------------------------------- the thread
 
     def _run(self) -> None:
+        carry_data()  # the backend's programs must not inherit the agent's real-time priority
         look_at = 0.0
         while not self._closing.is_set():
             self._read()
