@@ -373,8 +373,9 @@ class RaftCluster:
         self.start(process.id)
 
     def _joins(self, me: CoordinatorId) -> bool:
-        """Return whether `me` starts without founding. A sole founder does once it has lost a disk, as it must."""
-        return me not in self.founders or (len(self.founders) == 1 and len(self.disks[me]) > 1)
+        """Return whether `me` starts without founding. A sole founder does after a commit or a lost disk."""
+        has_founded = self.history.newest > 0 or len(self.disks[me]) > 1
+        return me not in self.founders or (len(self.founders) == 1 and has_founded)
 
     def _peers_of(self, me: CoordinatorId) -> Sequence[CoordinatorId]:
         return (me,) if self._joins(me) else self.founders
