@@ -30,8 +30,8 @@ successor starts an ordinary pre-vote at once. No message overrides a lease or s
 
 **Groups.** Two groups can have the same token and know the same replica id: a job may found a new group after losing
 its quorum, and a sole founder that has lost its disk founds another. Their logs are unrelated, although indices and
-terms coincide. Each configuration therefore carries the id of its group, and a replica that has a log drops requests
-from other groups.
+terms coincide. Each configuration therefore carries the id of its group, and a replica that has founded or joined a
+group drops the messages of other groups. That includes replies, which may reach a namesake of the replica that asked.
 """
 
 from collections.abc import Mapping, Set
@@ -144,7 +144,8 @@ def _give_up_disk(configuration: Configuration, replica: CoordinatorId, contacts
         return _refuse(f"{replica} is no voter of this job, which has {', '.join(sorted(configuration.voters))}")
     if replica in contacts.maybe_alive:
         return _refuse(f"{replica} has just answered: to replace it, stop it first")
-    return configuration.with_voter(replica, NO_DISK)
+    responding = {contacts.leader, *contacts.responding}
+    return _if_available(configuration.with_voter(replica, NO_DISK), responding, f"replacing {replica}")
 
 
 def _if_available(configuration: Configuration, responding: Set[CoordinatorId], action: str) -> Configuration | Refuse:

@@ -127,6 +127,7 @@ class VoteReply:
     term: Term
     granted: bool
     pre: bool
+    group: int = 0  # of the request
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +159,7 @@ class AppendReply:
     term: Term
     accepted: bool
     index: int
+    group: int = 0  # of the request
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,10 +186,10 @@ Message = VoteRequest | VoteReply | Append | AppendReply | Introduction | Handov
 
 _KIND = struct.Struct("!BB")
 _VOTE_REQUEST = struct.Struct("!QQQ?Q")
-_VOTE_REPLY = struct.Struct("!Q??")
+_VOTE_REPLY = struct.Struct("!Q??Q")
 _APPEND = struct.Struct("!QQQQ??IQ")
 _HANDOVER = struct.Struct("!QQ")
-_APPEND_REPLY = struct.Struct("!Q?Q")
+_APPEND_REPLY = struct.Struct("!Q?QQ")
 _ENTRY = struct.Struct("!QBI")
 _EMPTY, _DOCUMENT_FOLLOWS, _CONFIGURATION_FOLLOWS = 0, 1, 2  # an entry's kind; a snapshot's flags
 _SNAPSHOT = struct.Struct("!QQB")
@@ -204,11 +206,12 @@ def encode(message: Message) -> bytes:
             body = _VOTE_REQUEST.pack(message.term, message.last_index, message.last_term, message.pre, message.group)
             return _KIND.pack(VERSION, 1) + body
         case VoteReply():
-            return _KIND.pack(VERSION, 2) + _VOTE_REPLY.pack(message.term, message.granted, message.pre)
+            return _KIND.pack(VERSION, 2) + _VOTE_REPLY.pack(message.term, message.granted, message.pre, message.group)
         case Append():
             return _KIND.pack(VERSION, 3) + _encode_append(message)
         case AppendReply():
-            return _KIND.pack(VERSION, 4) + _APPEND_REPLY.pack(message.term, message.accepted, message.index)
+            body = _APPEND_REPLY.pack(message.term, message.accepted, message.index, message.group)
+            return _KIND.pack(VERSION, 4) + body
         case Introduction():
             return _KIND.pack(VERSION, 5) + _encode_json(dict(message.voters))
         case Handover():
@@ -229,13 +232,13 @@ def decode(data: bytes) -> Message:
             term, last_index, last_term, pre, group = reader.unpack(_VOTE_REQUEST)
             message = VoteRequest(Term(term), last_index, Term(last_term), bool(pre), group)
         case 2:
-            term, granted, pre = reader.unpack(_VOTE_REPLY)
-            message = VoteReply(Term(term), bool(granted), bool(pre))
+            term, granted, pre, group = reader.unpack(_VOTE_REPLY)
+            message = VoteReply(Term(term), bool(granted), bool(pre), group)
         case 3:
             message = _decode_append(reader)
         case 4:
-            term, accepted, index = reader.unpack(_APPEND_REPLY)
-            message = AppendReply(Term(term), bool(accepted), index)
+            term, accepted, index, group = reader.unpack(_APPEND_REPLY)
+            message = AppendReply(Term(term), bool(accepted), index, group)
         case 5:
             message = Introduction(_disks(_decode_json(reader)))
         case 6:

@@ -27,7 +27,8 @@ writing them (thesis 10.2.1), and counts itself towards the majority only on ``P
 * *CheckQuorum* (thesis 6.2): a leader without replies from a majority for that long steps down, so that an isolated
   leader reports that it has no quorum. Stepping down is always safe.
 * *Slow disks*: a follower with a write in progress answers a heartbeat at once with what is already durable, and again
-  when the write is done. Otherwise a write that takes longer than an election timeout would depose the leader.
+  when the write is done. Otherwise a write that takes longer than an election timeout would depose the leader. For the
+  same reason, a candidate does not start another campaign while it is still writing its own vote.
 * *Connection resets*: a reset of the leader's connection is better evidence of its death than silence. A follower then
   forgets the leader and its lease. The replica with the lowest id starts a pre-vote at once and the next one 15 ms
   later, because simultaneous campaigns split the vote. For the same reason, a replica that grants a pre-vote delays its
@@ -63,6 +64,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from typing import assert_never
 
 from orch_consensus_raft.events import (
@@ -307,11 +309,14 @@ class Node:
     def _majority(self) -> int:
         return self.log.configuration.majority
 
-    def _is_foreign(self, message: Message) -> bool:
-        """Return whether `message` is a request from another group than the one whose log this replica has."""
-        if not isinstance(message, VoteRequest | Append | Handover):
+    def _is_foreign(self, sender: CoordinatorId, message: Message) -> bool:
+        """Return whether `message` belongs to another group than the one that this replica has founded or joined."""
+        own = self.configuration
+        if isinstance(message, Introduction) or not own.voters or message.group == own.group:
             return False
-        return bool(self.log.last_index) and message.group != self.log.configuration.group
+        # After an upgrade during the founding, only some founders have a group id. The first commit decides.
+        is_undecided = sender in self._founders and not self.log.base.index and 0 in (own.group, message.group)
+        return not is_undecided
 
     def _gets_entries(self, peer: CoordinatorId) -> bool:
         """Return whether `peer` is sent uncommitted entries, which only a replica that will campaign may hold."""
@@ -353,7 +358,7 @@ class Node:
     # ---- messages ----------------------------------------------------------------------------------------------------
 
     def _receive(self, sender: CoordinatorId, disk: DiskId, message: Message) -> None:
-        if self._is_foreign(message):
+        if self._is_foreign(sender, message):
             self._effects.append(Drop(sender, "it belongs to another group of replicas"))
             return
         if sender in self._progress:
@@ -431,7 +436,7 @@ class Node:
                 self._state_changed = self._state_changed or self.vote is None
                 self.vote = sender
                 self._wait_for_leader()
-        self._reply(sender, VoteReply(request.term if granted else self.term, granted, request.pre))
+        self._reply(sender, VoteReply(request.term if granted else self.term, granted, request.pre, request.group))
 
     def _comes_first(self, other: CoordinatorId, request: VoteRequest) -> bool:
         """Return whether this replica wins a tie with `other`: both are starting pre-votes with equal logs, and its id
@@ -463,8 +468,9 @@ class Node:
         self._count_votes()
 
     def _on_append(self, leader: CoordinatorId, append: Append) -> None:
+        answer = partial(AppendReply, self.term, group=append.group)
         if append.term < self.term:
-            self._reply(leader, AppendReply(self.term, False, self.log.last_index))
+            self._reply(leader, answer(False, self.log.last_index))
             return
         if self.role is Role.LEADER:
             self._effects.append(Drop(leader, f"it claims to lead term {self.term}, which this replica leads"))
@@ -476,17 +482,17 @@ class Node:
             self._changed(append.snapshot.index)
             self._effects.append(Apply(self.log.base))
         if append.prev_index > self.log.last_index:
-            self._reply(leader, AppendReply(self.term, False, self.log.last_index))
+            self._reply(leader, answer(False, self.log.last_index))
             return
         if self.log.term_at(append.prev_index) not in (None, append.prev_term):
-            self._reply(leader, AppendReply(self.term, False, self.log.base.index))
+            self._reply(leader, answer(False, self.log.base.index))
             return
         self._changed(self.log.merge(append.prev_index, append.entries))
         known = append.prev_index + len(append.entries)
         self._apply(min(append.commit, known))
-        self._reply(leader, AppendReply(self.term, True, known))
+        self._reply(leader, answer(True, known))
         if not append.entries and self._sequence > self._written and self._durable_term == self.term:
-            self._sends.append(Send(leader, AppendReply(self.term, True, min(self._held(), known))))
+            self._sends.append(Send(leader, answer(True, min(self._held(), known))))
 
     def _on_append_reply(self, sender: CoordinatorId, reply: AppendReply) -> None:
         if self.role is not Role.LEADER or reply.term < self.term:
@@ -799,7 +805,9 @@ class Node:
     def _run_timers(self) -> None:
         if self.role is not Role.LEADER:
             if self._is_due(self._election_at):
-                if self.is_voter:
+                if self.role is Role.CANDIDATE and self._written < self._ballot:
+                    self._wait_for_leader()  # another campaign would only wait for the same slow disk
+                elif self.is_voter:
                     self._start_pre_vote()
                 else:
                     self.leader = None

@@ -78,7 +78,7 @@ class Transport:
         self._dropping: set[CoordinatorId] = set()
         self._members: dict[CoordinatorId, str] = {}  # the addresses of the other members
         self._callers: dict[CoordinatorId, str] = {}  # the addresses of the peers in `_inward`, from their handshakes
-        self._diallers: dict[CoordinatorId, asyncio.Task[None]] = {}
+        self._diallers: dict[tuple[CoordinatorId, str], asyncio.Task[None]] = {}  # by peer and address
         self._misdirected: set[tuple[str, str]] = set()  # (from, to) of the greetings for other replicas, once logged
         self._aborted = False
 
@@ -139,20 +139,24 @@ class Transport:
     # ---- outward -----------------------------------------------------------------------------------------------------
 
     def _update_diallers(self) -> None:
-        """Run one dialling task for each member and each connected caller, and cancel the others."""
-        wanted = set() if self._aborted else {*self._members, *self._callers}
-        for peer in self._diallers.keys() - wanted:
-            self._diallers.pop(peer).cancel()
-        for peer in wanted - self._diallers.keys():
-            task = self._diallers[peer] = asyncio.create_task(self._dial_forever(peer), name=f"raft dial {peer}")
+        """Run one dialling task for each member and each connected caller, and cancel the others.
+
+        A member's address overrides that of a caller with the same id, which may belong to another group.
+        """
+        wanted = set() if self._aborted else set({**self._callers, **self._members}.items())
+        for unwanted in self._diallers.keys() - wanted:
+            self._diallers.pop(unwanted).cancel()
+        for peer, address in wanted - self._diallers.keys():
+            task = asyncio.create_task(self._dial_forever(peer, address), name=f"raft dial {peer}")
+            self._diallers[peer, address] = task
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _dial_forever(self, peer: CoordinatorId) -> None:
+    async def _dial_forever(self, peer: CoordinatorId, address: str) -> None:
         pause = REDIAL_S
         while True:
             try:
-                reader, writer = await self._dial(peer, self._members.get(peer) or self._callers[peer])
+                reader, writer = await self._dial(peer, address)
             except (OSError, EOFError, ValueError, ConfigurationError, MalformedMessage) as error:
                 logger.debug("dial failed replica=%s peer=%s error=%r", self._me, peer, error)
                 pause = min(pause * 1.5, REDIAL_LIMIT_S)

@@ -96,5 +96,5 @@ class AdoptsTermsOfRemovedReplicas(Node):
 class MixesGroups(Node):
     """A mutant that accepts requests from any group."""
 
-    def _is_foreign(self, message: Message) -> bool:
+    def _is_foreign(self, sender: CoordinatorId, message: Message) -> bool:
         return False

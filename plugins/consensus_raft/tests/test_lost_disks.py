@@ -210,7 +210,7 @@ def test_a_replica_that_was_given_up_by_mistake_comes_back_with_its_disk(table: 
 def test_a_late_reply_of_the_old_disk_does_not_put_it_back(table: Callable) -> None:
     three = table(3)
     replaced(three)
-    late = AppendReply(three[0].term, True, three[0].log.base.index)
+    late = AppendReply(three[0].term, True, three[0].log.base.index, three[0].configuration.group)
     three.deliver(0, 2)
     three.feed(0, Received(C1, late, UNNAMED))
     assert three[0].log.configuration.voters[C1] == NO_DISK
@@ -254,7 +254,7 @@ def test_4_2_1_a_new_disk_is_put_in_when_it_has_the_log_and_campaigns_after_that
     three.wait(1, 1.0)
     assert three[1].role is Role.FOLLOWER
     assert not any(isinstance(message, VoteRequest) for sender, _, message in three.wire if sender == C1)
-    three.feed(0, Received(C1, AppendReply(three[0].term, True, 1), DiskId("c1's next")))
+    three.feed(0, Received(C1, AppendReply(three[0].term, True, 1, three[0].configuration.group), DiskId("c1's next")))
     assert three[0].log.configuration.voters[C1] == NO_DISK
 
 

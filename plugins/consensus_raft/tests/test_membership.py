@@ -3,6 +3,7 @@
 Numbers are sections of Ongaro's dissertation. Replicas are named by their index in the table.
 """
 
+import itertools
 from collections.abc import Callable
 
 import pytest
@@ -18,6 +19,7 @@ from orch_consensus_raft.events import (
     AddLearner,
     Drop,
     PeerReset,
+    Persisted,
     Postpone,
     Promote,
     Proposal,
@@ -26,10 +28,21 @@ from orch_consensus_raft.events import (
     Remove,
     Replace,
     Resign,
+    Tick,
     Transfer,
 )
 from orch_consensus_raft.founding import first_configuration
-from orch_consensus_raft.messages import Append, AppendReply, Handover, Saved, Snapshot, VoteReply, VoteRequest
+from orch_consensus_raft.messages import (
+    Append,
+    AppendReply,
+    Configuration,
+    Handover,
+    Introduction,
+    Saved,
+    Snapshot,
+    VoteReply,
+    VoteRequest,
+)
 from orch_consensus_raft.node import TRANSFER_S, Node, Role
 from simulation import InvariantBroken
 
@@ -160,6 +173,26 @@ def test_a_joined_voter_that_loses_its_disk_is_refused_until_it_is_replaced(tabl
     assert group[2].is_voter
 
 
+def test_a_disk_that_the_majority_needs_is_not_given_up(table: Callable) -> None:
+    """The replica c1 is only cut off when it is to be replaced, and c2 has just died for good."""
+    group = started(table, 3)
+    talk(group, 0, 1.2, 0, 2)
+    group.feed(0, PeerReset("c2"))
+    answer = ask(group, 0, Replace, 1)
+    assert len(run(group, 3.0, 0, 1)) == 1
+    assert "no majority" in answer.reason
+
+
+def test_a_sole_voter_whose_sync_outlasts_the_election_timeout_leads(table: Callable) -> None:
+    group = started(table, 1, learners=1)
+    group.restart("c0")
+    group.disks_answer = False
+    (ballot,) = group.feed(0, Tick())
+    group.wait(0, 2.0)
+    group.feed(0, Persisted(ballot.sequence))
+    assert group[0].role is Role.LEADER
+
+
 def test_a_promotion_that_is_overwritten_leaves_a_learner(table: Callable) -> None:
     group = started(table, 3, learners=1)
     ask(group, 0, Promote, 3)
@@ -251,7 +284,8 @@ def terms_after_a_removed_candidate_returns(table: Callable, make: Callable[...,
     group = started(table, 3, make)
     term = group[0].term
     group.wait(2, 0.6)
-    group.feed(2, Received("c1", VoteReply(term + 1, True, pre=True), group.disks["c1"].name))
+    granted = VoteReply(term + 1, True, pre=True, group=group[2].configuration.group)
+    group.feed(2, Received("c1", granted, group.disks["c1"].name))
     assert group[2].term > term
     group.wire.clear()
     talk(group, 0, 0.1, 0, 1)
@@ -323,6 +357,60 @@ def contact_between_groups(table: Callable, make: Callable[..., Node]) -> list[t
 def test_a_replica_of_another_group_acknowledges_nothing(table: Callable) -> None:
     assert contact_between_groups(table, Node) == [Drop]
     assert Drop not in contact_between_groups(table, MixesGroups)
+
+
+def founded_again(table: Callable) -> Callable:
+    """Return a table whose only replica, c0, has founded a group on its second disk and has not campaigned yet."""
+    new = table(1, begun=False)
+    new.wipe(0)
+    return new
+
+
+def test_a_founder_without_entries_does_not_follow_the_leader_of_an_older_group(table: Callable) -> None:
+    old = started(table, 3)
+    old.elect(1, 2)
+    old.feed(1, Proposal(old[1].term, b"of the old group"))
+    old.deliver(1, 2)
+    base, new = old[1].log.base, founded_again(table)
+    snapshot = Append(old[1].term, base.index, base.term, (), base.index, True, base, base.configuration.group)
+    new.feed(0, Received("c1", snapshot, old.disks["c1"].name))
+    assert run(new, 1.0, 0) == [0]
+    assert new[0].log.base.document is None
+
+
+def test_an_acknowledgement_for_another_group_does_not_make_a_learner_current(table: Callable) -> None:
+    old, new = started(table, 1, learners=1), founded_again(table)
+    new.tick(0)
+    change(new, 0, AddLearner, 1, 0)
+    assert new[0].term == old[0].term
+    old.wait(0, HEARTBEAT_S)
+    (*_, heartbeat) = old.wire.pop()
+    old.feed(1, Received("c0", heartbeat, old.disks["c0"].name))
+    (*_, reply) = old.wire.pop()
+    assert isinstance(reply, AppendReply)
+    new.feed(0, Received("c1", reply, old.disks["c1"].name))
+    assert isinstance(ask(new, 0, Promote, 1), Refuse)
+
+
+@pytest.mark.parametrize("first", ["c0", "c1"])
+def test_a_founding_that_an_upgrade_interrupts_ends_in_one_group(table: Callable, first: str) -> None:
+    """The replica c0 has finished the founding without a group id, and the others finish it with one."""
+    group = table(3, begun=False)
+    voters = {me: disk.name for me, disk in group.disks.items()}
+    for me, disk in group.disks.items():
+        written = {one: name for one, name in voters.items() if one != me or me == "c0"}
+        disk.snapshot = Snapshot(0, 0, None, Configuration(written))
+        group.restart(me)
+    for sender, receiver in itertools.permutations(range(3), 2):
+        introduction = Introduction(group[sender].log.configuration.voters)
+        group.feed(receiver, Received(f"c{sender}", introduction, voters[f"c{sender}"]))
+    assert group[0].configuration.group != group[1].configuration.group
+    one, other = (0, 1) if first == "c0" else (1, 0)
+    group.elect(one, 2, only=(VoteRequest, VoteReply))
+    assert group[one].log.last_index == 1
+    assert len(run(group, 2.0, other, 2)) == 1
+    (leader,) = run(group, 2.0, 0, 1, 2)
+    assert group[one].log.base == group[leader].log.base
 
 
 # ---- leadership transfer ---------------------------------------------------------------------------------------------

@@ -25,8 +25,8 @@ from orch_core.contracts.ids import Term
 GROWN = Configuration({"c0": "d0"}, frozenset({"c1"}), {"c0": "n0:1", "c1": "n1:1"}, group=5)
 EXAMPLES: tuple[Message, ...] = (
     VoteRequest(Term(3), 7, Term(2), pre=True),
-    VoteReply(Term(3), False, pre=True),
-    AppendReply(Term(3), True, 8),
+    VoteReply(Term(3), False, pre=True, group=2**64 - 1),
+    AppendReply(Term(3), True, 8, group=2**64 - 1),
     Append(Term(3), 7, Term(2), (Entry(Term(2), None), Entry(Term(3), b""), Entry(Term(3), b"x" * 99)), 6, False),
     Append(Term(3), 7, Term(2), (), 7, True, Snapshot(7, Term(2), Committed(b"whole", Term(1), 5))),
     Append(Term(3), 0, Term(0), (), 0, True, Snapshot(0, Term(0), None)),

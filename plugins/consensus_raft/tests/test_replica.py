@@ -5,18 +5,21 @@ import contextlib
 import errno
 import logging
 import os
+import shutil
 import socket
 import struct
 from collections.abc import AsyncIterator, Callable, Coroutine
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from orch_consensus_raft import plugin, wal
-from orch_consensus_raft.messages import UNNAMED
+from orch_consensus_raft.messages import UNNAMED, Introduction
 from orch_consensus_raft.replica import DOCUMENT_LIMIT, RaftReplica
-from orch_core.contracts.consensus import ReplicaSpec
+from orch_consensus_raft.transport import Transport
+from orch_core.contracts.consensus import Leadership, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
 
@@ -393,5 +396,67 @@ def test_nothing_is_left_behind(tmp_path: Path) -> None:
         assert [task for task in asyncio.all_tasks() if task is not asyncio.current_task()] == []
         assert not [thread for thread in threading.enumerate() if thread.name.startswith("raft-disk")]
         await until(lambda: open_files() <= before)
+
+    run(scenario())
+
+
+async def first_leadership(*replicas: RaftReplica) -> Leadership:
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(replica.lead()) for replica in replicas]
+        done, waiting = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in waiting:
+            task.cancel()
+    return done.pop().result()
+
+
+def test_a_group_continues_from_the_logs_of_the_release_before_membership_changes(tmp_path: Path) -> None:
+    """That release wrote the files in format_2. It committed "first", and then "last" while c2 was down."""
+
+    async def scenario() -> None:
+        replicas = [RaftReplica(spec) for spec in specs(tmp_path, 3)]
+        async with running(*replicas):
+            leadership = await first_leadership(*replicas)
+            assert leadership.document == b"last"
+            for replica in replicas:
+                await until(lambda replica=replica: replica.status().commit_index > 3)
+                assert (replica.status().voters, replica.status().refused) == ((A, B, C), ())
+
+    for me in (A, B, C):
+        (tmp_path / me).mkdir()
+        shutil.copyfile(Path(__file__).parent / "format_2" / f"{me}.wal", tmp_path / me / "raft.log")
+    run(scenario())
+    run(scenario())  # from the rewritten logs
+
+
+def test_a_founder_that_restarts_with_joins_before_any_change_leads_and_adds_a_learner(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with running(founder := RaftReplica(specs(tmp_path)[0])):
+            await (await founder.lead()).commit(b"lists c1")
+        joining = [replace(spec, peers={spec.id: spec.peers[spec.id]}, joins=True) for spec in specs(tmp_path, 2)]
+        founder, learner = map(RaftReplica, joining)
+        async with running(founder, learner):
+            assert (await founder.lead()).document == b"lists c1"
+            await founder.add_learner(B, joining[1].peers[B])
+            await until(lambda: learner.status().role == "learner")
+
+    run(scenario())
+
+
+def test_messages_go_to_a_members_address_although_a_namesake_has_called_first(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        (member_spec, joiner_spec), (namesake_spec,) = specs(tmp_path, 2), specs(tmp_path)
+        joiner_spec = replace(joiner_spec, peers={B: joiner_spec.peers[B]})
+        received, connected = asyncio.Queue(), asyncio.Event()
+        member = Transport(member_spec, received.put, lambda _: None, lambda _: None)
+        namesake = Transport(namesake_spec, asyncio.Queue().put, lambda _: None, lambda _: None)
+        joiner = Transport(joiner_spec, asyncio.Queue().put, lambda _: connected.set(), lambda _: None)
+        async with contextlib.AsyncExitStack() as stack, asyncio.timeout(PATIENCE_S):
+            for transport in (member, namesake, joiner):
+                stack.push_async_callback(transport.close)
+                await transport.start(UNNAMED)
+            namesake.set_members([B], joiner_spec.peers)
+            await connected.wait()
+            joiner.set_members([A], member_spec.peers)
+            await until(lambda: joiner.send(A, Introduction({})) or not received.empty())
 
     run(scenario())
