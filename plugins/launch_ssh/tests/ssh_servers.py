@@ -25,7 +25,8 @@ def start_servers(hosts: Iterable[Host], folder: Path, *, private: Path | None =
         "HostKey": key,
         "PermitRootLogin": "yes",
         "PidFile": "none",
-        "SetEnv": f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}",
+        # A test that kills a host must not interrupt the start-up files of the real user's shell.
+        "SetEnv": f"PYTHONPATH={os.environ.get('PYTHONPATH', '')} HOME={folder}",
         "StrictModes": "no",
         "UsePAM": "no",
     }

@@ -13,6 +13,7 @@ from urllib.parse import quote, urlsplit
 
 import pytest
 
+from orch_core.agent.folder import is_living
 from orch_core.testing.live import HANG_S, POLL_S
 from orch_core.testing.netns import Host, Hosts, why_not
 from ssh_servers import SSHD, start_servers
@@ -51,9 +52,10 @@ def test_a_job_on_hosts_with_ssh(hosts: Hosts, on: list[str], tmp_path: Path) ->
         job.wait_for(lambda status: len(members(status)) == 1)
         job.wait_for(lambda status: len(members(status)) == 2)
 
-        assert job.signal(signal.SIGKILL) < 0
+        kill_both(job)
         killed_at = time.monotonic()
         job.start("--workers", "2", *on)
+        job.until(lambda: "job far continues, with the options" in job.output())
         found = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
         assert found["views"] == begun["views"] + 2, "the workers have trained on"
         assert found["step"] > 10 * (time.monotonic() - killed_at) / 2
@@ -88,12 +90,20 @@ def test_a_dashboard_here_shows_what_workers_there_measure_and_nobody_waits_for_
             found = job.wait_for(lambda status, before=before: status["step"] > before + 100)
             assert (found["views"], len(members(found))) == (1, 2)
 
-        assert job.signal(signal.SIGKILL) < 0
+        kill_both(job)
         job.start(*typed)
+        job.until(lambda: job.output().count("dashboard: http") == 2)
         again = job.wait_for(lambda status: status["step"] > found["step"])
         until_both_tell(job, hosts["a"], "orch.step.number", more_than=again["step"])
         job.orch("stop")
         assert job.end() == 0, job.output()[-3000:]
+
+
+def kill_both(job: Launched) -> None:
+    """Kill the command, and the background process that it has left on its host."""
+    assert job.signal(signal.SIGKILL) < 0
+    os.kill(job.agent_pid(), signal.SIGKILL)
+    job.until(lambda: not is_living(job.folder / ".orch" / JOB))
 
 
 def until_both_tell(job: Launched, host: Host, metric: str, *, more_than: float = -1.0) -> None:
