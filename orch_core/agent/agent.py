@@ -18,10 +18,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from orch_core import telemetry
-from orch_core.agent.cluster_duties import ClusterDuties, ClusterHost
+from orch_core.agent.cluster.duties import ClusterDuties, ClusterHost
+from orch_core.agent.cluster.fleet import Fleet
 from orch_core.agent.coordinators import Coordinators, coordinator_program
 from orch_core.agent.coordinators import Program as CoordinatorProgram
-from orch_core.agent.fleet import Fleet
 from orch_core.agent.folder import JobFolder
 from orch_core.agent.leader_connection import Connect, LeaderConnection
 from orch_core.agent.report.event_reporter import EventReporter

@@ -16,7 +16,7 @@ from orch_core.contracts.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from orch_core.agent.agent import Agent, Outcome, Part
-    from orch_core.agent.cluster_duties import ClusterHost
+    from orch_core.agent.cluster.duties import ClusterHost
     from orch_core.agent.folder import JobFolder
     from orch_core.agent.report.job_display import JobDisplay
     from orch_core.contracts.cluster_state import Failure

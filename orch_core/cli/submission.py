@@ -68,7 +68,7 @@ def abandon(path: Path, *, answers: bool) -> None:
     `answers` is true if a coordinator does answer. Raises Unreachable if neither that nor the backend shows that this
     host can reach the job at all.
     """
-    from orch_core.agent.launchers import reaches
+    from orch_core.agent.cluster.launchers import reaches
     from orch_core.coordinator.report import unheard
     from orch_core.protocol.job_summary import summarize
 
@@ -88,7 +88,7 @@ def abandon(path: Path, *, answers: bool) -> None:
 @contextlib.contextmanager
 def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
     """Collect an unattended job's output, and yield the job and its launcher unless it has ended."""
-    from orch_core.agent import launchers
+    from orch_core.agent.cluster import launchers
     from orch_core.agent.report.remote_logs import RemoteLogs
 
     if not is_unattended(path):

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.agent import fleet as module
-from orch_core.agent.fleet import Fleet, LauncherBackend
+from orch_core.agent.cluster import fleet as module
+from orch_core.agent.cluster.fleet import Fleet, LauncherBackend
 from orch_core.agent.report.remote_logs import RemoteLogs
 from orch_core.contracts.cluster_state import (
     Cause,

@@ -146,9 +146,10 @@ def run(wanted: Joining) -> int:
     """
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
     from orch_core import failpoints
-    from orch_core.agent import folder, launchers
+    from orch_core.agent import folder
     from orch_core.agent.agent import Part
-    from orch_core.agent.cluster_duties import ClusterHost
+    from orch_core.agent.cluster import launchers
+    from orch_core.agent.cluster.duties import ClusterHost
     from orch_core.cli.agent_runner import log_to, run_agent
     from orch_core.cli.multihost import sent_folder
     from orch_core.cli.multihost.queued import JobIsOver, SharedFolder

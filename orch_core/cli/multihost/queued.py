@@ -10,7 +10,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from orch_core.agent import folder, launchers, saved_state
+from orch_core.agent import folder, saved_state
+from orch_core.agent.cluster import launchers
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import SUBMITTER, AgentId

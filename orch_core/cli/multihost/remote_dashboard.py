@@ -17,8 +17,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from orch_core import network, plugins
-from orch_core.agent.dashboard_duty import DashboardDuty
-from orch_core.agent.launchers import RECEIVER
+from orch_core.agent.cluster.dashboard_duty import DashboardDuty
+from orch_core.agent.cluster.launchers import RECEIVER
 from orch_core.cli.job_dashboard import OTLP, SIGNALS, DashboardInfo, sending_to
 from orch_core.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN
 from orch_core.cli.submission import Submission

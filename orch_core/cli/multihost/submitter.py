@@ -17,7 +17,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from orch_core.agent import launchers, saved_state
+from orch_core.agent import saved_state
+from orch_core.agent.cluster import launchers
 from orch_core.agent.folder import JobFolder
 from orch_core.cli import submission
 from orch_core.cli.agent_runner import log_to, supervise
@@ -132,7 +133,7 @@ def _leave_terminal(messages: int) -> None:
 
 def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[str]) -> int:
     from orch_core.agent.agent import Agent
-    from orch_core.agent.cluster_duties import ClusterHost
+    from orch_core.agent.cluster.duties import ClusterHost
     from orch_core.cli.multihost.remote_dashboard import duty_of_submitter
 
     display, environment = Messages(), launchers.inherited_variables()

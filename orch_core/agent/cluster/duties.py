@@ -12,12 +12,15 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Protocol
 
-from orch_core.agent import launchers, saved_state
+from orch_core.agent import saved_state
+from orch_core.agent.cluster import launchers
+from orch_core.agent.cluster.dashboard_duty import DashboardDuty
+from orch_core.agent.cluster.fleet import Fleet, LauncherBackend
+from orch_core.agent.cluster.job_search import JobSearch
 from orch_core.agent.coordinators import Coordinators
-from orch_core.agent.dashboard_duty import DashboardDuty
-from orch_core.agent.fleet import Fleet, LauncherBackend
 from orch_core.agent.folder import JobFolder, read_description
 from orch_core.agent.report import records
 from orch_core.agent.report.remote_logs import RemoteLogs
@@ -26,13 +29,12 @@ from orch_core.contracts.dashboard import DashboardStatus
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import SUBMITTER, AgentId, CoordinatorId
 from orch_core.contracts.job import JobFile
-from orch_core.contracts.launch import AgentState, Launcher
+from orch_core.contracts.launch import Launcher
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
 from orch_core.local.priority import carry_data
 from orch_core.protocol.agent import revival
 
-SEARCH_AFTER_S, SEARCH_EVERY_S = 3.0, 10.0  # without a leader, when the submitting host asks the backend for the job
 RETRY_S = 300.0  # an agent that could not use the backend offers to try again after this time
 HANDOVER_S = 3.0  # a leaving agent waits this long for a leader that could move its coordinator
 
@@ -86,7 +88,7 @@ class ClusterDuties:
         self._unsaved: tuple[ClusterState, JobFile] | None = None
         self._switching: asyncio.Task[None] | None = None  # creates or releases the fleet
         self._led_at = time.monotonic()
-        self._retry_at, self._search_at = math.inf, 0.0
+        self._retry_at = math.inf
         self._lock = threading.Lock()  # of `_unsaved`
 
     @property
@@ -233,8 +235,8 @@ class ClusterDuties:
         def fail(failure: Failure) -> None:
             self._loop.call_soon_threadsafe(lambda: self._owner.failed(failure, own=True))
 
-        search = (lambda: self._search(launcher, outputs)) if self.is_submitter else None
-        return Fleet(backend, outputs, self._owner.announce, fail, search)
+        search = partial(self._search, JobSearch(folder, self._host.name, self._host.ports, launcher, outputs))
+        return Fleet(backend, outputs, self._owner.announce, fail, search if self.is_submitter else None)
 
     async def _take_over(self) -> None:
         def connect() -> Fleet:
@@ -260,52 +262,11 @@ class ClusterDuties:
             fleet.start()
         self._owner.changed()
 
-    def _search(self, launcher: Launcher, outputs: RemoteLogs) -> None:
-        """Ask the backend what has become of the job, if no leader answers. Runs on the fleet's thread.
-
-        The job may have ended, its coordinators may have moved, or all of its hosts may be gone.
-        """
-        now, job = time.monotonic(), self._job
-        if now < self._search_at:
-            return
-        self._search_at = now + SEARCH_AFTER_S
-        if self._follow_revival() or now < self._led_at + SEARCH_AFTER_S:
-            return
-        self._search_at = now + SEARCH_EVERY_S
-        launcher.collect()
-        is_dead, is_empty = launchers.dead_agents(launcher), AgentState.RUNNING not in launcher.agents().values()
-        while outputs.read():
-            pass
-        record = outputs.record
-        known = [state for state in (saved_state.newest(self._folder.path, job), self._cluster_state) if state]
-        if record is not None and record.summary is not None:
-            self.ended = record.summary
-            self._loop.call_soon_threadsafe(self._owner.changed)
-        elif known:
-            state = max(known, key=lambda one: one.revision)
-            if record is not None and record.revision > state.revision:  # the rest of the newer state is unknown
-                moved = {name: getattr(record, name) for name in ("revision", "coordinators", "coordinators_total")}
-                state, is_empty = replace(state, **moved), is_empty and all(map(is_dead, record.hosts))
-                self._folder.write(saved_state.moved(job, state.coordinators, state.revision))
-            runs = bool(self._own_coordinators(state))
-            if is_empty and revival.is_abandoned(state, is_dead, time.monotonic() - self._led_at, submitter_runs=runs):
-                last = saved_state.newest(self._folder.path, job)  # a host may have handed over before it died
-                if last is None or last.revision <= state.revision:
-                    self._revive(state)
-
-    def _follow_revival(self) -> bool:
-        """Adopt the state of another host's revival, if there was one, and return whether there was.
-
-        That ends this host's coordinator, which may have been suspended and still lead a group of one.
-        """
-        own, saved = self._cluster_state, saved_state.newest(self._folder.path, self._job, saved_state.RECENT)
-        if own is None or saved is None or saved.revision // revival.REVISIONS <= own.revision // revival.REVISIONS:
-            return False
-        self._loop.call_soon_threadsafe(self._owner.adopt, saved)
-        return True
-
-    def _revive(self, before: ClusterState) -> None:
-        assert self._host.ports is not None
-        revived = revival.revived(before, SUBMITTER, self._host.name, self._host.ports, time.time())
-        if saved_state.claim_revival(self._folder.path, revived):
-            self._loop.call_soon_threadsafe(self._owner.adopt, revived)
+    def _search(self, search: JobSearch) -> None:
+        """Look for a job without a leader, and pass what is found to the event loop. Runs on the fleet's thread."""
+        match search.look(self._job, self._cluster_state, self._led_at):
+            case Summary() as summary:
+                self.ended = summary
+                self._loop.call_soon_threadsafe(self._owner.changed)
+            case ClusterState() as revived:
+                self._loop.call_soon_threadsafe(self._owner.adopt, revived)

@@ -1,0 +1,97 @@
+"""Tests of how the submitting host and a queued agent find a job that has no leader, and when they revive it."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.agent import folder as folders
+from orch_core.agent import saved_state
+from orch_core.agent.cluster.job_search import JobSearch
+from orch_core.agent.report import records
+from orch_core.agent.report.remote_logs import RemoteLogs
+from orch_core.cli.multihost.queued import JobIsOver, SharedFolder
+from orch_core.contracts.cluster_state import ClusterState, Replica
+from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
+from orch_core.contracts.launch import AgentState
+from orch_core.protocol.agent import revival
+from orch_core.protocol.job_summary import summarize
+from tests.agent.test_fleet import Hosts
+
+PORTS, LONG_AGO = ("s:1", "s:2"), -1e9
+
+
+class Job:
+    """A job whose only coordinator has moved to the agent a0. The backend knows agents named a... to be dead."""
+
+    def __init__(self, home):
+        self.folder, self.hosts = folders.claim(home, "job"), Hosts()
+        self.hosts.take_over = lambda: None
+        spec = JobSpec("job", cluster=ClusterSpec("ssh", coordinators=3, folder=str(self.folder.path)))
+        self.job = self.folder.describe(spec, 1, on="ssh")
+        self.state = self.on("a0", 5)
+        saved_state.save(self.folder.path, self.state)
+        self.folder.outputs.mkdir()
+
+    def on(self, host, revision):
+        replicas = (Replica("c1", host, host, f"{host}:1", f"{host}:2"),)
+        return ClusterState(self.job.spec, self.job.started_at, revision=revision, coordinators=replicas)
+
+    def record(self, state, summary=None):
+        (self.folder.outputs / "a0.out").write_text(f"orch: {records.message(state, summary)}\n")
+
+    def search(self, led_at=LONG_AGO):
+        outputs = RemoteLogs(self.folder.outputs, None, self.job.started_at)
+        return JobSearch(self.folder, "s", PORTS, self.hosts, outputs).look(self.job, self.state, led_at)
+
+    def queued(self):
+        return SharedFolder(self.folder.path, self.job).revive("x", "x", ("x:1", "x:2"), lambda: self.hosts)
+
+    def share(self, state):
+        (own := self.folder.path.with_name("job@a0")).mkdir(exist_ok=True)
+        saved_state.save(own, state)
+
+
+@pytest.fixture
+def job(tmp_path):
+    one = Job(tmp_path)
+    yield one
+    one.folder.close()
+
+
+def test_the_submitting_host_revives_a_job_only_when_no_agent_runs(job):
+    job.hosts.running["a7"] = AgentState.RUNNING
+    assert job.search() is None
+    job.hosts.running["a7"] = AgentState.PENDING
+    assert [(one.agent, one.address) for one in job.search().coordinators] == [("submitter", "s:1")]
+
+
+def test_coordinators_that_have_moved_to_an_unreachable_host_are_recorded_and_not_revived(job):
+    job.record(job.on("x9", 8))
+    assert job.search() is None
+    assert [one.address for one in folders.read_description(job.folder.path).coordinators] == ["x9:1"]
+
+
+def test_a_job_that_ends_during_the_search_is_not_revived(job):
+    summary = summarize(job.job.spec, job.state, None, JobStatus.FINISHED, 0.0, 1.0)
+    job.hosts.is_dead = lambda _: job.record(job.state, summary) or True
+    assert job.search() is None
+    assert job.search() == summary
+
+
+def test_the_submitting_host_follows_a_revival_even_if_its_own_coordinator_leads(job):
+    revived = revival.revived(job.state, "x", "x", ("x:1", "x:2"), 0.0)
+    assert job.search(led_at=float("inf")) is None
+    assert saved_state.claim_revival(job.folder.path, revived)
+    assert job.search(led_at=float("inf")) == revived
+
+
+def test_a_queued_agent_revives_a_job_only_if_it_sees_the_folders_of_its_coordinators(job):
+    assert job.queued() is None
+    job.share(job.state)
+    assert [one.agent for one in job.queued().coordinators] == ["x"]
+
+
+def test_a_queued_agent_leaves_a_job_that_has_ended(job):
+    job.share(replace(job.state, revision=6, status=JobStatus.FINISHED))
+    with pytest.raises(JobIsOver):
+        job.queued()
