@@ -34,6 +34,7 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "s3://": "it needs a bucket; the tests of plugins/checkpoint_obstore have one",
     "orch coordinator": "it needs a second host; tests/integration has some",
     "orch agent": "it needs a second host; tests/integration has some",
+    "orch attach": "it needs a job on other hosts; plugins/launch_ssh tests it",
     "orch run --on": "it needs other hosts; the tests of plugins/launch_* have some",
     "orch has no part in it": "it needs a framework and its data; plugins/integration_* test such scripts",
     "any worker may die": "it needs a framework and its data; plugins/integration_* test such scripts",
