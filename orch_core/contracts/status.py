@@ -82,6 +82,8 @@ class WorkerStatus:
     evaluated: Mapping[str, float | None] = field(default_factory=dict)  # see Progress
     evaluated_at: GlobalStep | None = None
     version: Literal[1] = 1
+    device_wait_s: float = 0.0  # how long its script has been waiting for its own device
+    in_collective: bool = False  # it waits for the other members in a collective operation on its device
 
     @property
     def made(self) -> GlobalStep:

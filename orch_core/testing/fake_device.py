@@ -11,14 +11,19 @@
 * Work is queued in streams. Reading a tensor that another stream may still be writing raises an error, where a GPU
   would occasionally return wrong numbers.
 * Under autocast, matrix products use the autocast dtype.
+* With a :class:`~orch_core.testing.fake_host.FakeHost` there are several devices, which can fail, hang and disappear.
+  As with GPUs, each worker sees one of them, as ``fake:0``.
 
 The device uses PyTorch's backend for out-of-tree devices (PrivateUse1). Each of its tensors wraps a CPU tensor.
 """
 
 import contextlib
+import os
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -26,6 +31,7 @@ from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 from orch_core.dataplane.device.collective import gloo
+from orch_core.testing import fake_host
 
 NAME = "fake"
 DEVICE = "fake:0"
@@ -56,8 +62,13 @@ class Queue:
 
     def synchronize(self) -> None:
         """Make the host wait for this stream, and count the wait. The host is modelled as another stream."""
+        _module.show_fault(waits=True)
         _module.counts["waits"] += 1
         _module.host.wait_stream(self)
+
+    def query(self) -> bool:
+        """Return whether the stream's work is complete, which it is unless the device hangs."""
+        return not _module.hang_point()
 
     def write(self, tensor: "FakeTensor") -> None:
         self.done += 1
@@ -84,6 +95,31 @@ class Module:
         self.free = 1 << 34  # bytes
         self._stream = Queue()  # the script's current stream, which autograd uses, too
         self._own = threading.local()  # the streams of threads that called set_stream
+        folder = os.environ.get(fake_host.VARIABLE)
+        self._devices = fake_host.FakeHost(Path(folder)) if folder else None
+        self._number: int | None = None  # the host's device that this process uses
+
+    def number(self) -> int:
+        """Return the number of the host's device that this process uses. The first call selects it."""
+        if self._number is None:
+            present = [0] if self._devices is None else self._devices.present()
+            self._number = present[int(os.environ.get("ORCH_SLOT", "0")) % len(present)]
+        return self._number
+
+    def hang_point(self) -> str:
+        """Return where the device hangs, or an empty string. Raises the device's error if it has failed."""
+        kind, text = ("", "") if self._devices is None else self._devices.fault(self.number())
+        if kind.endswith("Error"):
+            raise getattr(torch, kind, RuntimeError)(text)
+        return kind
+
+    def show_fault(self, *, waits: bool) -> None:
+        """Raise the device's error, or block while it hangs. `waits` is set if the host waits for the device."""
+        while (point := self.hang_point()) and (waits or point == "operation"):
+            time.sleep(0.05)
+
+    def synchronize(self, device: object = None) -> None:
+        self.current_stream().synchronize()
 
     def is_available(self) -> bool:
         return self.available
@@ -170,6 +206,7 @@ class FakeTensor(Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        _module.show_fault(waits=func.overloadpacket.__name__ in _READS or _is_download(func, args, kwargs or {}))
         with _module.lock:
             return _run(func, args, kwargs or {})
 
@@ -250,6 +287,13 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         return wrappers[id(value)]
 
     return _each(wrap, result)
+
+
+def _is_download(func: Any, args: Any, kwargs: dict[str, Any]) -> bool:
+    """Return whether an operator copies from the device to the host."""
+    if func is torch.ops.aten.copy_.default:
+        return not isinstance(args[0], FakeTensor)
+    return func is torch.ops.aten._to_copy.default and torch.device(kwargs.get("device") or NAME).type != NAME
 
 
 def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
