@@ -255,6 +255,8 @@ class Stuck:
     frame: str = ""  # the innermost stack frame in user code, if known
     told: bool = False  # the event for this hang has been published
     made: GlobalStep = GlobalStep(0)  # the global step at which it hangs
+    device: bool = False  # its device hangs, not its script
+    shards: tuple[Shard, ...] = ()  # its shards in that step: a device may hang in a pass that the script has left
 
 
 @dataclass(frozen=True, slots=True)

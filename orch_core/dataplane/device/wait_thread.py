@@ -22,6 +22,7 @@ class Job(NamedTuple):
     act: Callable[[], object]  # runs in the wait thread's side stream
     then: Callable[[], object]  # runs in the I/O thread when the device has finished
     after: Any = None  # an event of another stream to wait for first
+    collective: bool = False  # `act` calls a collective, so it also waits for the other members
 
 
 class WaitThread:
