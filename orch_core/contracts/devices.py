@@ -1,0 +1,71 @@
+"""The messages about accelerators: between a worker and its agent, and in the cluster state."""
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from orch_core.contracts.ids import AgentId, WorkerId
+
+VARIABLE = "ORCH_DEVICE_BRIEF"  # a worker's `DeviceBrief`, as JSON
+
+
+@dataclass(frozen=True, slots=True)
+class Device:
+    """One accelerator of a host, as the job's first worker there found it."""
+
+    name: str  # its entry in CUDA_VISIBLE_DEVICES, or its index
+    uuid: str = ""  # empty if the backend does not report one
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceBrief:
+    """The facts about the host's devices that an agent gives to a new worker."""
+
+    report: str = ""  # the path of the file for the worker's `DeviceReport`
+    devices: tuple[Device, ...] = ()  # empty until a worker has found some
+    troubled: bool = False  # a device of this host has failed, so indices may have shifted and devices may hang
+    trains_on_cpu: bool = False  # an earlier worker had a working device, and kept its model on the CPU
+    joins: bool = False  # other workers hold the training state
+
+
+class DeviceState(StrEnum):
+    """The state of a worker's device, as the worker sees it."""
+
+    CHECKING = "checking"  # the worker is in a call that never returns if the device hangs
+    FINE = "fine"
+    FAILED = "failed"  # in use; it may work again in a new process
+    UNFIT = "unfit"  # a new process cannot use it
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceReport:
+    """A worker's complete report to its agent about its device."""
+
+    state: DeviceState = DeviceState.FINE
+    why: str = ""
+    devices: tuple[Device, ...] = ()  # all of the host's
+    trains_on_cpu: bool = False  # see `DeviceBrief`
+
+
+@dataclass(frozen=True, slots=True)
+class OutOfService:
+    """A device on which an agent starts no more workers."""
+
+    agent: AgentId
+    host: str
+    device: str  # `Device.name`; empty on a host without accelerators, which loses the room for one worker
+    worker: WorkerId  # the last one that used it
+    why: str
+
+    @property
+    def text(self) -> str:
+        """The sentence that reports this to the user."""
+        what = f"device {self.device} of {self.host}" if self.device else f"a place for a worker on {self.host}"
+        return f"{what} is out of service: {self.why}"
+
+
+@dataclass(frozen=True, slots=True)
+class Rejection:
+    """The leader's decision that a joiner does not fit the job."""
+
+    worker: WorkerId
+    why: str
