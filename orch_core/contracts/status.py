@@ -84,6 +84,7 @@ class WorkerStatus:
     version: Literal[1] = 1
     device_wait_s: float = 0.0  # how long its script has been waiting for its own device
     in_collective: bool = False  # it waits for the other members in a collective operation on its device
+    fingerprint: str = ""  # the versions and hardware that determine its results; empty until it is ready
 
     @property
     def made(self) -> GlobalStep:
