@@ -24,6 +24,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -42,6 +43,18 @@ _TAKES_INDICES = {"index", "index_put", "index_put_", "_index_put_impl_"}  # the
 _MATRIX_PRODUCTS = ("linear", "matmul", "mm", "bmm", "addmm")
 
 
+class Event:
+    """A point in a stream's work. `seen` records how much of each stream's work precedes it."""
+
+    def __init__(self, seen: "dict[Queue, int]") -> None:
+        self.seen = seen
+        self._is_complete = not _module.fault()[0]
+
+    def query(self) -> bool:
+        """Return whether the work before this point is complete. Never blocks."""
+        return self._is_complete or not _module.hang_point()
+
+
 class Queue:
     """A simulated device stream. `seen` records how much of each other stream's work this stream has waited for."""
 
@@ -49,12 +62,12 @@ class Queue:
         self.done = 0
         self.seen: dict[Queue, int] = {}
 
-    def record_event(self) -> "dict[Queue, int]":
-        return {**self.seen, self: self.done}
+    def record_event(self) -> Event:
+        return Event({**self.seen, self: self.done})
 
-    def wait_event(self, event: "dict[Queue, int]") -> None:
+    def wait_event(self, event: Event) -> None:
         with _module.lock:
-            for queue, done in event.items():
+            for queue, done in event.seen.items():
                 self.seen[queue] = max(done, self.seen.get(queue, 0))
 
     def wait_stream(self, other: "Queue") -> None:
@@ -63,6 +76,9 @@ class Queue:
     def synchronize(self) -> None:
         """Make the host wait for this stream, and count the wait. The host is modelled as another stream."""
         _module.show_fault(waits=True)
+        self.count_wait()
+
+    def count_wait(self) -> None:
         _module.counts["waits"] += 1
         _module.host.wait_stream(self)
 
@@ -85,6 +101,7 @@ class Module:
     """The device module ``torch.fake``, the counterpart of ``torch.cuda``."""
 
     Stream = Queue
+    VISIBLE_DEVICES = "FAKE_VISIBLE_DEVICES"  # the counterpart of CUDA_VISIBLE_DEVICES
 
     def __init__(self) -> None:
         self.available = False
@@ -102,13 +119,25 @@ class Module:
     def number(self) -> int:
         """Return the number of the host's device that this process uses. The first call selects it."""
         if self._number is None:
-            present = [0] if self._devices is None else self._devices.present()
-            self._number = present[int(os.environ.get("ORCH_SLOT", "0")) % len(present)]
+            if not (visible := self._visible()):
+                raise RuntimeError("No fake devices are available")
+            self._number = visible[int(os.environ.get("ORCH_SLOT", "0")) % len(visible)]
         return self._number
+
+    def _visible(self) -> list[int]:
+        """Return the numbers of the visible devices. As in CUDA, indices shift when a device disappears."""
+        present = [0] if self._devices is None else self._devices.present()
+        if (names := os.environ.get(self.VISIBLE_DEVICES)) is None:
+            return present
+        known = {name: number for index, number in enumerate(present) for name in (str(index), f"GPU-{number:08}")}
+        return [known[name] for name in names.split(",") if name in known]
+
+    def fault(self) -> tuple[str, str]:
+        return ("", "") if self._devices is None else self._devices.fault(self.number())
 
     def hang_point(self) -> str:
         """Return where the device hangs, or an empty string. Raises the device's error if it has failed."""
-        kind, text = ("", "") if self._devices is None else self._devices.fault(self.number())
+        kind, text = self.fault()
         if kind.endswith("Error"):
             raise getattr(torch, kind, RuntimeError)(text)
         return kind
@@ -122,13 +151,18 @@ class Module:
         self.current_stream().synchronize()
 
     def is_available(self) -> bool:
-        return self.available
+        return self.device_count() > 0
 
     def is_initialized(self) -> bool:
-        return self.available
+        return self.available and (self._number is not None or self.is_available())
 
     def device_count(self) -> int:
-        return int(self.available)
+        if not self.available:
+            return 0
+        return len(self._visible()) or int(self._number is not None)  # a process keeps a device that has disappeared
+
+    def get_device_properties(self, index: int) -> SimpleNamespace:
+        return SimpleNamespace(uuid=f"{self._visible()[index]:08}")
 
     def current_device(self) -> int:
         return 0
@@ -206,7 +240,8 @@ class FakeTensor(Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        _module.show_fault(waits=func.overloadpacket.__name__ in _READS or _is_download(func, args, kwargs or {}))
+        name = func.overloadpacket.__name__
+        _module.show_fault(waits=name in _READS or any(waits for _, waits in _transfers(name, args, kwargs or {})))
         with _module.lock:
             return _run(func, args, kwargs or {})
 
@@ -230,6 +265,7 @@ class Backend:
         self._gloo.abort()
 
     def _memory(self, into: FakeTensor, value: FakeTensor) -> tuple[Tensor, Tensor]:
+        _module.show_fault(waits=True)  # so the other members wait for a device that hangs
         _module.current_stream().check(value)
         _module.current_stream().write(into)
         return into.memory, value.memory
@@ -266,13 +302,16 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     _each(tensors.append, (args, kwargs))
     ours = [tensor for tensor in tensors if isinstance(tensor, FakeTensor)]
     if name in _COPIES:
-        _count(name, args, kwargs)
+        for direction, waits in _transfers(name, args, kwargs):
+            _module.counts[direction] += 1
+            if waits:
+                stream.count_wait()
     elif ours and name not in _TAKES_INDICES and any(t.dim() and not isinstance(t, FakeTensor) for t in tensors):
         raise RuntimeError(f"{name} got tensors on {DEVICE} and on the CPU: they must be on one device")
     for tensor in ours:
         stream.check(tensor)
     if name in _READS:
-        stream.synchronize()
+        stream.count_wait()
     wanted = kwargs.get("device")
     stays = isinstance(args[0], FakeTensor) if name == "copy_" else wanted is None or torch.device(wanted).type == NAME
     result = _compute(func, args, kwargs)
@@ -287,13 +326,6 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         return wrappers[id(value)]
 
     return _each(wrap, result)
-
-
-def _is_download(func: Any, args: Any, kwargs: dict[str, Any]) -> bool:
-    """Return whether an operator copies from the device to the host."""
-    if func is torch.ops.aten.copy_.default:
-        return not isinstance(args[0], FakeTensor)
-    return func is torch.ops.aten._to_copy.default and torch.device(kwargs.get("device") or NAME).type != NAME
 
 
 def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -324,8 +356,13 @@ def _each(change: Callable[[Tensor], Any], value: Any) -> Any:
     return value
 
 
-def _count(name: str, args: Any, kwargs: dict[str, Any]) -> None:
-    """Count the transfers of a copy operator. Each waits for the device, except a non-blocking copy from the host."""
+def _transfers(name: str, args: Any, kwargs: dict[str, Any]) -> list[tuple[str, bool]]:
+    """Return the direction of each transfer of an operator, and whether the host waits for the device in it.
+
+    The host does, except in a non-blocking copy from the host.
+    """
+    if name not in _COPIES:
+        return []
     if name == "_to_copy":
         device = kwargs.get("device")
         pairs = [(device is None or torch.device(device).type == NAME, isinstance(args[0], FakeTensor))]
@@ -333,11 +370,7 @@ def _count(name: str, args: Any, kwargs: dict[str, Any]) -> None:
         targets, sources = ([value] if isinstance(value, Tensor) else value for value in args[:2])
         pairs = [(isinstance(t, FakeTensor), isinstance(s, FakeTensor)) for t, s in zip(targets, sources, strict=True)]
     blocks = not (args[2] if name == "copy_" and len(args) > 2 else kwargs.get("non_blocking"))
-    for target, source in pairs:
-        if target is not source:
-            _module.counts["to_device" if target else "to_host"] += 1
-            if blocks or source:
-                _module.current_stream().synchronize()
+    return [("to_device" if to else "to_host", blocks or source) for to, source in pairs if to is not source]
 
 
 # ---------------------------------------------------------------- what PyTorch calls for this device
