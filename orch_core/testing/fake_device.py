@@ -31,7 +31,7 @@ import torch
 from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from orch_core.dataplane.device.collective import gloo
+from orch_core.dataplane.device.backends import gloo
 from orch_core.testing import fake_host
 
 NAME = "fake"
@@ -258,8 +258,8 @@ class Backend:
     def alltoall_base(self, into: FakeTensor, value: FakeTensor, *args: Any) -> Any:
         return self._gloo.alltoall_base(*self._memory(into, value), *args)
 
-    def _allgather_base(self, into: FakeTensor, value: FakeTensor) -> Any:
-        return self._gloo._allgather_base(*self._memory(into, value))
+    def _allgather_base(self, into: FakeTensor, value: FakeTensor, *args: Any) -> Any:
+        return self._gloo._allgather_base(*self._memory(into, value), *args)
 
     def abort(self) -> None:
         self._gloo.abort()

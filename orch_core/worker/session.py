@@ -266,7 +266,7 @@ class Session:
             seed=spec.seed,
             shards=spec.shards,
             carries=bool(self.carried.names),
-            options=TransportOptions(spec.transport, spec.overlap, self.setting.insecure),
+            options=TransportOptions(spec.transport, spec.overlap, self.setting.insecure, str(self.setting.folder)),
         )
 
     # ---------------------------------------------------------------- the end of the process

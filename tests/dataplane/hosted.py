@@ -18,9 +18,9 @@ BUCKETS = 5
 
 
 class Hosted:
-    """`hosts`: a digit for each member."""
+    """`hosts`: a digit for each member. `agents`: a letter for each member, if a host has several."""
 
-    def __init__(self, hosts, deal, device="cpu", *, narrow=False, **options):
+    def __init__(self, hosts, deal, device="cpu", *, narrow=False, agents="", **options):
         self.deal, self.device, self.step = deal, device, 0
         self.shards, self.narrow = sum(map(len, deal)), narrow
         strategy = AllReduce()
@@ -29,10 +29,12 @@ class Hosted:
         layout = Layout.of(((str(at), one) for at, one in enumerate(self.models[0])), 68_000, aligned=True)
         assert len(layout.buckets) == BUCKETS
         self.engines = [
-            GradientReducer(strategy, "", layout, seed=0, shards=self.shards, options=TransportOptions(**options))
-            for _ in hosts
+            GradientReducer(
+                strategy, "", layout, seed=0, shards=self.shards, options=TransportOptions(**options, agent=agent)
+            )
+            for agent in agents or hosts
         ]
-        self.hosts, self.groups = hosts, []
+        self.hosts, self.groups, self.first_port = hosts, [], 0
         self.enter_view()
 
     def __enter__(self):
@@ -46,7 +48,9 @@ class Hosted:
         self.__exit__()
         self.groups = connect(len(self.hosts))
         for engine, group in zip(self.engines, self.groups, strict=True):
-            engine.enter_view(group, [f"127.0.0.{host}:{port}" for port, host in enumerate(self.hosts)])
+            engine.enter_view(
+                group, [f"127.0.0.{host}:{port}" for port, host in enumerate(self.hosts, self.first_port)]
+            )
 
     def gradients(self, shard):
         source = torch.Generator().manual_seed(100 * self.step + shard)

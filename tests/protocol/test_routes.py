@@ -47,20 +47,23 @@ def test_by_hosts(view):
 
 
 @seeded
-@given(views(), st.integers(1, 400))
-def test_by_islands(view, size):
-    islands, dealt, shards = view
+@given(views(), st.integers(1, 400), st.integers(1, 3))
+def test_by_islands(view, size, parts):
+    hosts, dealt, shards = view
+    islands = tuple(host[part::parts] for host in hosts for part in range(min(parts, len(host))))
     held, own, ways = tuple(maximal(carried, shards) for carried in dealt), {}, {}
     for island in islands:
         edges = reduction_routes.slices(size, len(island))
         for me, first in zip(island, edges, strict=False):
             own[me] = maximal([shard for member in island for shard in dealt[member]], shards)
-            for number, start, stop, route in reduction_routes.by_islands(size, 50, held, islands, me, shards):
+            for number, start, stop, route in reduction_routes.by_islands(size, 50, held, islands, me, shards, hosts):
                 ways.setdefault((number, first + start, first + stop), {})[me] = route
     assert [at for _, start, stop in sorted(ways) for at in range(start, stop)] == list(range(size))
     for one in ways.values():
         assert len(one) == len(islands)
         check(one, own, shards)
+        for host in hosts:
+            assert sum(route.up not in host for me, route in one.items() if me in host) == 1
 
 
 def test_a_replacement_gets_shards_beside_those_of_its_host():

@@ -27,6 +27,7 @@ from orch_core.dataplane.device.collective import Collective
 from orch_core.dataplane.device.wait_thread import Job, WaitThread
 from orch_core.dataplane.reduce import rounds
 from orch_core.dataplane.reduce.rounds import Call, CursorMismatch, Operation, Round, RoundContext
+from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.tensors.scattered import whole
 from orch_core.dataplane.tensors.side_stream import moment, pinned
 from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind
@@ -67,7 +68,7 @@ class Island:
                 group.expect(member, Key(Kind.ROLL_CALL, context.step), partial(self._answered, member, context.mark))
 
     def give(self, way: int, bucket: int, job: Job) -> None:
-        self._ready[way, bucket] = job
+        self._ready[way, bucket] = job._replace(collective=self.collective is not None)
         self._submit_ready()
 
     def close(self) -> None:
@@ -86,7 +87,11 @@ class Island:
 
 
 class DeviceRound:
-    """The counterpart of :class:`Round` for a flat value whose partial sums and result are on a device."""
+    """The counterpart of :class:`Round` for a flat value whose partial sums and result are on a device.
+
+    With `pins`, copies go through pinned host memory. PyTorch never returns that memory to the system, so it is not
+    for the few steps in which a collective is still forming.
+    """
 
     def __init__(
         self,
@@ -95,6 +100,8 @@ class DeviceRound:
         ended: Callable[[Tensor], None],
         device: torch.device,
         by: Island | WaitThread,
+        *,
+        pins: bool,
     ) -> None:
         self._call, self._context, self._ended, self._by = call, context, ended, by
         self._members, self._collective = (
@@ -109,6 +116,7 @@ class DeviceRound:
         self._padded = self._sum.view(count, -1)[rank]
         self._slice = self._padded[: self._sizes[rank]]
         self._made = moment(device)
+        self._on_host = partial(pinned, device=device) if pins else empty_once
         self._leaving: dict[Subtree, Tensor] = {}  # peers may read these and `_arriving` until the barrier completes
         self._arriving: Tensor | None = None
 
@@ -127,7 +135,9 @@ class DeviceRound:
         call, context, chunks = replace(self._call, partials=self._leaving), self._context, None
         if isinstance(self._by, Island):
             sizes = call.operation.size, rounds.CHUNK_BYTES // self._sum.itemsize
-            chunks = reduction_routes.by_islands(*sizes, context.subtrees, self._by.islands, context.me, context.shards)
+            chunks = reduction_routes.by_islands(
+                *sizes, context.subtrees, self._by.islands, context.me, context.shards, context.hosts
+            )
         Round(call, context, self._come_back, self._arriving, chunks).start()
 
     def _come_back(self, *_: Tensor) -> None:
@@ -139,14 +149,14 @@ class DeviceRound:
         values = {subtree: whole(value) for subtree, value in self._call.partials.items()}
         if self._collective is not None:
             values = self._scattered(self._collective, values)
-        size, dtype, device = len(self._slice), self._sum.dtype, self._sum.device
+        size, dtype = len(self._slice), self._sum.dtype
         if self._stays:
             [total] = values.values()
             rounds.conclude(total, self._call.operation, self._context.shards, self._slice)
         elif size:
-            self._arriving = pinned(size, dtype, device)
+            self._arriving = self._on_host(size, dtype)
             if parts := list(values.values()):
-                here = pinned(size * len(parts), dtype, device).copy_(torch.cat(parts) if parts[1:] else parts[0])
+                here = self._on_host(size * len(parts), dtype).copy_(torch.cat(parts) if parts[1:] else parts[0])
                 self._leaving = dict(zip(values, here.split(size), strict=True))
 
     def _scattered(self, collective: Collective, own: dict[Subtree, Tensor]) -> dict[Subtree, Tensor]:

@@ -30,12 +30,17 @@ class SideStream:
         if self._stream is None and (module := _with_streams(device)) is not None:
             if device.index:
                 module.set_device(device)
-            self._stream = _THREAD.stream = module.Stream()
+            # High priority, so that NCCL's kernels do not queue behind the backward pass while the peers wait.
+            self._stream = _THREAD.stream = module.Stream(priority=-1) if device.type == "cuda" else module.Stream()
             module.set_stream(self._stream)
 
     def after(self, moment: Any) -> None:
         if self._stream is not None and moment is not None:
             self._stream.wait_event(moment)
+
+    def is_idle(self) -> bool:
+        """Return whether the stream's work is done, without waiting for it."""
+        return self._stream is None or bool(self._stream.query())
 
     def finish(self) -> None:
         """Wait until the stream's work is done, after which any stream may use the results."""

@@ -63,10 +63,11 @@ def by_hosts(size: int, most: int, held: Held, hosts: Sets, me: int, shards: int
 
 
 @functools.lru_cache(maxsize=1024)
-def by_islands(size: int, most: int, held: Held, islands: Sets, me: int, shards: int) -> tuple[Chunk, ...]:
+def by_islands(size: int, most: int, held: Held, islands: Sets, me: int, shards: int, hosts: Sets) -> tuple[Chunk, ...]:
     """Return the chunks of this member's slice, routed between the holders of that slice on all islands.
 
-    If islands differ in size, chunks are split at the slice boundaries of all of them.
+    If islands differ in size, chunks are split at the slice boundaries of all of them. Islands that share one of
+    `hosts` add among themselves first.
     """
     of_islands = {member: _sums(held, island, shards) for island in islands for member in island}
     sums = tuple(of_islands[member] for member in range(len(held)))
@@ -74,10 +75,11 @@ def by_islands(size: int, most: int, held: Held, islands: Sets, me: int, shards:
     edges = [edge for cut in pairwise(cuts) for edge in pairwise(_edges(*cut, most))]
     found: list[Chunk] = []
     for number, (start, stop) in enumerate(edges):
-        holders = tuple((island[start // width(size, len(island))],) for island in islands)
-        if (me,) in holders:
+        holders = {island[start // width(size, len(island))] for island in islands}
+        if me in holders:
+            by_host = tuple(here for host in hosts if (here := tuple(one for one in host if one in holders)))
             at = found[-1].stop if found else 0
-            found.append(Chunk(number, at, at + stop - start, _route(sums, holders, me, shards, number)))
+            found.append(Chunk(number, at, at + stop - start, _route(sums, by_host, me, shards, number)))
     return tuple(found)
 
 

@@ -1,0 +1,97 @@
+"""The ``torch.distributed`` backend of each kind of device, and the settings that NCCL needs to survive a death."""
+
+import math
+import os
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+LOOPBACK = "127.0.0.1"
+OLDEST_TORCH = "2.10"  # the oldest version whose use of NCCL was checked against this package
+
+#: The time limit for forming a group, in seconds. PyTorch also applies it to each call on a non-blocking communicator.
+TIMEOUT_VARIABLE, DEFAULT_TIMEOUT_S = "TORCH_NCCL_NONBLOCKING_TIMEOUT", 120.0
+
+#: Only BLOCKING_WAIT stops PyTorch from starting its watchdog thread. That thread kills a process whose peer has died,
+#: and polls the communicator during an all-to-all, which NCCL does not allow in non-blocking mode. The flight recorder
+#: relies on the watchdog to retire its entries.
+NO_WATCHDOG = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_TRACE_BUFFER_SIZE": "0"}
+
+#: Settings that the user may override. NVLS only speeds up sums, which orch does not leave to NCCL, and its setup
+#: blocks in the driver until all ranks arrive. RAS listens on a fixed port, and monitors peers as orch already does.
+DEFAULTS = {"NCCL_NVLS_ENABLE": "0", "NCCL_RAS_ENABLE": "0"}
+
+#: Settings that keep NCCL's unencrypted traffic on the host. Choosing the interface is not enough: between two GPUs of
+#: one host NCCL prefers InfiniBand, or a plugin's network, if that is faster than PCIe.
+HOST_ONLY = {
+    "NCCL_SOCKET_IFNAME": "=lo",
+    "NCCL_NET": "Socket",
+    "NCCL_NET_PLUGIN": "none",
+    "NCCL_IB_DISABLE": "1",
+    "NCCL_NET_DISABLE_INTRA": "1",
+    "NCCL_MNNVL_ENABLE": "0",
+}
+
+#: These would override the communicator's non-blocking mode, and make all groups meet at one fixed address.
+UNSET = ("NCCL_COMM_BLOCKING", "NCCL_COMM_ID")
+
+
+def name_for(device: torch.device) -> str:
+    """Return the name of the backend that orch can use for `device`, or "" if there is none."""
+    if not dist.is_available():
+        return ""
+    if device.type == "cpu":
+        return "gloo" if dist.is_gloo_available() else ""
+    if device.type == "cuda":
+        return "nccl" if dist.is_nccl_available() else ""
+    name: str = dist.Backend.default_device_backend_map.get(device.type, "")
+    plugin = dist.Backend._plugins.get(name.upper())  # registered by the device's own package
+    return "" if plugin is None or plugin.extended_api else name
+
+
+def why_not(device: torch.device) -> str:
+    """Return why this process cannot create a process group for `device`, or "" if it can."""
+    if torch.__version__ < OLDEST_TORCH:  # a TorchVersion compares as a version, not as a string
+        return f"PyTorch {torch.__version__} is too old; install {OLDEST_TORCH} or later"
+    return "" if name_for(device) else f"orch knows no backend of torch.distributed for {device.type}"
+
+
+def timeout_s() -> float:
+    """Return how long a group may take to form once its members have each other's addresses."""
+    given = os.environ.get(TIMEOUT_VARIABLE, "")
+    return int(given) if given.isdecimal() and int(given) else DEFAULT_TIMEOUT_S
+
+
+def configure(device: torch.device, host: str) -> None:
+    """Set the backend's environment variables before :func:`create`. Without `host`, no traffic may leave this host."""
+    if name_for(device) != "nccl":
+        return
+    required = {**NO_WATCHDOG, TIMEOUT_VARIABLE: str(math.ceil(timeout_s())), **({} if host else HOST_ONLY)}
+    for name, value in {**DEFAULTS, **required}.items():
+        if name not in os.environ or (name in required and os.environ[name] != value):  # setenv races with getenv
+            os.environ[name] = value
+    for name in UNSET:
+        os.environ.pop(name, None)
+
+
+def create(store: Any, rank: int, size: int, device: torch.device, host: str) -> Any:
+    """Create the backend for `device`. NCCL connects in its first operation, and gloo connects here."""
+    name, timeout = name_for(device), timedelta(seconds=timeout_s())
+    if name == "gloo":
+        return gloo(store, rank, size, timeout, host or LOOPBACK)
+    if name == "nccl":
+        options = dist.ProcessGroupNCCL.Options()
+        # Only a non-blocking communicator has a time limit. On ROCm, PyTorch's all-to-all takes the "in progress" of
+        # such a communicator for an error.
+        options.config.blocking = int(torch.version.hip is not None)
+        return dist.ProcessGroupNCCL(store, rank, size, options)
+    return dist.Backend._plugins[name.upper()].creator_fn(store, rank, size, timeout)
+
+
+def gloo(store: Any, rank: int, size: int, timeout: timedelta, host: str = LOOPBACK) -> Any:
+    kind: Any = dist.ProcessGroupGloo
+    options = kind._Options()
+    options._devices, options._timeout, options._threads = [kind.create_device(hostname=host)], timeout, 1
+    return kind(store, rank, size, options)
