@@ -371,14 +371,44 @@ def test_the_first_phase_needs_only_to_know_which_options_take_a_value() -> None
     assert (split.own, split.script, split.args) == (("--a", "1", "--flag"), "s.py", ("--a", "2"))
 
 
-@pytest.mark.parametrize(("visible", "gpus"), [(None, 4), ("", 0), ("-1", 0), ("0,2", 2), ("0,1,2,3,4,5", 4)])
-def test_gpus_are_counted_without_torch(monkeypatch: pytest.MonkeyPatch, visible: str | None, gpus: int) -> None:
-    monkeypatch.setattr(os, "listdir", lambda path: ["a", "b", "c", "d"])
-    if visible is None:
-        monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    else:
+@pytest.fixture
+def host_with_eight_gpus(monkeypatch, tmp_path):
+    """Return the folder that stands for /dev. It has no GPU's file yet."""
+    for number in range(8):
+        (tmp_path / "proc" / str(number)).mkdir(parents=True)
+    (tmp_path / "nvidiactl").touch()
+    monkeypatch.setattr(run_checks, "DEVICE_FILES", tmp_path)
+    monkeypatch.setattr(run_checks, "DRIVER_GPUS", tmp_path / "proc")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    return tmp_path
+
+
+@pytest.mark.parametrize(
+    ("visible", "gpus"),
+    [
+        (None, 4),
+        ("", 0),
+        ("-1", 0),
+        ("0,2", 2),
+        ("0,1,2,3,4,5", 4),
+        ("0,-1,1", 1),
+        ("MIG-a,MIG-b,MIG-c,MIG-d,MIG-e", 5),
+    ],
+)
+def test_gpus_are_counted_without_torch(monkeypatch, host_with_eight_gpus, visible, gpus):
+    for number in range(5):
+        (host_with_eight_gpus / f"nvidia{number}").touch()
+    monkeypatch.setattr(os, "access", lambda path, mode: path.name != "nvidia3")  # a cgroup denies that one
+    if visible is not None:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     assert run_checks.gpus() == gpus
+
+
+def test_gpus_without_device_files_count_only_if_the_files_can_be_created(host_with_eight_gpus):
+    assert run_checks.gpus() == 0
+    (host_with_eight_gpus / "nvidia-modprobe").touch(0o755)
+    assert run_checks.gpus() == 8
 
 
 def test_a_port_right_behind_the_dashboard_flag_is_told_where_to_go():

@@ -6,10 +6,12 @@ Each error is one sentence that quotes the value, with exit code 2.
 import difflib
 import os
 import re
+import shutil
 import sys
 from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
+from itertools import takewhile
 from pathlib import Path
 from typing import NoReturn
 from urllib.parse import urlsplit
@@ -26,6 +28,8 @@ MOST_WORKERS = 1024
 MOST_SHARDS = 4096
 SEED_LIMIT = 2**63
 JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+DEVICE_FILES, DRIVER_GPUS = Path("/dev"), Path("/proc/driver/nvidia/gpus")
+VISIBLE_GPU = re.compile(r"\d+|(GPU|MIG)-.+")
 
 
 def worker_numbers(workers: int | None, low: int | None, high: int | None) -> tuple[int, int, int]:
@@ -230,13 +234,21 @@ def default_workers() -> int:
 
 
 def gpus() -> int:
-    """Count the NVIDIA GPUs that are visible to this process, without importing torch (which takes 1.4 s)."""
-    try:
-        there = len(os.listdir("/proc/driver/nvidia/gpus"))
-    except OSError:
-        return 0
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    return there if visible is None else min(there, len([v for v in visible.split(",") if v.strip() not in ("", "-1")]))
+    """Count the NVIDIA GPUs that this process may use, without importing torch (which takes 1.4 s).
+
+    /proc lists all of the host's GPUs, also in a container or a Slurm job, so this counts the device files that the
+    process may open. A host may lack those files until `nvidia-modprobe` creates them for the first CUDA program.
+    """
+    files = list(DEVICE_FILES.glob("nvidia[0-9]*"))
+    if not files and shutil.which("nvidia-modprobe"):
+        there = len(list(DRIVER_GPUS.glob("*")))
+    else:
+        there = sum(os.access(file, os.R_OK | os.W_OK) for file in files)  # this also asks the device cgroup
+    if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is None or not there:
+        return there
+    # CUDA ignores an invalid entry and all that follow it. One GPU can have several MIG instances.
+    names = list(takewhile(VISIBLE_GPU.fullmatch, map(str.strip, visible.split(","))))
+    return len(names) if any(name.startswith("MIG-") for name in names) else min(there, len(names))
 
 
 def _near_file(path: Path) -> str | None:
