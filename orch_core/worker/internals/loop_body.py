@@ -293,8 +293,8 @@ def _reading(frame: FrameType) -> _Reading:
     if tree is None:
         raise LoopError(
             f"the source of the loop over run.loader() is missing or has changed since the script began "
-            f"({_line(frame)}), and a worker that computes several parts of a batch needs it: start again, "
-            f"{OTHER_LOOP}"
+            f"({_line(frame)}), and a worker that computes several parts of a batch needs it: start again with "
+            f"the .py file (in a notebook, put the loop in a function), {OTHER_LOOP}"
         )
     for scope, within in _scopes(tree):
         if _is_of(scope, frame.f_code) and (loop := _loop_at(scope, _position(frame))) is not None:
