@@ -2,8 +2,11 @@
 
     python benchmarks/gpu.py [--fake] [--output gpu.md]
 
-First runs `tests/accelerator`. Then runs jobs in float32, bfloat16 and float16 with a GradScaler, each with one, two
-and four workers, which share the accelerator if there is only one. The weights of each precision must be bit-identical.
+First runs all of `tests/accelerator`, including the long scenarios of failing and hanging devices that CI leaves out.
+With three GPUs or more it also kills workers inside NCCL's operations.
+
+Then runs jobs in float32, bfloat16 and float16 with a GradScaler, each with one, two and four workers, which share the
+accelerator if there is only one. The weights of each precision must be bit-identical.
 Finally `throughput.py` compares with DistributedDataParallel and a plain loop, and with several GPUs `dataplane.py`
 compares with NCCL.
 
@@ -29,7 +32,8 @@ ROOT = Path(__file__).parents[1]
 SCRIPT = ROOT / "tests" / "scripts" / "on_accelerator.py"
 PRECISIONS = ("float32", "bfloat16", "float16")
 WORKERS = (1, 2, 4)
-HANG_S = 1200.0
+KILLS = "tests/chaos/test_collective.py::test_nobody_hangs_and_no_bit_changes[3-accelerator-4]"
+HANG_S = 3600.0
 
 
 def main() -> int:
@@ -45,7 +49,7 @@ def main() -> int:
             file=sys.stderr,
         )
         return 2
-    passed, tests = test()
+    passed, tests = test(kills=options.fake or torch.accelerator.device_count() >= 3)
     equal, weights = compare_weights()
     speed = "Nothing is measured without a GPU." if options.fake else speeds()
     parts = [f"# orch on {name_of_device()}", versions(), "## Tests", tests, "## Weights", weights, "## Speed", speed]
@@ -57,9 +61,9 @@ def main() -> int:
     return 0 if passed and equal else 1
 
 
-def test() -> tuple[bool, str]:
+def test(*, kills: bool) -> tuple[bool, str]:
     """Run the accelerator tests, and return whether they pass and the end of pytest's output."""
-    code, output = run([sys.executable, "-m", "pytest", "-q", str(ROOT / "tests" / "accelerator")])
+    code, output = run([sys.executable, "-m", "pytest", "-q", "tests/accelerator", *[KILLS] * kills], ORCH_CHAOS="full")
     lines = output.strip().splitlines()
     shown = lines[-1:] if code == 0 else lines[-40:]
     return code == 0, "```\n" + "\n".join(shown) + "\n```"
@@ -118,12 +122,13 @@ def versions() -> str:
     return f"{today}, commit {commit}, PyTorch {torch.__version__}, {cores} cores. Written by `make gpu`."
 
 
-def run(command: Sequence[str]) -> tuple[int, str]:
+def run(command: Sequence[str], **variables: str) -> tuple[int, str]:
     """Run a command that ends with this process, and return its exit status and output."""
     print(" ".join(command), file=sys.stderr)
     done = subprocess.run(
         command,
         cwd=ROOT,
+        env={**os.environ, **variables},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
