@@ -105,6 +105,9 @@ RAFT_COMMIT_INDEX = _meter.create_gauge(
 PARTITIONS = _meter.create_gauge(
     "orch.partitions", "{partition}", "Current network partitions, as the leader sees them"
 )
+OUT_OF_SERVICE = _meter.create_gauge(
+    "orch.devices.out_of_service", "{device}", "Devices on which agents start no more workers"
+)
 RAFT_COMMIT_DURATION = _meter.create_histogram(
     "orch.raft.commit.duration",
     "s",
@@ -291,6 +294,8 @@ _SEVERITIES = {
     "checkpoint-warning": _logs.SeverityNumber.WARN,
     "failed": _logs.SeverityNumber.ERROR,
     "lost": _logs.SeverityNumber.ERROR,
+    "device": _logs.SeverityNumber.ERROR,
+    "rejected": _logs.SeverityNumber.WARN,
     "died": _logs.SeverityNumber.WARN,
     "partition": _logs.SeverityNumber.WARN,
     "recalled": _logs.SeverityNumber.WARN,

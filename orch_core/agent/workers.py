@@ -5,12 +5,14 @@
 
 import logging
 import os
+import signal
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol, assert_never
 
+from orch_core.agent.device_reports import DeviceReports, check_timeout_s
 from orch_core.agent.folder import JobFolder
 from orch_core.agent.report.journals import Journals
 from orch_core.agent.report.status import ExitRecord, Reporter, read_failure
@@ -18,12 +20,13 @@ from orch_core.agent.spawn import guardian
 from orch_core.agent.spawn.deathwatch import DeathWatch
 from orch_core.agent.spawn.environment import worker_environment
 from orch_core.agent.spawn.fork_client import ForkServer, PendingFork
-from orch_core.agent.spawn.local_indices import LocalIndices
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Child, Spawner
 from orch_core.agent.stack_dumps import StackCollector
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck
+from orch_core.contracts.devices import VARIABLE as DEVICE_BRIEF
+from orch_core.contracts.devices import DeviceState
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
@@ -35,7 +38,10 @@ from orch_core.local.journal import VARIABLE as JOURNAL
 from orch_core.local.lifeline import VARIABLE as LIFELINE
 from orch_core.local.lifeline import Lifeline
 from orch_core.protocol.agent.children import Action, Kill, Process, Signal, Start, observe, prune
+from orch_core.protocol.agent.devices import free_device_for_main
 from orch_core.protocol.worker.leaderless import LeaderlessEnd
+
+UNKILLABLE_S = 60.0  # a worker that SIGKILL has not ended by then is blocked in the driver of its failed device
 
 WorkerProgram = Callable[[JobSpec], Sequence[str]]
 
@@ -82,7 +88,9 @@ class Workers:
         self._children: dict[WorkerId, Child] = {}
         self._watches: dict[WorkerId, DeathWatch] = {}
         self._exit_reports: dict[WorkerId, ExitReport] = {}
-        self._local_indices = LocalIndices()
+        self._devices, self._device_reports = reporter.devices, DeviceReports()
+        self._devices.check_s = check_timeout_s(environment)
+        self._cluster_state: ClusterState | None = None
         self._stack_collector = StackCollector(folder.path, self._captured)
         self.journals = Journals(job.job, job.started_at)
 
@@ -100,6 +108,8 @@ class Workers:
             if child is not None and (stopped := child.stopped) != process.stopped:
                 self._change(process, stopped=stopped)
             self._read_exit_report(process)
+            if child is not None and not stopped:
+                self._watch_device(process, child, now)
         self.processes = prune(self.processes, now)
 
     def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
@@ -109,7 +119,31 @@ class Workers:
         """
         due = self._stack_collector.look(cluster_state.stuck if cluster_state is not None else (), self._children, now)
         self.processes = observe(self.processes, cluster_state, step, now)
+        self._cluster_state = cluster_state
+        if self._reporter.offer is None:
+            spec = self._job.spec
+            self._devices.expect(spec.workers + spec.servers if cluster_state is None else len(cluster_state.seats))
+        for rejection in () if cluster_state is None else cluster_state.rejected:
+            if rejection.worker in self._children and not self._devices.is_blamed(rejection.worker):
+                self._devices.retire(rejection.worker, rejection.why)
+                self._dies(self._children[rejection.worker], signal.SIGKILL)
         return due
+
+    def _watch_device(self, process: Process, child: Child, now: float) -> None:
+        """Kill a worker whose device check has timed out, and stop waiting for one that cannot be killed."""
+        if process.dying_at is None:
+            report = self._read_device_report(process.worker)
+            if report is DeviceState.CHECKING and self._devices.is_blamed(process.worker):
+                self._dies(child, signal.SIGKILL)
+        elif process.device_failed and now - process.dying_at >= UNKILLABLE_S:
+            self._devices.retire(process.worker, f"process {child.pid} hangs in its driver, and cannot be killed")
+            self._ended(child)
+
+    def _read_device_report(self, worker: WorkerId) -> DeviceState | None:
+        if (report := self._device_reports.read(worker)) is None:
+            return None
+        self._devices.hear(worker, report, time.monotonic())
+        return report.state
 
     def _change(self, process: Process, **changes: Any) -> None:
         worker = process.worker
@@ -148,8 +182,8 @@ class Workers:
             child.kill()
         for watch in self._watches.values():
             watch.close()
-        for worker in list(self._exit_reports):
-            self._close_exit_report(worker)
+        for worker in {*self._exit_reports, *self._forks, *self._children}:
+            self._close_reports(worker)
         self.journals.close()
 
     # ---------------------------------------------------------------- starting a worker
@@ -157,9 +191,16 @@ class Workers:
     def _start(self, worker: WorkerId, now: float) -> None:
         if worker in self._forks or (self._fork_server is not None and self._fork_server.is_warming(now)):
             return  # `reconcile` will request this start again
+        cluster_state = self._cluster_state
+        if (index := self._devices.give(worker)) is None:  # the leader removes or moves a slot
+            if cluster_state is not None:
+                self.carry_out(free_device_for_main(worker, cluster_state, self.processes, now), now)
+            return
         program = self._program(self._job.spec)
         env = worker_environment(self._environment, self._job.spec, worker)
-        env["ORCH_SLOT"] = str(self._local_indices.give(worker, {*self._forks, *self._children}))
+        env["ORCH_SLOT"] = str(index)
+        joins = cluster_state is not None and bool(cluster_state.living_members)
+        env[DEVICE_BRIEF] = codec.encode(self._devices.brief(self._device_reports.open(worker), joins=joins)).decode()
         if (lifeline := _lifeline()) is not None:
             env[LIFELINE] = lifeline.path
         if (journal := self.journals.open(worker)) is not None:
@@ -179,7 +220,8 @@ class Workers:
                 if lifeline is not None:
                     lifeline.close()
                 self.journals.ended(worker)
-                self._close_exit_report(worker)
+                self._close_reports(worker)
+                self._devices.release(worker)
                 self._supervisor.failed(Failure(worker, "configuration", str(error), exit_code=2), own=True)
             finally:
                 os.close(output)
@@ -219,17 +261,21 @@ class Workers:
         """
         child.kill()  # and the processes that it has started
         process, _ = self._read_exit_files(child)
-        self._change(process, dying_of=number, dying_at=time.monotonic())
+        self._change(process, dying_of=number, dying_at=process.dying_at or time.monotonic())
         self._supervisor.changed()
 
     def _ended(self, child: Child) -> None:
         worker = WorkerId(child.name)
+        if worker not in self._children:
+            return  # it could not be killed, and has been recorded as dead already
         process, failure = self._read_exit_files(child)
         failure = self._read_exit_report(process).failure or failure
-        self._close_exit_report(worker)
+        self._close_reports(worker)
+        self._devices.release(worker)
+        code = -signal.SIGKILL if child.exit_code is None else child.exit_code
         if failure is not None and child.exit_code != 0:
             self._supervisor.failed(failure, own=False)
-        self._change(process, exited_at=time.monotonic(), exit_code=child.exit_code, failed=failure is not None)
+        self._change(process, exited_at=time.monotonic(), exit_code=code, failed=failure is not None)
         if (watch := self._watches.pop(worker, None)) is not None:
             watch.close()
         self._spawner.forget(child)
@@ -244,6 +290,8 @@ class Workers:
         worker = WorkerId(child.name)
         process = next(p for p in self.processes if p.worker == worker)
         self.journals.ended(worker)
+        self._read_device_report(worker)
+        self._change(process, device_failed=self._devices.is_blamed(worker))
         notes = self._folder.path / "notes"
         note, saw = read_note(notes / worker), read_view(notes / f"{worker}.view")
         failure = read_failure(self._folder.path, worker)
@@ -261,17 +309,19 @@ class Workers:
             self._change(process, leaderless=end)
         return end
 
-    def _close_exit_report(self, worker: WorkerId) -> None:
+    def _close_reports(self, worker: WorkerId) -> None:
+        self._device_reports.close(worker)
         if (report := self._exit_reports.pop(worker, None)) is not None:
             report.close()
 
     def _captured(self, entry: Stuck, stacks: Stacks) -> None:
         """Store a stuck worker's stacks, which are empty if it did not respond, and kill it if it is to be replaced."""
         self._reporter.captured(entry.worker, stacks)
-        if entry.replaced:
-            process = next(p for p in self.processes if p.worker == entry.worker)
-            self._change(process, stuck=True)
-            self._kill(process.pid)
+        if entry.replaced and entry.worker in self._children:
+            self._change(next(p for p in self.processes if p.worker == entry.worker), stuck=True)
+            if entry.device:
+                self._devices.count_fault(entry.worker, "the device hung", time.monotonic())
+            self._dies(self._children[entry.worker], signal.SIGKILL)  # a hung driver can delay its exit
 
 
 def _lifeline() -> Lifeline | None:

@@ -14,6 +14,7 @@ from typing import Literal, TypeVar
 from orch_core.contracts.address import host_of
 from orch_core.contracts.cursor import Cursor, Resharding, Reshardings
 from orch_core.contracts.dashboard import DashboardPlacement
+from orch_core.contracts.devices import OutOfService, Rejection
 from orch_core.contracts.ids import (
     SUBMITTER,
     AgentId,
@@ -336,6 +337,8 @@ class ClusterState:
     coordinators_total: int = 0  # all that were ever listed, because their ids are not reused
     manager: AgentId | None = SUBMITTER  # with `--on`, the agent that starts the others: see `fleet_manager`
     dashboard: DashboardPlacement | None = None  # None unless it can move: see `dashboard_placement`
+    out_of_service: tuple[OutOfService, ...] = ()  # as the agents report them
+    rejected: tuple[Rejection, ...] = ()  # joiners that do not fit, which their agents end
 
     @property
     def is_ending(self) -> bool:

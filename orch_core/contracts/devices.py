@@ -14,6 +14,7 @@ class Device:
 
     name: str  # its entry in CUDA_VISIBLE_DEVICES, or its index
     uuid: str = ""  # empty if the backend does not report one
+    kind: str = "cuda"
 
 
 @dataclass(frozen=True, slots=True)

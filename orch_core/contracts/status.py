@@ -13,6 +13,7 @@ from typing import Literal, TypeAlias
 from orch_core.contracts.cluster_state import Failure, Finished, Recovery, Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.dashboard import DashboardStatus
+from orch_core.contracts.devices import OutOfService
 from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, ViewNumber, WorkerId
 
 
@@ -82,8 +83,8 @@ class WorkerStatus:
     evaluated: Mapping[str, float | None] = field(default_factory=dict)  # see Progress
     evaluated_at: GlobalStep | None = None
     version: Literal[1] = 1
-    device_wait_s: float = 0.0  # how long its script has been waiting for its own device
-    in_collective: bool = False  # it waits for the other members in a collective operation on its device
+    device_wait_s: float = 0.0  # how long its device has had work and completed none; see `device_stall`
+    in_collective: bool = False  # that time is spent in a collective, for which its own work is complete
     fingerprint: str = ""  # the versions and hardware that determine its results; empty until it is ready
 
     @property
@@ -144,6 +145,11 @@ class Offer:
     workers: int
     places: tuple[SlotId, ...] = ()  # the only slots that it accepts; if empty, the leader chooses
 
+    @property
+    def room(self) -> int:
+        """The number of workers that the agent offers to run."""
+        return len(self.places) or self.workers
+
 
 @dataclass(frozen=True, slots=True)
 class AgentStatus:
@@ -162,6 +168,9 @@ class AgentStatus:
     leaving: bool = False  # it has received SIGTERM, and waits until its coordinator has moved
     cannot_launch: str = ""  # why it has failed to use the launcher backend
     dashboard: DashboardStatus | None = None  # None unless the job has a dashboard that can move
+    out_of_service: tuple[OutOfService, ...] = ()
+    room: int | None = None  # the number of workers that its other devices can hold; None: none is out of service
+    lost_room: int = 0  # by how many workers that has reduced its offer
 
 
 Status: TypeAlias = WorkerStatus | AgentStatus
@@ -191,6 +200,7 @@ class AgentProgress:
     host: str  # its name
     room: int  # the number of workers that it can run
     workers: int  # the number of slots assigned to it
+    lost_room: int = 0  # see `AgentStatus`
 
     @property
     def free(self) -> int:

@@ -337,6 +337,7 @@ class _LeaderTerm:
             self._measured_at = now
             telemetry.hurry()
         telemetry.PARTITIONS.set(len(cluster_state.partitions))
+        telemetry.OUT_OF_SERVICE.set(len(cluster_state.out_of_service))
         if (view := cluster_state.view) is not None:
             telemetry.VIEW.number.set(view.number)
             telemetry.VIEW.members.set(len(view.members))

@@ -124,6 +124,7 @@ def _cluster_state(cluster_state: ClusterState) -> dict[str, Any]:
         "finished": codec.to_json(cluster_state.finished),
         "failure": codec.to_json(cluster_state.failure),
         "partitions": codec.to_json(cluster_state.partitions),
+        "out_of_service": codec.to_json(cluster_state.out_of_service),
         "events": codec.to_json(_latest(cluster_state.events)),
     }
 

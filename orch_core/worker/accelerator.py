@@ -1,15 +1,10 @@
 """Access to this worker's accelerator, whether it is CUDA, ROCm, XPU or an out-of-tree backend.
 
 PyTorch has a module for each kind (``torch.cuda``, ``torch.xpu``), with the same functions in each.
-
-Each worker sees only one of its host's GPUs, so that ``.cuda()`` and libraries that take the first GPU use the right
-one. For this the agent gives each worker a local index (the variable `SLOT`). A new worker reuses the index of one that
-has exited.
 """
 
 import inspect
-import re
-from collections.abc import Iterable, MutableMapping
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -17,35 +12,18 @@ from torch import Tensor
 
 from orch_core.worker.internals import torch_private
 
-SLOT = "ORCH_SLOT"
-
 #: Whether `torch.accelerator` can report the kind. Before PyTorch 2.7 it raises if there is no accelerator.
 _HAS_ACCELERATOR_API = hasattr(torch, "accelerator") and bool(
     inspect.signature(torch.accelerator.current_accelerator).parameters
 )
 
-#: GPU errors that the script causes, not the device: any other worker would get them too.
-_SCRIPT_ERRORS = re.compile(r"device-side assert|invalid (argument|configuration|device ordinal)|no kernel image")
-_FAILED = re.compile(r"(CUDA|HIP|XPU) error: ")
-
-
-def hide_other_gpus(environment: MutableMapping[str, str]) -> None:
-    """Hide all GPUs except this worker's. Call this before anything initializes the driver."""
-    if SLOT not in environment or not (torch.version.cuda or torch.version.hip):
-        return
-    of_hip = torch.version.hip is not None and "HIP_VISIBLE_DEVICES" in environment  # ROCm accepts both
-    name = "HIP_VISIBLE_DEVICES" if of_hip else "CUDA_VISIBLE_DEVICES"
-    if (count := torch.cuda.device_count()) > 1:  # this does not start the driver
-        visible = environment[name].split(",") if environment.get(name) else [str(index) for index in range(count)]
-        environment[name] = visible[int(environment[SLOT]) % count].strip()
-
 
 def own(slot: int) -> torch.device:
     """Select and return the device of the worker with local index `slot`, or the CPU if there is no accelerator."""
-    kind = _kind()
-    if kind is None or not (module := getattr(torch, kind)).is_available():
+    name = kind()
+    if name is None or not (module := getattr(torch, name)).is_available():
         return torch.device("cpu")
-    device = torch.device(kind, slot % module.device_count())
+    device = torch.device(name, slot % module.device_count())
     if device.index:
         module.set_device(device)
     return device
@@ -53,8 +31,8 @@ def own(slot: int) -> torch.device:
 
 def present() -> torch.device:
     """Return the default accelerator device, without an index, or the CPU if there is no accelerator."""
-    kind = _kind()
-    return torch.device("cpu" if kind is None or not getattr(torch, kind).is_available() else kind)
+    name = kind()
+    return torch.device("cpu" if name is None or not getattr(torch, name).is_available() else name)
 
 
 # ---------------------------------------------------------------- random numbers
@@ -115,20 +93,7 @@ class Streams:
                 present.wait_stream(stream)
 
 
-# ---------------------------------------------------------------- errors and exactness
-
-
-def has_failed(error: BaseException) -> bool:
-    """Return whether an exception means that the device is broken or no longer usable by this process.
-
-    Such an error is not the script's fault: this process must exit, and a replacement can continue.
-    """
-    kind, text = getattr(torch, "AcceleratorError", None), str(error)
-    if _SCRIPT_ERRORS.search(text) or isinstance(error, torch.cuda.OutOfMemoryError):
-        return False
-    return (kind is not None and isinstance(error, kind)) or (
-        isinstance(error, RuntimeError) and _FAILED.match(text) is not None
-    )
+# ---------------------------------------------------------------- exactness
 
 
 def is_exact(parameters: Iterable[Tensor]) -> bool:
@@ -159,7 +124,7 @@ def _precision() -> str:
         return "float32 as set"
 
 
-def _kind() -> str | None:
+def kind() -> str | None:
     """Return the accelerator type that PyTorch was built for, even if this machine has no such device."""
     if not _HAS_ACCELERATOR_API:
         return "cuda" if torch.version.cuda or torch.version.hip else None
@@ -169,6 +134,6 @@ def _kind() -> str | None:
 
 def _module(*, early: bool = False) -> Any:
     """Return the accelerator's module, such as ``torch.cuda``, if it is initialized or `early` is set, else None."""
-    kind = _kind()
-    module = None if kind is None else getattr(torch, kind)
+    name = kind()
+    module = None if name is None else getattr(torch, name)
     return module if module is not None and (early or module.is_initialized()) else None

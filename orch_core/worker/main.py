@@ -12,7 +12,6 @@ import io
 import linecache
 import logging
 import os
-import resource
 import signal
 import socket
 import sys
@@ -20,7 +19,7 @@ import threading
 import time
 import types
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn
+from typing import Any
 
 from orch_core import failpoints, plugins, telemetry
 from orch_core.contracts.cluster_state import Failure
@@ -29,6 +28,7 @@ from orch_core.local import environ, journal, lifeline, script_copy, stacks
 from orch_core.local.shared_memory import attach
 from orch_core.protocol.worker.member import is_failure
 from orch_core.worker import accelerator, missing_init, script_errors
+from orch_core.worker.device_guard import DeviceGuard
 from orch_core.worker.internals import import_hooks
 from orch_core.worker.run import attach as attach_run
 from orch_core.worker.session import Session
@@ -55,8 +55,9 @@ def main(argv: Sequence[str]) -> int:
     except ConfigurationError as error:
         print(f"orch: {error}", file=sys.stderr, flush=True)
         return 2
-    accelerator.hide_other_gpus(os.environ)
     _configure_logging()
+    guard = DeviceGuard(setting.slot, setting.devices, os.environ)
+    guard.select()
     _hold_lifeline()
     _share_journal()
     _show_stacks_on_signal(setting)
@@ -65,7 +66,7 @@ def main(argv: Sequence[str]) -> int:
         bridge = ControlBridge.of(setting.spec)
         control = ControlThread(setting, bridge, lambda code, reason: leave(setting, code, reason, flush))
         control.start(_signals())
-        session = Session(setting, bridge)
+        session = Session(setting, bridge, guard)
         _set_rank_variables(setting)
         attach_run(session)
         if setting.spec.integrations:
@@ -168,8 +169,8 @@ def _execute(setting: WorkerSettings, control: ControlThread, session: Session, 
 
 
 def _fail(setting: WorkerSettings, control: ControlThread, session: Session, error: BaseException) -> int:
-    if accelerator.has_failed(error):
-        _die(error)
+    if session.guard is not None:
+        session.guard.exit_if_at_fault(error)
     at = time.time()
     script_errors.add_hints(error, session)
     failure = script_errors.report(error, session, setting.worker, at)
@@ -181,17 +182,6 @@ def _fail(setting: WorkerSettings, control: ControlThread, session: Session, err
     session.save_before_failing(lambda: control.fail(failure))
     time.sleep(FLUSH_S)
     return failure.exit_code
-
-
-def _die(error: BaseException) -> NoReturn:
-    """Abort the process after an accelerator failure, so that the failure is handled like any other crash.
-
-    A new incarnation then replaces the worker, and a shard on which several workers have died ends the job.
-    """
-    print(script_errors.user_traceback(error), file=sys.stderr)
-    print("orch: the accelerator of this worker has failed, so the worker ends", file=sys.stderr, flush=True)
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    os.abort()
 
 
 # ---------------------------------------------------------------- the script

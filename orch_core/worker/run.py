@@ -93,7 +93,7 @@ class Run:
     @property
     def device(self) -> torch.device:
         """The accelerator that this worker uses, else the CPU."""
-        return self._session.device
+        return self._session.claimed_device
 
     @property
     def seed(self) -> int:

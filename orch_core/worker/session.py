@@ -29,6 +29,7 @@ from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.worker import accelerator, script_errors
 from orch_core.worker.checkpoint.run_save import FileSaver
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
+from orch_core.worker.device_guard import DeviceGuard
 from orch_core.worker.loops.collectives import Gathering
 from orch_core.worker.loops.loops import ONE_TRAINING, Loops
 from orch_core.worker.seeds import fingerprint, seed_all
@@ -48,8 +49,9 @@ logger = logging.getLogger(__name__)
 class Session:
     """The training state of one worker process, which connects the script's API calls to the loops and the job."""
 
-    def __init__(self, setting: WorkerSettings, bridge: ControlBridge) -> None:
+    def __init__(self, setting: WorkerSettings, bridge: ControlBridge, guard: DeviceGuard | None = None) -> None:
         self.setting = setting
+        self.guard = guard  # None under plain Python
         self.seed = setting.spec.seed
         self.generator = torch.Generator()
         self.failed = False  # the script has raised an exception, so do not wait for the end of training
@@ -117,6 +119,8 @@ class Session:
             self._begun = True
             self._facts["source"] = _source()
             torch.set_num_threads(self.setting.spec.threads)
+            if self.guard is not None:
+                self.guard.check()
             if seeds:
                 self.seed_all()
             self._bridge.tell(doing="building the model")
@@ -131,7 +135,15 @@ class Session:
     @functools.cached_property
     def device(self) -> torch.device:
         """This worker's device. It is looked up on first use, because the script may first import a device backend."""
-        return accelerator.own(self.setting.slot)
+        return accelerator.own(self.setting.slot) if self.guard is None else self.guard.for_batches(self._parameters())
+
+    @functools.cached_property
+    def claimed_device(self) -> torch.device:
+        """The device for the script's own use. Unlike `device`, it is never the CPU in place of a failed device."""
+        return self.device if self.guard is None else self.guard.claim()
+
+    def _parameters(self) -> list[torch.nn.Parameter]:
+        return [*self.prepared.loose, *(one for model in self.prepared.models for one in model.parameters())]
 
     @property
     def step(self) -> GlobalStep:
@@ -229,12 +241,15 @@ class Session:
         if training is not None:
             numbers = f"loops {training.epochs} epochs, {training.samples} samples, batch size {training.batch_size}"
             model = (numbers, *self.prepared.describe())
-        announcement = Announcement(fingerprint(self.device), model, training, self._checkpoints.open())
+        device = self.device if self.guard is None else self.guard.for_training(self._parameters())
+        announcement = Announcement(fingerprint(device), model, training, self._checkpoints.open())
         self._bridge.tell_now(announcement=announcement, training=training, doing="")
         failpoints.reach("before-first-view", 0)
 
     def note(self, step: GlobalStep | None, shard: Shard = Shard(0), samples: Sequence[int] = ()) -> None:
         """Record the step, shard and samples being computed, for the agent to read if this process is killed."""
+        if self.guard is not None and step is not None:
+            self.guard.computes(step)
         if self._notes is not None:
             self._notes.write(None if step is None else Note(step, shard, tuple(samples)))
 

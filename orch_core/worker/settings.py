@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from orch_core.contracts import codec
+from orch_core.contracts import codec, devices
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
+from orch_core.contracts.devices import DeviceBrief
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, slot_and_incarnation, worker_id
 from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
@@ -34,6 +35,7 @@ class WorkerSettings:
     summary: Path | None = None  # where to write the summary under plain Python
     started_at: float = field(default_factory=time.time)
     exit_report: str = ""  # the path of the file for a last report to the agent
+    devices: DeviceBrief = field(default_factory=DeviceBrief)
 
     @property
     def alone(self) -> bool:
@@ -65,6 +67,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         slot_and_incarnation(worker)
         folder = Path(environment["ORCH_JOB_FOLDER"])
         job = codec.decode(JobFile, (folder / "job.json").read_bytes())
+        brief = codec.decode(DeviceBrief, environment.get(devices.VARIABLE, "{}"))
     except (KeyError, ValueError, OSError, MalformedMessage) as error:
         raise ConfigurationError(
             f"ORCH_WORKER is set, but this worker cannot find its job ({error}): workers are started by `orch run`; "
@@ -83,6 +86,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         slot=_integer(environment, "ORCH_SLOT", 0),
         started_at=job.started_at,
         exit_report=environment.get(exit_report.VARIABLE, ""),
+        devices=brief,
     )
 
 

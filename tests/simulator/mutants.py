@@ -182,7 +182,7 @@ overtaken-goes-on: a worker that returned and is more than a step behind exits t
     worker.member.stand: if w not in behind and w not in lagging) => if False)
 drained-place-filled: a drained slot stays empty
     leader.decision.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.seats => False
-    leader.commands._with_slots: drained=drained => drained=()
+    leader.commands.with_slots: drained=drained => drained=()
 last-place-kept: a leaving member does not keep a waiting worker out of the view
     leader.views.next_view: sum(not leaves(m.worker, cluster_state, observed) for m in stay) => len(stay)
 formed-on-arrival: a view is formed when each member holds the state

@@ -24,7 +24,7 @@ from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
 from orch_core.local.priority import carry_data
 from orch_core.protocol.agent.children import Process
-from orch_core.protocol.agent.fleet import AgentRecord, observe, orphans, pause_s, reconcile
+from orch_core.protocol.agent.fleet import AgentRecord, observe, orphans, pause_s, reconcile, with_lost_room
 
 READ_S = 0.2
 LOOK_S = 1.0
@@ -205,6 +205,7 @@ class Fleet:
             self._warn_if_one_machine(cluster_state)
         if ends:
             return
+        wanted = with_lost_room(wanted, self._connected.values())
         plan = reconcile(wanted, self._backend.room, tuple(self._agents.values()), now, self._backend.spares)
         for name in plan.hand_back:
             self._announce(f"{name} is not needed any more, and is handed back")

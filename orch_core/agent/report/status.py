@@ -19,6 +19,7 @@ from orch_core.contracts.status import AgentStatus, Note, Offer, ProcessReport, 
 from orch_core.contracts.summary import Summary
 from orch_core.local.atomic import write_atomically
 from orch_core.protocol.agent.children import Process, processes_to_report
+from orch_core.protocol.agent.devices import DevicePool, reduced
 from orch_core.protocol.job_summary import summary_json
 
 logger = logging.getLogger(__name__)
@@ -51,6 +52,7 @@ class Reporter:
         self.ports: tuple[str, str] | None = None
         self.dashboard: DashboardStatus | None = None
         self.agent = agent or AgentId(f"agent-{self._host}")
+        self.devices = DevicePool(self.agent, self._host, wanted=0 if offer is None else offer.room)
         self._sequence = first_sequence()
         self._last_words: dict[WorkerId, ExitRecord] = {}
         self._stacks: dict[WorkerId, Stacks] = {}
@@ -73,6 +75,8 @@ class Reporter:
         reported = processes_to_report(tuple(processes), cluster_state)
         self._last_words = {p.worker: self._last_words[p.worker] for p in reported if p.worker in self._last_words}
         self._stacks = {p.worker: self._stacks[p.worker] for p in reported if p.worker in self._stacks}
+        room, living = self.devices.room, [p.worker for p in reported if not p.ended]
+        offer = None if self.offer is None else reduced(self.offer, room, living)
         return AgentStatus(
             agent=self.agent,
             sequence=self._sequence,
@@ -80,12 +84,15 @@ class Reporter:
             processes=tuple(self._report(p) for p in reported),
             failure=failure,
             stop=stop,
-            offer=self.offer,
+            offer=offer,
             coming=self.coming,
             ports=self.ports,
             leaving=self.leaving,
             cannot_launch=self.cannot_launch,
             dashboard=self.dashboard,
+            out_of_service=self.devices.out_of_service,
+            room=room,
+            lost_room=0 if self.offer is None or offer is None else self.offer.room - offer.room,
         )
 
     def _report(self, process: Process) -> ProcessReport:

@@ -235,6 +235,7 @@ def _headlines(status: StatusJson) -> list[str]:
     from orch_core.cli.output.display import lasted, means_text
     from orch_core.contracts import codec
     from orch_core.contracts.cluster_state import Training
+    from orch_core.contracts.devices import OutOfService
 
     training = status.get("training")
     total = codec.from_json(Training, training).steps if training else None
@@ -259,6 +260,7 @@ def _headlines(status: StatusJson) -> list[str]:
         lines.append(f"paused until there are at least {status.get('min_workers', 1)} workers")
     if (many := status.get("unhosted")) and status["status"] not in FINAL:
         lines.append(f"{many} worker{' waits' if many == 1 else 's wait'} for a host")
+    lines += [_cell(codec.from_json(OutOfService, one).text) for one in status.get("out_of_service", ())]
     if view:
         lines.append(f"view {view.get('number')}: {_cell(view.get('reason'))}")
     if newest := status.get("checkpoint"):

@@ -7,6 +7,7 @@ follows:
 ======================  ================================================================================
 exit code 75            evicted: restarted, not counted
 a signal, another code  restarted and counted: more than `max_restarts` within 10 minutes fail the job
+a failed device         restarted, not counted: see `devices`
 a failure record        the script or its configuration is wrong: no restart, the leader fails the job
 0 after "finished"      the slot is done
 0 after leaving         not a failure: restarted if the slot is still wanted
@@ -83,6 +84,7 @@ class Process:
     doomed_at: float | None = None  # since when the cluster state has shown the live process as gone
     asked_at: float | None = None  # when it was sent SIGTERM
     leaderless: LeaderlessEnd = field(default_factory=LeaderlessEnd)  # how it ends, if it has no leader
+    device_failed: bool = False  # it ends because of its device, or because it does not fit the job
 
     @property
     def alive(self) -> bool:
@@ -96,7 +98,7 @@ class Process:
     @property
     def counts(self) -> bool:
         """Whether the process has exited in a way that counts against `max_restarts`."""
-        if self.alive or self.doomed_at is not None or self.asked_at is not None:
+        if self.alive or self.doomed_at is not None or self.asked_at is not None or self.device_failed:
             return False
         return is_failure(self.exit_code)
 

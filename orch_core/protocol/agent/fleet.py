@@ -82,6 +82,14 @@ def reconcile(wanted: int, room: int, agents: Sequence[AgentRecord], now: float,
     return FleetRequest(hand_back=tuple(agent.name for agent in (*waiting, *idle) if agent.is_ours)[:spare])
 
 
+def with_lost_room(wanted: int, agents: Iterable[AgentProgress]) -> int:
+    """Return the number of workers to plan for, which includes the room that agents have lost to failed devices.
+
+    The number is at most doubled, in case every new host is unfit for the job.
+    """
+    return wanted + min(wanted, sum(agent.lost_room for agent in agents))
+
+
 def pause_s(failures: int) -> float:
     """Return the seconds to wait before starting agents again after `failures` consecutive failed starts."""
     return min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 16), LONGEST_PAUSE_S) if failures else 0.0

@@ -12,6 +12,7 @@ from itertools import pairwise
 from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, View, ViewMember
 from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import Phase
+from orch_core.protocol.leader.device_faults import may_join
 from orch_core.protocol.leader.failure_detector import Observed, is_stale, leaves, steady_since
 
 FLAPS_FORGOTTEN_S = 300.0
@@ -47,7 +48,7 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
         can_begin = status is not None and (status.applied is not None or regular or not train)
         if cluster_state.checkpoints and not living and status is not None:
             can_begin = status.applied is not None or status.starts_anew  # otherwise it must read a checkpoint first
-        if status is not None and waits and fine and can_begin:
+        if status is not None and waits and fine and can_begin and may_join(slot.worker, cluster_state, observed):
             found.append(ViewMember(slot.worker, status.address))
     return found
 

@@ -72,7 +72,7 @@ def _scale(cluster_state: ClusterState, text: str) -> Changed | None:
     seats = list(cluster_state.worker_seats)[:wanted]
     lowest = (SlotId(f"w{i}") for i in range(wanted + len(seats)))
     seats += [slot for slot in lowest if slot not in seats][: wanted - len(seats)]
-    return _with_slots(cluster_state, seats), f"scaled from {cluster_state.wanted} to {wanted}"
+    return with_slots(cluster_state, seats), f"scaled from {cluster_state.wanted} to {wanted}"
 
 
 def _drain(cluster_state: ClusterState, worker: str, *, replaced: bool) -> Changed | None:
@@ -95,11 +95,11 @@ def _drain(cluster_state: ClusterState, worker: str, *, replaced: bool) -> Chang
             "add --replace to start a new worker in its place"
         )
     if slot.id != MAIN:
-        return _with_slots(
+        return with_slots(
             cluster_state, [s for s in cluster_state.worker_seats if s != slot.id]
         ), f"{slot.worker} is drained"
     emptied = cluster_state.worker_seats[-1]
-    changed = _with_slots(cluster_state, list(cluster_state.worker_seats[:-1]))
+    changed = with_slots(cluster_state, list(cluster_state.worker_seats[:-1]))
     changed = replace(changed, draining=tuple(sorted({*changed.draining, slot.worker}, key=worker_order)))
     return changed, f"{slot.worker}, the main worker, is drained and replaced, and {emptied} is removed instead of it"
 
@@ -141,7 +141,7 @@ def _is_last_holder(cluster_state: ClusterState, worker: WorkerId) -> bool:
     return worker in holders and staying in ([], [worker])
 
 
-def _with_slots(cluster_state: ClusterState, seats: list[SlotId]) -> ClusterState:
+def with_slots(cluster_state: ClusterState, seats: list[SlotId]) -> ClusterState:
     """Return the cluster state with `seats` as the worker slots to fill.
 
     The workers in other slots are drained by id, so that they leave even if their slot is wanted again before they are

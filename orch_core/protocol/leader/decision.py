@@ -2,7 +2,7 @@
 
 :func:`decide` runs on every status and every deadline, and applies these rules in order:
 
-1. record what processes report about themselves (``incarnations.take_in``);
+1. record what processes report about themselves (``incarnations.take_in``) and their devices (``device_faults``);
 2. end the job if there is a failure;
 3. if the only coordinator has lost its log, locate all members before anything else (``log_recovery.gather``);
 4. end the job if all members have finished training (``_finish``);
@@ -31,6 +31,7 @@ from orch_core.protocol.leader import (
     checkpoint_schedule,
     commands,
     dashboard_placement,
+    device_faults,
     fleet_manager,
     hang_detector,
     log_recovery,
@@ -145,6 +146,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     new = checkpoint_schedule.take_in(
         take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, wall), observed, wall
     )
+    new = device_faults.respond(new, observed, now, wall)
     again: float | None = None
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
         again = now + until - wall

@@ -84,7 +84,9 @@ def _progress(previous: Heard[S], status: S, now: float) -> tuple[float, float]:
     old: WorkerStatus | AgentStatus = previous.status
     if not isinstance(status, WorkerStatus) or not isinstance(old, WorkerStatus):
         return previous.moved_at, 0.0
-    if (old.applied, old.entered, old.computing) == (status.applied, status.entered, status.computing):
+    if all(
+        getattr(old, name) == getattr(status, name) for name in ("applied", "entered", "computing", "in_collective")
+    ):
         return previous.moved_at, previous.longest_s
     stayed = now - previous.moved_at
     return now, max(stayed, previous.longest_s) if old.applied == status.applied else 0.0

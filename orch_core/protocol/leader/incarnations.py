@@ -113,8 +113,9 @@ def _record_exits(cluster_state: ClusterState, observed: Observed, wall: float) 
         kind = "exited" if expected else "died"
         cluster_state = cluster_state.told(wall, kind, f"{report.worker} {end_of(report)}", report.worker)
         if report.exit_code is not None and report.exit_code < 0 and report.note is not None:
-            stuck = any(s.worker == report.worker and s.replaced for s in cluster_state.stuck)
-            deaths.append(Death(report.worker, report.note.step, report.note.shard, stuck))
+            stuck = [s for s in cluster_state.stuck if s.worker == report.worker and s.replaced]
+            if not any(s.device for s in stuck):  # `hang_detector` counts those
+                deaths.append(Death(report.worker, report.note.step, report.note.shard, bool(stuck)))
     relevant = _relevant(cluster_state)
     return amended(
         cluster_state,

@@ -97,20 +97,28 @@ def unhosted(cluster_state: ClusterState, observed: Observed, now: float) -> int
     return len(_waiting(cluster_state, _offers(observed, now), observed, now)[0])
 
 
+def without_device(cluster_state: ClusterState, observed: Observed, now: float) -> int:
+    """Count the slots that are waiting only because devices have failed on hosts that can still run a worker."""
+    offers = _offers(observed, now)
+    lost = sum(observed.agents[agent].status.lost_room for agent, offer in offers.items() if offer.room)
+    return min(lost, unhosted(cluster_state, observed, now)) if lost else 0
+
+
 def _waiting(
     cluster_state: ClusterState, offers: Mapping[AgentId, Offer], observed: Observed, now: float
 ) -> tuple[Sequence[SlotId], Counter[AgentId]]:
     """Return the slots that need an agent, and the number of other slots that each agent holds."""
     held, slots_by_id = {a.place: a for a in cluster_state.assignments}, {p.id: p for p in cluster_state.places}
     load: Counter[AgentId] = Counter()
-    waiting = []
-    for slot in cluster_state.seats:
+    waiting = set()
+    filled = {p.id for p in cluster_state.places if p.state is not IncarnationState.GONE}
+    for slot in sorted(cluster_state.seats, key=lambda slot: slot not in filled):  # live workers keep their room
         current = held.get(slot)
         if current is None or _is_free(current, slots_by_id.get(slot), offers, load, observed, now):
-            waiting.append(slot)
+            waiting.add(slot)
         else:
             load[current.agent] += 1
-    return waiting, load
+    return [slot for slot in cluster_state.seats if slot in waiting], load
 
 
 def _distribute(
@@ -145,6 +153,8 @@ def _main_waits_until(held: Mapping[SlotId, Assignment], observed: Observed, now
     """Return the time until which the main worker's slot waits for a new host."""
     if any(heard.status.coming and now <= _lost_at(agent, observed) for agent, heard in observed.agents.items()):
         return math.inf
+    if MAIN in held and (heard := observed.agents.get(held[MAIN].agent)) is not None and heard.status.lost_room:
+        return now  # its device has failed, and no platform replaces a host for that
     return _lost_at(held[MAIN].agent, observed) + MAIN_S if MAIN in held else now
 
 
@@ -163,7 +173,7 @@ def _make_room(
         held[yielding.place] = replace(yielding, agent=NOBODY)
         return cluster_state, yielding.agent
     if newest.worker not in cluster_state.draining:
-        text = f"{newest.worker} makes room for the main worker, {MAIN}, whose host is lost"
+        text = f"{newest.worker} makes room for the main worker, {MAIN}, whose host or device is lost"
         cluster_state = replace(cluster_state, draining=(*cluster_state.draining, newest.worker)).told(
             wall, "drain", text
         )
@@ -193,9 +203,9 @@ def heard_agents(cluster_state: ClusterState, observed: Observed, now: float) ->
     held = Counter(a.agent for a in cluster_state.assignments if a.place in seats)
     offers = _offers(observed, now)
     return tuple(
-        AgentProgress(_host(agent, observed), _room(offer), held[agent])
+        AgentProgress(_host(agent, observed), offer.room, min(held[agent], offer.room) if lost else held[agent], lost)
         for agent, offer in offers.items()
-        if _room(offer)
+        if offer.room + (lost := observed.agents[agent].status.lost_room)
     )
 
 
@@ -233,7 +243,7 @@ def _is_free(
     lost = now > _lost_at(current.agent, observed)
     if newest is None or newest.state is IncarnationState.GONE:
         offer = offers.get(current.agent)
-        return lost or (offer is not None and load[current.agent] >= _room(offer))
+        return lost or (offer is not None and load[current.agent] >= offer.room)
     waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
     return lost and waits and now > _last_status_at(newest.worker, observed) + LOST_S
 
@@ -276,10 +286,6 @@ def _offers(observed: Observed, now: float) -> Mapping[AgentId, Offer]:
     """Return the offers of the agents that are not lost."""
     found = {agent: heard for agent, heard in observed.agents.items() if now <= _lost_at(agent, observed)}
     return {agent: heard.status.offer for agent, heard in found.items() if heard.status.offer is not None}
-
-
-def _room(offer: Offer) -> int:
-    return len(offer.places) or offer.workers
 
 
 def _last_status_at(worker: WorkerId, observed: Observed) -> float:

@@ -73,6 +73,7 @@ from orch_core.protocol.leader.failure_detector import (
     silent_at,
     training_point_of,
 )
+from orch_core.protocol.leader.slot_assignment import without_device
 from orch_core.protocol.sharding.optimizer_holdings import lost
 
 START_PATIENCE_S = 10.0  # view 1 begins without the rest, this long after the last worker became ready
@@ -190,10 +191,13 @@ def _start(
     """
     if not ready:
         return cluster_state, None
+    expected = max(
+        cluster_state.job.min_workers, len(cluster_state.seats) - without_device(cluster_state, observed, now)
+    )
     if cluster_state.checkpoints not in ((), (UNHEARD,)) and all(
         observed.workers[m.worker].status.applied is None for m in ready
     ):
-        if len(ready) < len(cluster_state.seats):
+        if len(ready) < expected:
             tell_at = max(observed.workers[m.worker].phase_since for m in ready) + START_PATIENCE_S
             return (cluster_state, tell_at) if now < tell_at else (_waiting_for_all(cluster_state, wall), None)
         statuses = [observed.workers[m.worker].status for m in ready]
@@ -201,7 +205,7 @@ def _start(
         if unread or (cluster_state.job.resume and not cluster_state.job.auto_resume):
             failure = _nothing_to_resume(ready[0].worker, unread, wall)
             return replace(cluster_state, failure=failure, status=JobStatus.FAILED), None
-    if len(ready) < len(cluster_state.seats):
+    if len(ready) < expected:
         patience = max(observed.workers[m.worker].phase_since for m in ready) + START_PATIENCE_S
         statuses = [observed.workers[m.worker].status for m in ready]
         if cluster_state.checkpoints and all(s.applied is None or s.read_older for s in statuses):

@@ -79,4 +79,5 @@ def status_of(
         exchanges=script.exchanges,
         has_shard_state=script.has_shard_state,
         settled=script.settled,
+        fingerprint=member.fingerprint,
     )

@@ -231,6 +231,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The clock of {{ $labels.host_name }} is off by {{ $value | humanizeDuration }}'
+      - alert: DeviceOutOfService
+        expr: max(orch_devices_out_of_service) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'Devices out of service: {{ $value }}. orch status shows which ones, and why'
       - alert: DeviceErrors
         expr: increase(hw_errors_total[10m]) > 0
         labels: {severity: critical}

@@ -1,0 +1,75 @@
+"""Listing a host's accelerators, and hiding all but one from a worker.
+
+Each worker sees only one GPU, so that ``.cuda()`` and libraries that take the first GPU use the right one. Indices
+shift when a GPU disappears, so a GPU is recognized by its UUID.
+
+An out-of-tree backend whose devices can be hidden names the variable in its module's attribute `VISIBLE_DEVICES`.
+"""
+
+import contextlib
+import os
+from collections.abc import Callable, Mapping, MutableMapping
+from pathlib import Path
+
+import torch
+
+from orch_core.contracts.devices import Device
+
+DEVICE_FILES = Path("/dev")
+
+
+def list_devices(kind: str, environment: Mapping[str, str]) -> tuple[Device, ...]:
+    """Return the visible devices of a kind. This starts the driver, after which no device can be hidden."""
+    listed = environment.get(_variable(kind, environment))
+    names = [name.strip() for name in (listed or "").split(",") if name.strip()]
+    if names and names[0].startswith("MIG-"):  # CUDA counts only the first of these
+        return tuple(Device(name) for name in names)
+    count = getattr(torch, kind).device_count()
+    if not count and kind == "cuda" and torch.version.cuda:  # a failed driver counts none
+        count = _device_files() if listed is None else min(_device_files(), len({*names} - {"-1"}))
+    names += [str(index) for index in range(len(names), count)]
+    return tuple(Device(names[index], uuid(kind, index), kind) for index in range(count))
+
+
+def show_only(kind: str, device: Device, environment: MutableMapping[str, str], *, by_uuid: bool) -> bool:
+    """Hide all other devices from this process, and return whether the backend can do that."""
+    if variable := _variable(kind, environment):
+        is_index = device.name.isdigit() and torch.version.hip is None  # HIP's variable takes only indices
+        environment[variable] = f"GPU-{device.uuid}" if by_uuid and device.uuid and is_index else device.name
+    return bool(variable)
+
+
+def uuid(kind: str, index: int) -> str:
+    """Return the UUID of a visible device, or an empty string if the backend has none or the device has failed."""
+    try:
+        return str(getattr(torch, kind).get_device_properties(index).uuid)
+    except Exception:  # noqa: BLE001 - each backend has its own types of errors
+        return ""
+
+
+def in_child(task: Callable[[], bytes]) -> bytes | None:
+    """Run `task` in a fork, so that the driver does not start in this process. Return None if the task fails."""
+    reading, writing = os.pipe()
+    if (pid := os.fork()) == 0:
+        with contextlib.suppress(BaseException):
+            with open(writing, "wb") as pipe:
+                pipe.write(task())
+            os._exit(0)
+        os._exit(1)
+    os.close(writing)
+    with open(reading, "rb") as answer:
+        result = answer.read()
+    return None if os.waitpid(pid, 0)[1] else result
+
+
+def _variable(kind: str, environment: Mapping[str, str]) -> str:
+    """Return the name of the variable that lists the visible devices, or an empty string if there is none."""
+    if kind != "cuda":
+        return str(getattr(getattr(torch, kind), "VISIBLE_DEVICES", ""))
+    of_hip = torch.version.hip is not None and "HIP_VISIBLE_DEVICES" in environment  # ROCm accepts both
+    return "HIP_VISIBLE_DEVICES" if of_hip else "CUDA_VISIBLE_DEVICES"
+
+
+def _device_files() -> int:
+    """Count the NVIDIA GPUs whose device files this process may use."""
+    return sum(os.access(path, os.R_OK | os.W_OK) for path in DEVICE_FILES.glob("nvidia[0-9]*"))

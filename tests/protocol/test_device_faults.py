@@ -1,0 +1,182 @@
+"""Tests of the agent's and the leader's rules for failed devices and for joiners that do not fit."""
+
+import signal
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import Assignment, Cause, ClusterState, IncarnationState, Slot, View, ViewMember
+from orch_core.contracts.devices import Device, DeviceReport, DeviceState, OutOfService
+from orch_core.contracts.job import NEWEST, JobSpec, JobStatus
+from orch_core.contracts.status import AgentProgress, AgentStatus, Offer, Phase, WorkerStatus
+from orch_core.protocol.agent import devices
+from orch_core.protocol.agent.children import Kill, Process, Signal, Start, reconcile
+from orch_core.protocol.agent.devices import DevicePool, free_device_for_main, reduced
+from orch_core.protocol.agent.fleet import with_lost_room
+from orch_core.protocol.leader import admission, device_faults, views
+from orch_core.protocol.leader.decision import decide
+from orch_core.protocol.leader.failure_detector import Observed, hear
+from orch_core.protocol.leader.slot_assignment import assign
+
+SPEC = JobSpec(name="job", script="train.py", workers=4, shards=4, max_restarts=0)
+OUT = OutOfService("a", "one", "1", "w1.2", "it burns")
+
+
+def pool(count, workers):
+    made = DevicePool("a", "one", wanted=workers)
+    assert [made.give(f"w{number}.1") for number in range(workers)] == list(range(workers))
+    made.hear("w0.1", DeviceReport(devices=tuple(Device(str(number)) for number in range(count))), 0.0)
+    return made
+
+
+def job(*gone, spec=SPEC, **fields):
+    """Return a running job in which the first workers of the slots `gone` have died."""
+    state = {False: IncarnationState.MEMBER, True: IncarnationState.GONE}
+    places = tuple(Slot(f"w{n}", f"w{n}.1", state[f"w{n}" in gone]) for n in range(spec.workers))
+    members = tuple(ViewMember(slot.worker, "h:1") for slot in places if slot.id not in gone)
+    view = View(2, members, Cause.DEATH, "", 5, 1.0)
+    return ClusterState(spec, 0.0, JobStatus.RUNNING, wanted=spec.workers, places=places, views=(view,), **fields)
+
+
+def observed(*statuses):
+    workers = {s.worker: hear(None, s, 0.0) for s in statuses if isinstance(s, WorkerStatus)}
+    return Observed(workers, {s.agent: hear(None, s, 0.0) for s in statuses if isinstance(s, AgentStatus)})
+
+
+def agent(name="a", **fields):
+    return AgentStatus(name, 1, name, **fields)
+
+
+def test_workers_have_the_lowest_indices_that_no_living_one_has():
+    made = pool(2, 3)
+    made.release("w0.1")
+    assert [made.give("w0.2"), made.give("w7.1")] == [0, 3]
+    assert made.room is None
+
+
+@pytest.mark.parametrize(("count", "workers", "index", "room"), [(4, 3, 3, 3), (4, 4, None, 3), (0, 4, None, 3)])
+def test_a_replacement_gets_a_spare_device_or_none(count, workers, index, room):
+    made = pool(count, workers)
+    made.hear("w1.1", DeviceReport(DeviceState.UNFIT, "it burns"), 0.0)
+    made.release("w1.1")
+    made.expect(8)
+    assert (made.give("w1.2"), made.room) == (index, room)
+    assert made.brief("", joins=True).troubled
+
+
+@pytest.mark.parametrize(("apart_s", "room"), [(1.0, 1), (devices.FAULTS_WINDOW_S / 2, None)])
+def test_a_device_on_which_workers_keep_failing_goes_out_of_service(apart_s, room):
+    made = pool(2, 2)
+    for life in range(1, devices.FAULTS + 1):
+        assert made.room is None
+        for _ in range(3):  # the agent reads each report several times
+            made.hear(f"w1.{life}", DeviceReport(DeviceState.FAILED, "it burns"), life * apart_s)
+        made.release(f"w1.{life}")
+        made.give(f"w1.{life + 1}")
+    assert made.room == room
+
+
+def test_a_check_has_a_deadline_that_a_suspension_does_not_use_up():
+    made, checking = pool(2, 2), DeviceReport(DeviceState.CHECKING)
+    made.check_s = 2.5
+    for now in (0.0, 1000.0, 1001.0):
+        made.hear("w1.1", checking, now)
+    assert not made.is_blamed("w1.1")
+    made.hear("w1.1", checking, 1002.0)
+    assert [(one.device, one.worker) for one in made.out_of_service] == [("1", "w1.1")]
+
+
+def test_a_failed_device_uses_up_no_restart():
+    dead = Process("w0.1", 1, 0.0, exited_at=60.0, exit_code=-signal.SIGABRT)
+    assert reconcile(None, SPEC, [dead], 60.0).failure is not None
+    verdict = reconcile(None, SPEC, [replace(dead, device_failed=True)], 60.0)
+    assert verdict.failure is None
+    assert Start("w0.2") in verdict.actions
+
+
+def test_an_offer_shrinks_to_the_room_and_keeps_the_slots_in_use():
+    assert reduced(Offer(2), 3, ()) == Offer(2)
+    assert reduced(Offer(4), 3, ()) == Offer(3)
+    assert reduced(Offer(2, ("w1", "w2")), 1, ["w2.1"]) == Offer(1, ("w2",))
+
+
+@pytest.mark.parametrize(
+    ("gone", "seats", "draining"), [("w1", ("w0", "w2", "w3"), ()), ("w0", ("w0", "w1", "w2"), ("w3.1",))]
+)
+def test_a_job_on_one_host_gives_up_a_slot_but_never_the_main_one(gone, seats, draining):
+    heard = observed(agent(out_of_service=(OUT,), room=3))
+    new = device_faults.respond(job(gone), heard, 0.0, 0.0)
+    assert (new.seats, new.draining, new.cut, new.out_of_service) == (seats, draining, None, (OUT,))
+    assert [event.kind for event in new.events] == ["device", "drain"]
+    assert device_faults.respond(new, heard, 0.0, 0.0) == new
+    assert device_faults.respond(new, observed(), 0.0, 0.0) == new  # a new leader
+
+
+@pytest.mark.parametrize(("room", "text"), [(0, "no device is left"), (2, "only 2 of --min-workers 3")])
+def test_a_job_on_one_host_fails_without_enough_devices(room, text):
+    state = job("w1", spec=replace(SPEC, min_workers=3))
+    new = decide(state, observed(agent(out_of_service=(OUT,), room=room)), 0.0, 100.0).cluster_state
+    assert new.status is JobStatus.FAILED
+    assert text in new.failure.message
+    assert "it burns" in new.failure.message
+
+
+def test_the_last_member_saves_its_state_and_ends_if_the_main_worker_needs_its_device():
+    state, last = job("w0", "w1", "w2", spec=replace(SPEC, checkpoint="there")), Process("w3.1", 7, 0.0)
+    assert free_device_for_main("w0.2", state, [last], 0.0) == ()
+    state = replace(state, draining=("w3.1",))
+    assert free_device_for_main("w1.2", state, [last], 0.0) == ()
+    assert free_device_for_main("w0.2", state, [last], 0.0) == (Signal(7, signal.SIGTERM),)
+    asked = [replace(last, asked_at=0.0)]
+    assert free_device_for_main("w0.2", state, asked, 1.0) == ()
+    assert free_device_for_main("w0.2", state, asked, devices.HAND_OVER_S) == (Kill(7),)
+
+
+def on_one_agent(gone):
+    return job(gone, assignments=tuple(Assignment(f"w{n}", "a", 1) for n in range(4)))
+
+
+@pytest.mark.parametrize("gone", ["w0", "w1"])
+def test_a_slot_moves_to_the_free_room_of_another_host(gone):
+    heard = observed(agent(offer=Offer(3), room=3, lost_room=1), agent("b", offer=Offer(1)))
+    new, _ = assign(on_one_agent(gone), heard, 0.0, 0.0)
+    assert [one for one in new.assignments if one.agent == "b"] == [Assignment(gone, "b", 2)]
+
+
+def test_without_free_room_another_worker_yields_to_the_main_worker_at_once():
+    new, _ = assign(on_one_agent("w0"), observed(agent(offer=Offer(3), room=3, lost_room=1)), 0.0, 0.0)
+    assert new.draining == ("w3.1",)
+
+
+@pytest.mark.parametrize(("lost_room", "starts"), [(0, False), (1, True)])
+def test_the_search_for_a_checkpoint_does_not_wait_for_a_worker_that_has_no_device(lost_room, starts):
+    state = ClusterState(
+        replace(SPEC, resume=(NEWEST,), auto_resume=True),
+        0.0,
+        wanted=4,
+        checkpoints=(NEWEST,),
+        places=tuple(Slot(f"w{n}", f"w{n}.1", IncarnationState.READY) for n in range(3)),
+        assignments=tuple(Assignment(f"w{n}", "a", 1) for n in range(3)),
+    )
+    ready = [WorkerStatus(slot.worker, 1, 1, "a", "h:1", Phase.READY, starts_anew=True) for slot in state.places]
+    heard = observed(*ready)
+    heard.agents["a"] = hear(None, agent(offer=Offer(3), lost_room=lost_room), 1.0)
+    assert (views.next_view(state, heard, 1.0, 1.0)[0].view is not None) == starts
+
+
+def test_lost_room_is_ordered_again_but_not_without_end():
+    assert with_lost_room(8, [AgentProgress("a", 3, 3, 1), AgentProgress("b", 4, 4)]) == 9
+    assert with_lost_room(8, [AgentProgress(str(n), 0, 0, 4) for n in range(5)]) == 16
+
+
+@pytest.mark.parametrize("theirs", ["torch 2, H100", "torch 2, A100"])
+def test_a_joiner_with_another_fingerprint_is_rejected_and_never_admitted(theirs):
+    state = job("w3")
+    state = replace(state, places=(*state.places[:3], Slot("w3", "w3.2", IncarnationState.READY)))
+    joiner = WorkerStatus("w3.2", 1, 1, "a", "h:1", Phase.READY, fingerprint=theirs)
+    heard = observed(replace(joiner, worker="w0.1", phase=Phase.TRAINING, fingerprint="torch 2, H100"), joiner)
+    new, fits = device_faults.respond(state, heard, 0.0, 0.0), "H100" in theirs
+    assert [one.why for one in new.rejected] == ([] if fits else ["w3.2 has A100, but the job has H100"])
+    assert bool(admission.ready(new, heard)) == fits
+    assert not admission.ready(state, observed(joiner))  # no member has reported to this leader yet
+    assert device_faults.respond(new, heard, 0.0, 0.0) == new

@@ -1,0 +1,57 @@
+"""Tests of which errors are blamed on the device, and of the check that decides the doubtful ones."""
+
+import pytest
+import torch
+
+from orch_core.worker import device_check
+from orch_core.worker.device_errors import device_fault, is_out_of_memory
+from tests.scripts import cuda_errors
+
+OF_LIBRARIES = [
+    "CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling `cublasSgemm( handle, opa, opb, m, n, k)`",
+    "cuDNN error: CUDNN_STATUS_EXECUTION_FAILED",
+    "NCCL Error 1: unhandled cuda error (run with NCCL_DEBUG=INFO for details)",
+    "Triton Error [CUDA]: unspecified launch failure",
+    "CUDA error: invalid argument",
+]
+
+
+def error(version, text, name):
+    message, kind = cuda_errors.message(version, text, name)
+    return getattr(torch, kind, RuntimeError)(message)
+
+
+def never():
+    raise AssertionError("the device must not be asked")
+
+
+@pytest.mark.parametrize("version", cuda_errors.VERSIONS)
+def test_only_the_first_line_of_a_message_decides(version):
+    assert device_fault(error(version, *cuda_errors.ECC), never) == f"CUDA error: {cuda_errors.ECC[0]}"
+    assert device_fault(error(version, "unspecified launch failure", "cudaErrorLaunchFailure"), never)
+    assert not device_fault(error(version, "device-side assert triggered", "cudaErrorAssert"), never)
+    assert not device_fault(lack := error(version, "out of memory", "cudaErrorMemoryAllocation"), never)
+    assert is_out_of_memory(lack)
+    assert not is_out_of_memory(error(version, *cuda_errors.ECC))
+
+
+@pytest.mark.parametrize("text", OF_LIBRARIES)
+def test_the_device_is_asked_about_the_error_of_a_library(text):
+    assert device_fault(RuntimeError(text), lambda: "CUDA error: unknown error") == "CUDA error: unknown error"
+    assert not device_fault(RuntimeError(text), lambda: "")
+    assert not device_fault(RuntimeError(text), lambda: "CUDA error: device-side assert triggered")
+
+
+def test_an_error_of_the_device_is_found_behind_the_error_that_wraps_it():
+    wrapper = ValueError("CUDA error: unknown error")
+    assert not device_fault(wrapper, never)
+    wrapper.__cause__ = error("2.12", *cuda_errors.ECC)
+    assert "ECC" in device_fault(wrapper, never)
+
+
+def test_the_check_finds_a_wrong_result_and_draws_no_random_numbers(monkeypatch):
+    before = torch.get_rng_state()
+    assert device_check.check(torch.device("cpu")) == ""
+    assert torch.equal(before, torch.get_rng_state())
+    monkeypatch.setattr(torch.Tensor, "cpu", lambda tensor: tensor + 1)
+    assert "wrong result" in device_check.check(torch.device("cpu"))

@@ -1,0 +1,68 @@
+"""Tests of which GPU a worker sees, on a stand-in for ``torch.cuda``."""
+
+import os
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from orch_core.contracts.devices import Device, DeviceBrief
+from orch_core.worker import accelerator, device_selection
+from orch_core.worker.device_guard import DeviceGuard
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+
+
+@pytest.fixture
+def selected(monkeypatch, tmp_path):
+    """Return CUDA_VISIBLE_DEVICES after a worker has selected its GPU."""
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    monkeypatch.setattr(accelerator, "kind", lambda: "cuda")
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: SimpleNamespace(uuid=f"u{index}"))
+    monkeypatch.setattr(device_selection, "DEVICE_FILES", tmp_path)
+    worker = os.getpid()
+
+    def select(slot, visible, count, **brief):
+        def device_count():
+            assert os.getpid() != worker, "counting may start the driver, after which no GPU can be hidden"
+            return count
+
+        monkeypatch.setattr(torch.cuda, "device_count", device_count)
+        environment = {} if visible is None else {"CUDA_VISIBLE_DEVICES": visible}
+        DeviceGuard(slot, DeviceBrief(**brief), environment).select()
+        return environment.get("CUDA_VISIBLE_DEVICES")
+
+    return select
+
+
+@pytest.mark.parametrize(
+    ("slot", "visible", "count", "expected"),
+    [
+        (0, None, 4, "0"),
+        (3, None, 4, "3"),
+        (5, None, 4, "1"),  # more workers than GPUs
+        (1, "6,2", 2, "2"),
+        (0, "GPU-5a, GPU-7b", 2, "GPU-5a"),
+        (1, "MIG-5a,MIG-7b", 1, "MIG-7b"),
+        (1, "7", 1, "7"),
+        (1, None, 1, None),
+    ],
+)
+def test_each_worker_of_a_host_sees_a_gpu_of_its_own(selected, slot, visible, count, expected):
+    assert selected(slot, visible, count) == expected
+
+
+def test_a_worker_keeps_to_the_first_list_of_gpus_when_one_has_disappeared(selected):
+    devices = tuple(Device(str(index), f"u{index}") for index in range(4))
+    assert selected(3, None, 3, devices=devices) == "3"
+    assert selected(3, None, 3, devices=devices, troubled=True) == "GPU-u3"
+
+
+@pytest.mark.usefixtures("selected")
+def test_gpus_count_although_their_driver_has_failed(monkeypatch, tmp_path):
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)
+    for name in ("nvidia0", "nvidia1", "nvidiactl"):
+        (tmp_path / name).touch()
+    assert len(device_selection.list_devices("cuda", {})) == 2
+    assert not device_selection.list_devices("cuda", {"CUDA_VISIBLE_DEVICES": ""})
