@@ -33,6 +33,7 @@ SUBCOMMANDS: Mapping[str, tuple[str, str]] = {  # name -> (module, summary in `o
     "coordinator": ("orch_core.cli.commands.coordinator", "Run one coordinator of a multi-host job."),
     "agent": ("orch_core.cli.commands.agent", "Run workers of a multi-host job on this host."),
     "worker": ("orch_core.cli.commands.worker", "Run a single worker of a multi-host job, for batch schedulers."),
+    "doctor": ("orch_core.cli.commands.doctor", "Check this host's PyTorch, devices, limits and plugins."),
     "plugins": ("orch_core.cli.commands.plugins", "List the installed plugins, or create and check your own."),
 }
 FAILED, USAGE, INTERRUPTED = 1, 2, 130
