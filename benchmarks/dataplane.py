@@ -92,6 +92,7 @@ def _member(me: int, members: int, host: netns.Host | None, folder: Path, option
     device = torch.device("cuda", me) if options.gpus else torch.device("cpu")
     if options.gpus:
         torch.cuda.set_device(device)
+        os.environ.setdefault("NCCL_NVLS_ENABLE", "2")  # NCCL's default; orch's would slow the all-reduce down
     backend = "cpu:gloo,cuda:nccl" if options.gpus else "gloo"
     dist.init_process_group(backend, f"file://{folder}/store", timedelta(seconds=120), members, me)
     group, addresses = _connect(me, "127.0.0.1" if host is None else host.address)
