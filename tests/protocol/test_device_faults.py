@@ -112,6 +112,11 @@ def test_a_job_on_one_host_gives_up_a_slot_but_never_the_main_one(gone, seats, d
     assert device_faults.respond(new, observed(), 0.0, 0.0) == new  # a new leader
 
 
+def test_no_healthy_worker_leaves_for_one_whose_death_is_reported_together_with_its_device():
+    new = device_faults.respond(job(dead=("w1.1",)), observed(agent(out_of_service=(OUT,), room=3)), 0.0, 0.0)
+    assert new.seats == ("w0", "w2", "w3")
+
+
 @pytest.mark.parametrize(("room", "text"), [(0, "no device is left"), (2, "only 2 of --min-workers 3")])
 def test_a_job_on_one_host_fails_without_enough_devices(room, text):
     state = job("w1", spec=replace(SPEC, min_workers=3))

@@ -79,7 +79,8 @@ def _shrink(cluster_state: ClusterState, workers: int, wall: float) -> ClusterSt
             "script; to train on the CPU, set CUDA_VISIBLE_DEVICES to an empty string"
         )
         return replace(cluster_state, failure=Failure(last.worker, "device", message, at=wall))
-    filled = {slot.id for slot in cluster_state.places if slot.state is not IncarnationState.GONE}
+    dead = cluster_state.dead  # the slot of a death in this decision is not marked as gone yet
+    filled = {p.id for p in cluster_state.places if p.state is not IncarnationState.GONE and p.worker not in dead}
     seats = sorted(cluster_state.worker_seats, key=lambda slot: (slot != MAIN, slot not in filled))[:workers]
     text = f"training continues with {workers} of {cluster_state.wanted} workers, because no other device is free"
     return with_slots(cluster_state, seats).told(wall, "drain", text)
