@@ -7,7 +7,7 @@ from pathlib import Path
 
 from orch_core.agent.spawn.process import Child
 from orch_core.contracts.cluster_state import Stuck
-from orch_core.contracts.ids import Shard, Step, WorkerId
+from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.status import Stacks
 from orch_core.local import stacks
 from orch_core.local.crash_note import read_note
@@ -22,8 +22,7 @@ OnStacks = Callable[[Stuck, Stacks], None]
 
 @dataclass(slots=True)
 class _Request:
-    step: Step
-    shard: Shard | None
+    hang: tuple[object, ...]  # see `_identity`
     asked_at: float
     began: int  # the file's size before the request
     size: int
@@ -51,7 +50,7 @@ class StackCollector:
         self._requests = {w: q for w, q in self._requests.items() if w in entries}
         for worker, entry in entries.items():
             request = self._requests.get(worker)
-            if request is None or (request.step, request.shard) != (entry.step, entry.shard):
+            if request is None or request.hang != _identity(entry):
                 request = self._requests[worker] = self._ask(entry, children[worker], now)
             if not request.answered and not self._is_answered(entry, request, now):
                 due = now + SETTLE_S
@@ -62,7 +61,7 @@ class StackCollector:
         if stacks.answers(child.pid):
             child.signal(stacks.SIGNAL)
         logger.info("event=worker-stuck worker=%s step=%d shard=%s", entry.worker, entry.step, entry.shard)
-        return _Request(entry.step, entry.shard, now, size, size, now)
+        return _Request(_identity(entry), now, size, size, now)
 
     def _is_answered(self, entry: Stuck, request: _Request, now: float) -> bool:
         path = stacks.path_of(self._folder, entry.worker)
@@ -76,3 +75,8 @@ class StackCollector:
         frame, text = stacks.read(path, request.began)
         self._on_stacks(entry, Stacks(entry.step, entry.shard, note, frame, text))
         return True
+
+
+def _identity(entry: Stuck) -> tuple[object, ...]:
+    """Return the fields that distinguish two entries of one worker. A hang may be reported first and acted on later."""
+    return entry.step, entry.shard, entry.replaced, entry.device

@@ -245,7 +245,7 @@ class Death:
 
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """A record of a member that has hung in user code while other members wait for it."""
+    """A record of a member that has hung in user code while others wait for it, or of a worker whose device hangs."""
 
     worker: WorkerId
     step: Step
@@ -258,6 +258,7 @@ class Stuck:
     made: GlobalStep = GlobalStep(0)  # the global step at which it hangs
     device: bool = False  # its device hangs, not its script
     shards: tuple[Shard, ...] = ()  # its shards in that step: a device may hang in a pass that the script has left
+    outcome: str = ""  # the consequence, as its event states it
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,6 +340,7 @@ class ClusterState:
     dashboard: DashboardPlacement | None = None  # None unless it can move: see `dashboard_placement`
     out_of_service: tuple[OutOfService, ...] = ()  # as the agents report them
     rejected: tuple[Rejection, ...] = ()  # joiners that do not fit, which their agents end
+    device_hangs: tuple[Stuck, ...] = ()  # the newest workers that were killed because their device hung
 
     @property
     def is_ending(self) -> bool:

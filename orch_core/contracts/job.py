@@ -87,7 +87,7 @@ class JobSpec:
     servers: int = 0  # dedicated servers in addition to the workers, if the sync strategy uses any
     max_restarts: int = 3
     check_every: int = DEFAULT_CHECK_EVERY
-    step_timeout_s: float | None = None  # replace a worker that others have waited for this long; None: never
+    step_timeout_s: float | None = None  # replace a worker that others wait for this long; None: hung devices; 0: off
     bucket_bytes: int = DEFAULT_BUCKET_BYTES
     threads: int = 1  # torch's intra-op threads: some kernels' bits depend on them
     deal: str = "fluid"  # shard assignment: "fluid" gives slow workers fewer shards, "equal" does not. Same weights
@@ -113,6 +113,7 @@ class JobSpec:
     version: Literal[1] = 1
     per_worker_batches: int = 0  # this many shards each get a whole batch of a framework; 0: shards split one batch
     cluster: ClusterSpec | None = None  # None unless `orch run --on` has submitted the job
+    device_patience_s: float = 600.0  # the least time without progress after which a device counts as hanging
 
     @property
     def coordinators_move(self) -> bool:

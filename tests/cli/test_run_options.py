@@ -287,6 +287,7 @@ def test_a_wrong_variable_is_named(monkeypatch: pytest.MonkeyPatch, name: str, v
         (["--max-restarts", "-1", "train.py"], ["--max-restarts", "-1"]),
         (["--check-every", "0", "train.py"], ["--check-every", "0"]),
         (["--step-timeout", "0", "train.py"], ["--step-timeout", "more than 0 seconds", "not 0"]),
+        (["--step-timeout", "never", "train.py"], ["--step-timeout", "seconds or off", "never"]),
         (["--step-timeout", "inf", "train.py"], ["--step-timeout", "inf"]),
         (["--job", "x y", "train.py"], ["--job", "'x y'"]),
         (["--job", "../up", "train.py"], ["--job", "'../up'"]),

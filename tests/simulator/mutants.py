@@ -223,7 +223,25 @@ number-used-twice: one view per number
 
 # hang detection
 last-holder-killed: a member is called stuck only if others that hold the state wait for it
-    leader.hang_detector._waited_for: if waiting: => if True:
+    leader.hang_detector._waited_for: if waiting and => if
+hung-device-kept: a worker whose device hangs is replaced by default
+    leader.device_hangs.judge: for worker in hung: => for worker in ():
+collective-is-blamed: a member that waits in a collective is not blamed
+    leader.device_hangs.stalled_s: 0.0 if status.in_collective else =>
+collective-counts-afterwards: time in a collective does not count against a device when the collective has ended
+    worker.device_stall.StallClock.update: last = Sample() => pass
+hung-collective-kept: a collective that hangs without a culprit ends its view
+    leader.hang_detector._check_collective: if not inside or => if True or
+slow-member-ends-the-collective: a collective that waits for a member's script is left alone
+    leader.hang_detector._check_collective: _is_idle(h, observed, now) and =>
+last-device-killed: without a checkpoint, the last holders of the state are not killed for a device hang
+    leader.device_hangs._outcome: if can_restart else => if True else
+last-device-kept: with a checkpoint, the job continues even if all devices hang
+    leader.device_hangs._outcome: if can_restart else => if False else
+stalled-holder-counts: a member whose own device is stalled cannot take over the state
+    leader.device_hangs._outcome: if stalled_s(s) < STALLED_S =>
+hung-joiner-kept: a worker whose device hangs is replaced even before it is a member
+    leader.device_hangs.watched: , *joiners => ,
 mute-is-not-stuck: a running worker that sends no status is in user code, whatever its last status shows
     leader.hang_detector.where: and not _is_unresponsive(status.worker, observed, now) =>
 

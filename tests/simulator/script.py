@@ -417,7 +417,16 @@ class Script:
         elif not self._trip:
             parts, others = tuple(self._contributions.values()), self._others(group)
             carriers = [member for member in others if task.deal[member]]  # the others take part in the barrier only
+            device = self.worker.device
+            while device.hangs and not device.hides:
+                yield None
+            self._open_group()
+            device.enter_collective()
+            while device.hangs or device.collective_hangs:
+                self._open_group()
+                yield None
             theirs = yield from self._swap("round", step, dict.fromkeys(others if mine else (), parts), carriers)
+            device.leave_collective()
             self._sum = self._sum or self.bits.sum([*parts, *chain(*theirs.values())])
         if not self.steps.summed():
             raise ViewBroken

@@ -54,6 +54,7 @@ class Simulation:
             max_workers=self.swarm.max_workers or self.swarm.workers,
             max_restarts=1000,
             step_timeout_s=self.swarm.step_timeout_s,
+            device_patience_s=self.swarm.device_patience_s,
             checkpoint="simulated" if self.swarm.save_every_s else "",
             checkpoint_every_s=self.swarm.save_every_s,
             grace_s=self.swarm.grace_s,

@@ -95,6 +95,7 @@ class Swarm:
     kills: int = 0  # at most
     slow: dict[SlotId, float] = field(default_factory=dict)  # how many times longer passes take there
     step_timeout_s: float | None = None
+    device_patience_s: float = 600.0
     stateful: bool = True  # the strategy keeps state for each shard
     follow: bool = True  # joining workers follow; otherwise they are admitted without a state
     cuts: bool = False  # scaling cuts batches anew

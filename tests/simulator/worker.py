@@ -18,6 +18,7 @@ from orch_core.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
 from orch_core.protocol.worker.stepper import Instructions
 from tests.simulator.coordinator import Client
+from tests.simulator.device import Device
 from tests.simulator.follow import Feeds, Following, Label, Wish
 from tests.simulator.saves import Saves
 from tests.simulator.script import Group, Script
@@ -41,6 +42,7 @@ class Worker(Client):
         self.saves = Saves(self, int(self.place[1:]) % swarm.stores + 1 if swarm.save_every_s else 0)
         self.member.store = self.saves.number
         self.first_step_at: float | None = None
+        self.device = Device()
         self.script = Script(self)
         self.feeds = Feeds(self)
         self.following = Following(self)
@@ -184,8 +186,12 @@ class Worker(Client):
             host=self.host,
             address=self.id,
         )
+        stall = self.device.stall(self.world.now)
         return replace(
             status,
+            shards=steps.dealt(steps.next_step) if stall.seconds else (),
+            device_wait_s=stall.seconds,
+            in_collective=stall.in_collective,
             cursor=self.simulation.course.cursor(steps.next_step),
             paused=script.paused,
             stops=script.stops,
@@ -367,6 +373,7 @@ class Worker(Client):
     def _close_group(self) -> None:
         if self.group is not None:
             self.group.closed = True
+            self.device.abort(self.world.now)
             self.group = None
             self.wake()
         self._hello = None

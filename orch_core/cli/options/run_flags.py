@@ -74,14 +74,14 @@ def declared() -> list[click.Parameter]:
         ),
         _stored(
             "--step-timeout",
-            "SECONDS",
-            "Replace a worker that hangs in your script once the others have waited for it this long. Choose more than "
-            "the longest forward and backward pass takes; a worker's first one is slower than the others. Default: "
-            "only report it.",
-            checks.seconds,
+            "SECONDS|off",
+            "Replace a worker that hangs once the others have waited for it this long. Choose more than the longest "
+            "forward and backward pass takes; a worker's first one is slower than the others. off: only report hangs. "
+            "Default: replace a worker whose GPU hangs, and only report a hang in your script.",
+            _step_timeout,
             field="step_timeout_s",
-            type=float,
         ),
+        _stored("--device-patience", "SECONDS", "For tests.", checks.seconds, field="device_patience_s", hidden=True),
         _stored(
             "--deal",
             "fluid|equal",
@@ -221,6 +221,16 @@ def _stored(
         text += f"  [{default:g}]" if isinstance(default, float) else f"  [{default}]"
     callback = None if check is None else _checked_by(check)
     return click.Option([name, field], metavar=metavar, help=text, default=default, callback=callback, **more)
+
+
+def _step_timeout(option: str, value: str) -> float:
+    """Return the value of ``--step-timeout`` in seconds, or 0 for "off"."""
+    if value == "off":
+        return 0.0
+    try:
+        return checks.seconds(option, float(value))
+    except ValueError:
+        checks.refuse(f"{option} must be a number of seconds or off, not {value!r}")
 
 
 def _checked_by(check: Check) -> Callable[[click.Context, click.Parameter, Any], Any]:

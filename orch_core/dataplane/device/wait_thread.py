@@ -4,6 +4,7 @@ This lets a view end at any moment: a hanging call is abandoned, together with t
 """
 
 import contextlib
+import itertools
 import queue
 import threading
 from collections.abc import Callable
@@ -23,6 +24,23 @@ class Job(NamedTuple):
     then: Callable[[], object]  # runs in the I/O thread when the device has finished
     after: Any = None  # an event of another stream to wait for first
     collective: bool = False  # `act` calls a collective, so it also waits for the other members
+
+
+class Running(NamedTuple):
+    """The job that a wait thread is running, without the references that would keep its tensors alive."""
+
+    number: int  # unique in this process
+    after: Any
+    collective: bool
+
+
+_numbers = itertools.count()
+_running: dict["WaitThread", Running] = {}
+
+
+def running() -> Running | None:
+    """Return the job that this process is waiting for, if any. Abandoned jobs of earlier views do not count."""
+    return next((job for thread, job in _running.copy().items() if not thread._closed), None)
 
 
 class WaitThread:
@@ -65,9 +83,13 @@ class WaitThread:
     def _do(self, job: Job | None, stream: SideStream) -> bool:
         if job is None or self._closed:
             return False
-        stream.after(job.after)
-        job.act()
-        stream.finish()
+        _running[self] = Running(next(_numbers), job.after, job.collective)
+        try:
+            stream.after(job.after)
+            job.act()
+            stream.finish()
+        finally:
+            del _running[self]
         self._callbacks.post(job.then, answers=True)
         return True
 

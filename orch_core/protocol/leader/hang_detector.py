@@ -1,4 +1,4 @@
-"""Detection of workers that hang in user code: in a deadlock, an endless loop or a call that never returns.
+"""Detection of workers that hang: in a deadlock, an endless loop, a call that never returns, or on their device.
 
 Such a worker's process runs and its control thread responds, so it is neither dead nor silent. It is detected because
 *others wait for it*: they have finished their passes of the open step, while it makes no progress in a pass or between
@@ -17,18 +17,23 @@ because no other worker could continue.
 
 If *all* members hang, none waits for another and none counts as stuck. `orch run` then shows how long ago the last step
 was, and where each worker is.
+
+A device that hangs needs no member that waits for it, and its worker is replaced by default: see `device_hangs`.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck, View, amended
+from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Stuck, View, amended
 from orch_core.contracts.ids import Shard, Step, WorkerId
 from orch_core.contracts.status import Phase, ProcessState, Stacks, WorkerStatus
+from orch_core.protocol.leader import device_hangs
+from orch_core.protocol.leader.device_hangs import PATIENCE_STEPS, STALLED_S, Outcome, stalled_s
 from orch_core.protocol.leader.failure_detector import Heard, Observed, is_stale
+from orch_core.protocol.leader.incarnations import DEATHS_KEPT
+from orch_core.protocol.leader.views import install
 
 PATIENCE_S = 10.0
-PATIENCE_STEPS = 20
 STACKS_S = 3.0  # if the agent has not sent the stacks by then, the event is published without them
 
 Where = tuple[Step, Shard | None]  # None: between two steps, `Step` is the next one
@@ -49,32 +54,43 @@ def report_stuck(cluster_state: ClusterState, observed: Observed, wall: float) -
 
 def find(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> tuple[ClusterState, float | None]:
     """Update the list of stuck workers. Return the cluster state and the time at which to check again."""
-    view = cluster_state.view
-    entries = [e for e in cluster_state.stuck if _is_still_stuck(e, cluster_state, observed, now)]
-    check_times = [now + e.at + STACKS_S - wall for e in entries if not e.told]
+    view, known = cluster_state.view, cluster_state.stuck
+    cluster_state = _record_device_kills(cluster_state)
+    entries = {e.worker: e for e in known if _is_still_stuck(e, cluster_state, observed, now)}
+    check_times = [now + e.at + STACKS_S - wall for e in entries.values() if not e.told]
+    for worker, outcome in device_hangs.judge(cluster_state, observed, now):
+        if worker not in entries or (entries[worker].device, entries[worker].outcome) != (True, outcome):
+            entries[worker] = _entry(observed.workers[worker], outcome, now, wall, device=True)
     if view is not None and cluster_state.formed == view.number:
-        for worker, due in _waited_for(cluster_state, view, observed, now):
-            if any(e.worker == worker for e in entries):
+        outcome = Outcome.REPLACED if cluster_state.job.step_timeout_s else Outcome.WAITED_FOR
+        for worker, due, device in _waited_for(cluster_state, view, observed, now):
+            if worker in entries:
                 continue
             if now < due:
                 check_times.append(due)
                 continue
-            entries.append(_entry(worker, cluster_state, observed, now, wall))
+            entries[worker] = _entry(observed.workers[worker], outcome, now, wall, device=device)
         cluster_state, due_alone = _check_last_member(cluster_state, view, observed, now)
         check_times += [] if due_alone is None else [due_alone]
-    return amended(cluster_state, stuck=tuple(entries)), min(check_times, default=None)
+        cluster_state = _check_collective(cluster_state, view, observed, now, wall)
+    for entry in entries.values():
+        if entry.device and entry not in known and (entry.replaced or entry.outcome == Outcome.KEPT):
+            failure = cluster_state.failure or device_hangs.poison(entry, cluster_state)
+            cluster_state = amended(cluster_state, failure=failure)
+    return amended(cluster_state, stuck=tuple(entries.values())), min(check_times, default=None)
 
 
 def where(heard: Heard[WorkerStatus], observed: Observed, now: float) -> Where | None:
     """Return the step and shard in which a worker is running user code, or None if it waits or is not training.
 
     A running process that sends no status is assumed to be in a call that holds the GIL, whatever its last status
-    shows.
+    shows. A worker in a collective waits, even in a pass: with overlap, the collective can block its backward pass.
     """
     status = heard.status
     if status.phase is not Phase.TRAINING or status.applied is None or status.left is not None:
         return None
-    if status.computing is None and status.entered is not None and not _is_unresponsive(status.worker, observed, now):
+    waits = status.in_collective or (status.computing is None and status.entered is not None)
+    if waits and not _is_unresponsive(status.worker, observed, now):
         return None
     return Step(status.applied + 1), status.computing
 
@@ -86,55 +102,89 @@ def _is_unresponsive(worker: WorkerId, observed: Observed, now: float) -> bool:
 
 def _waited_for(
     cluster_state: ClusterState, view: View, observed: Observed, now: float
-) -> Iterator[tuple[WorkerId, float]]:
-    """Yield each member that is in user code while others wait for it, with the time at which it counts as stuck."""
+) -> Iterator[tuple[WorkerId, float, bool]]:
+    """Yield each member that others wait for, the time at which it counts as stuck, and whether its device is why."""
     living = [h for w in view.workers if w not in cluster_state.dead and (h := observed.workers.get(w)) is not None]
     for heard in living:
-        location = where(heard, observed, now)
-        if location is None:
+        status, is_in_script = heard.status, where(heard, observed, now) is not None
+        if status.applied is None or not (is_in_script or stalled_s(status) >= STALLED_S):
             continue
-        waiting = [other for other in living if _waits_in(other, view, observed, now, location[0])]
-        if waiting:
+        waiting = [other for other in living if _waits_in(other, view, observed, now, Step(status.applied + 1))]
+        patience_s = _patience_s(cluster_state, waiting)
+        if waiting and (is_in_script or stalled_s(status) >= patience_s):
             since = max(heard.moved_at, min((other.moved_at for other in waiting), default=0.0))
-            yield heard.status.worker, since + _patience_s(cluster_state, waiting)
+            yield status.worker, since + patience_s, stalled_s(status) >= max(STALLED_S, patience_s / 2)
 
 
 def _waits_in(heard: Heard[WorkerStatus], view: View, observed: Observed, now: float, step: Step) -> bool:
-    """Return whether a member has finished its passes of `step` and is waiting for the other members."""
+    """Return whether a member is waiting for the other members in `step`, after its passes or in a collective."""
     status = heard.status
     is_in = status.phase is Phase.TRAINING and status.view == view.number and status.broken != view.number
-    is_there = status.entered is not None and status.entered >= step and status.computing is None
-    return is_in and is_there and where(heard, observed, now) is None
+    is_there = status.entered is not None and status.entered >= step
+    return is_in and is_there and _is_idle(heard, observed, now)
 
 
-def _patience_s(cluster_state: ClusterState, waiting: Iterable[Heard[WorkerStatus]]) -> float:
-    if cluster_state.job.step_timeout_s is not None:
+def _is_idle(heard: Heard[WorkerStatus], observed: Observed, now: float) -> bool:
+    """Return whether a member is neither running user code nor waiting for its own device."""
+    return where(heard, observed, now) is None and stalled_s(heard.status) < STALLED_S
+
+
+def _patience_s(cluster_state: ClusterState, waiting: Sequence[Heard[WorkerStatus]]) -> float:
+    if cluster_state.job.step_timeout_s:
         return cluster_state.job.step_timeout_s
     steps_s = [PATIENCE_STEPS / h.status.steps_per_s for h in waiting if h.status.steps_per_s]
     return max([PATIENCE_S, *steps_s, *(h.longest_s for h in waiting)])
 
 
-def _entry(worker: WorkerId, cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> Stuck:
-    heard = observed.workers[worker]
-    location = where(heard, observed, now)
-    assert location is not None
+def _entry(heard: Heard[WorkerStatus], outcome: Outcome, now: float, wall: float, *, device: bool) -> Stuck:
+    status = heard.status
     return Stuck(
-        worker=worker,
-        step=location[0],
-        shard=location[1],
+        worker=status.worker,
+        step=Step(0 if status.applied is None else status.applied + 1),
+        shard=status.computing,
         at=wall,
-        for_s=round(now - heard.moved_at, 1),
-        replaced=cluster_state.job.step_timeout_s is not None,
-        made=heard.status.made,
+        for_s=status.device_wait_s if device else round(now - heard.moved_at, 1),
+        replaced=outcome.kills,
+        made=status.made,
+        device=device,
+        shards=status.shards,
+        outcome=outcome.value,
     )
 
 
 def _is_still_stuck(entry: Stuck, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
-    view = cluster_state.view
-    if view is None or entry.worker not in view.workers or entry.worker in cluster_state.dead:
+    if entry.worker not in (device_hangs.watched(cluster_state) if entry.device else cluster_state.living_members):
         return False
-    heard = observed.workers.get(entry.worker)  # None: it has not reported to a new leader yet
-    return heard is None or where(heard, observed, now) == (entry.step, entry.shard)
+    heard = observed.workers.get(entry.worker)
+    if heard is None:  # it has not reported to a new leader yet
+        return True
+    if entry.device:
+        return stalled_s(heard.status) >= STALLED_S
+    return where(heard, observed, now) == (entry.step, entry.shard)
+
+
+def _record_device_kills(cluster_state: ClusterState) -> ClusterState:
+    """Add the workers that were to be killed for a device hang, and are gone now, to `ClusterState.device_hangs`."""
+    doomed = [entry for entry in cluster_state.stuck if entry.device and entry.replaced]
+    gone = [entry for entry in doomed if entry.worker not in device_hangs.watched(cluster_state)]
+    return amended(cluster_state, device_hangs=(*cluster_state.device_hangs, *gone)[-DEATHS_KEPT:])
+
+
+def _check_collective(
+    cluster_state: ClusterState, view: View, observed: Observed, now: float, wall: float
+) -> ClusterState:
+    """Replace the view by one with the same members if a collective hangs although no member is holding it up."""
+    members = [heard for worker in view.workers if (heard := observed.workers.get(worker)) is not None]
+    inside = [heard.status for heard in members if heard.status.in_collective and heard.status.view == view.number]
+    if not inside or len(members) < len(view.workers) or cluster_state.job.step_timeout_s == 0:
+        return cluster_state
+    if not all(_is_idle(h, observed, now) and not is_stale(h.status.worker, observed, now) for h in members):
+        return cluster_state
+    waited_s = min(now - max(heard.moved_at for heard in members), max(status.device_wait_s for status in inside))
+    if waited_s < device_hangs.limit_s(inside[0], cluster_state, observed):
+        return cluster_state
+    reason = f"a collective has made no progress for {waited_s:.0f} s, so it is aborted"
+    return install(cluster_state, view.members, Cause.BROKEN, reason, observed, wall, fresh=False, leaving=view.leaving)
 
 
 def _check_last_member(
@@ -148,7 +198,7 @@ def _check_last_member(
     heard = observed.workers.get(living[0]) if len(living) == 1 else None
     location = where(heard, observed, now) if heard is not None else None
     timeout_s = cluster_state.job.step_timeout_s
-    if heard is None or location is None or timeout_s is None:
+    if heard is None or location is None or not timeout_s:
         return cluster_state, None
     global_step, shard = heard.status.made, location[1]
     earlier = [d.worker for d in cluster_state.deaths if d.stuck and (d.step, d.shard) == (global_step, shard)]
@@ -179,5 +229,7 @@ def _text(entry: Stuck, stacks: Stacks) -> str:
     step, shard = (stacks.note.step, stacks.note.shard) if stacks.note is not None else (entry.made, entry.shard)
     location = f"in shard {shard} of step {step}" if shard is not None else f"before step {step}"
     frame = f", at {entry.frame}" if entry.frame else ""
-    end = "it is killed and replaced" if entry.replaced else "the others wait for it"
+    end = entry.outcome or (Outcome.REPLACED if entry.replaced else Outcome.WAITED_FOR)  # older states have no outcome
+    if entry.device:
+        return f"the device of {entry.worker} has hung in step {step} for {entry.for_s:.0f} s{frame}: {end}"
     return f"{entry.worker} has hung {location} for {entry.for_s:.0f} s{frame}: {end}"

@@ -177,6 +177,7 @@ class StepDriver:
         """
         prepared, state, bridge = self._prepared, self._state, self._bridge
         prepared.close()
+        bridge.tell(device=next((parameter.device for parameter in prepared.parameters if not parameter.is_cpu), None))
         reducer = state.reducer = self._make_engine()
         self.started = True
         self.carried.cut(reducer.shards)

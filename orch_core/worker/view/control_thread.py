@@ -33,6 +33,7 @@ from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.protocol.sharding.shard_assignment import Position
 from orch_core.protocol.worker import leaderless
 from orch_core.protocol.worker.catch_up import Joiner
+from orch_core.protocol.worker.device_stall import Stall, StallClock
 from orch_core.protocol.worker.leaderless import Leaderless, LeaderlessEnd, Vote
 from orch_core.protocol.worker.member import (
     EVICTED,
@@ -64,6 +65,7 @@ from orch_core.protocol.worker.stepper import Instructions
 from orch_core.rpc.stream import LeaderStream
 from orch_core.worker import close_on_fork
 from orch_core.worker.settings import WorkerSettings
+from orch_core.worker.view.device_watch import DeviceWatch
 from orch_core.worker.view.peers import Listener, Peers
 from orch_core.worker.view.recovery_clock import RecoveryClock
 from orch_core.worker.view.state_receiver import Following
@@ -120,6 +122,8 @@ class ControlThread:
         self._level = False
         self._clock = RecoveryClock()
         self._recovery: Recovery | None = None
+        self._device_watch: DeviceWatch | None = None
+        self._stall_clock = StallClock()
         bridge.wake, bridge.leave = self.wake, leave
 
     # ---------------------------------------------------------------- for the main thread
@@ -216,6 +220,8 @@ class ControlThread:
                         reader.result()
                         raise AssertionError("the stream to the leader has ended by itself")
             finally:
+                if self._device_watch is not None:
+                    self._device_watch.close()
                 reader.cancel()
                 await asyncio.wait([reader])
                 await peers.close()
@@ -267,6 +273,9 @@ class ControlThread:
             self._member.fingerprint = told.announcement.fingerprint
             self._member.model = told.announcement.model
             self._member.store = told.announcement.store
+        if told.device is not None and self._device_watch is None:
+            self._device_watch = DeviceWatch(told.device)
+            self._device_watch.start()
         self._poll_catch_up(reading)
         if (lost := self._bridge.take_lost()) is not None:
             self._lost(lost)
@@ -613,7 +622,8 @@ class ControlThread:
         assert self._peers is not None
         joiner = None if self._receiver is None else self._receiver.follower
         ready, done = told.announcement is not None, told.done is not None
-        speed = steps_per_s(told.applied_at)
+        speed, now = steps_per_s(told.applied_at), time.monotonic()
+        stall = Stall() if self._device_watch is None else self._stall_clock.update(self._device_watch.sample(now), now)
         status = status_of(
             member,
             reading,
@@ -654,6 +664,8 @@ class ControlThread:
             first_step_at=told.first_step_at,
             recovery=self._recovery,
             pass_ms=reading.pass_us / 1000,
+            device_wait_s=stall.seconds,
+            in_collective=stall.in_collective,
         )
 
 

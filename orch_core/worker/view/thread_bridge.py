@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import NoReturn
 
+import torch
 from msgspec import Struct, field
 from msgspec.structs import replace
 
@@ -88,6 +89,7 @@ class Told(Struct, frozen=True):
     done: Finished | None = None
     first_step_at: float | None = None
     applied_at: tuple[float, ...] = ()  # time.monotonic() of the newest applied steps, oldest first
+    device: torch.device | None = None  # the accelerator that has the model's parameters, if any
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,10 +5,22 @@ so a scenario is a family of schedules; `milestones` show that the situation tha
 """
 
 from tests.simulator.play import SCENARIOS
-from tests.simulator.scenarios import forgetting, holders, hosts, joining, judging, leaderless, leaving, owning, saving
+from tests.simulator.scenarios import (
+    devices,
+    forgetting,
+    holders,
+    hosts,
+    joining,
+    judging,
+    leaderless,
+    leaving,
+    owning,
+    saving,
+)
 
 __all__ = [
     "SCENARIOS",
+    "devices",
     "forgetting",
     "holders",
     "hosts",

@@ -1,0 +1,174 @@
+"""Tests of the rules for devices that hang, and of the clock with which a worker measures a stall."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import Cause
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.status import Phase
+from orch_core.protocol.leader.device_hangs import Outcome
+from orch_core.protocol.leader.hang_detector import STACKS_S
+from orch_core.protocol.worker.device_stall import Sample, Stall, StallClock
+from tests.protocol.test_decision import B2, A, B, C, running
+
+D = "w3.1"
+LIMIT_S = 600.0
+WAITS = {"in_collective": True, "device_wait_s": 5000.0}
+
+
+def report(job, after=0.5, **workers):
+    """Let time pass, then report every living member as in step 4, with other fields given by slot: `w1={...}`."""
+    job.now += after
+    for worker in job.cluster_state.living_members:
+        usual = {"applied": 3, "entered": 4, "view": job.view.number, "opened": job.view.number, "steps_per_s": 0.5}
+        job.says(worker, **usual | workers.get(worker.split(".")[0], {}))
+    return job.agent().decides()
+
+
+def hung(seconds=LIMIT_S, **more):
+    return {"device_wait_s": seconds, "shards": (1,), **more}
+
+
+def killed(job):
+    return [entry.worker for entry in job.cluster_state.stuck if entry.replaced]
+
+
+def saved(job):
+    job.cluster_state = replace(job.cluster_state, checkpoints=("step-2",))
+    return job
+
+
+def test_only_the_member_whose_own_work_is_incomplete_is_replaced():
+    job = report(running(A, B, C), w0=WAITS, w1=hung(30), w2=WAITS)
+    report(job, after=60, w0=WAITS, w1=hung(LIMIT_S - 1), w2=WAITS)
+    assert [(e.worker, e.device, e.replaced) for e in job.cluster_state.stuck] == [(B, True, False)]
+    assert killed(report(job, w0=WAITS, w1=hung(), w2=WAITS)) == [B]
+    report(job, after=STACKS_S, w0=WAITS, w1=hung(), w2=WAITS)
+    text = "the device of w1.1 has hung in step 4 for 600 s: it is killed and replaced"
+    assert job.cluster_state.events[-1].text == text
+
+
+@pytest.mark.parametrize(
+    ("spec", "speed", "limit_s"), [({}, 0.01, 2000), ({}, 0.0, 1800), ({"step_timeout_s": 5000.0}, 0.5, 5000)]
+)
+def test_slow_steps_first_steps_and_the_option_extend_the_limit(spec, speed, limit_s):
+    job = running(A, B, **spec)
+    assert not killed(report(job, w1=hung(limit_s - 1, steps_per_s=speed)))
+    assert killed(report(job, w1=hung(limit_s, steps_per_s=speed))) == [B]
+
+
+def test_a_short_step_timeout_replaces_the_hung_device_and_not_the_passes_that_it_blocks():
+    states = {"w0": {**WAITS, "computing": 0}, "w1": hung(20)}
+    job = report(running(A, B, step_timeout_s=20.0), **states)
+    assert not killed(report(job, after=19, **states))
+    assert [(e.worker, e.device, e.replaced) for e in report(job, 1, **states).cluster_state.stuck] == [(B, True, True)]
+
+
+def test_off_only_reports():
+    job = report(running(A, B, step_timeout_s=0.0), w1=hung())
+    assert [(e.replaced, e.outcome) for e in job.cluster_state.stuck] == [(False, Outcome.TURNED_OFF)]
+    report(job, w0=WAITS, w1=WAITS)
+    assert report(job, after=5000, w0=WAITS, w1=WAITS).view.number == 1
+
+
+@pytest.mark.parametrize(("minutes", "batch_s"), [(5, 0), (11, 4)], ids=["on the CPU", "on a busy device"])
+def test_a_long_evaluation_on_the_main_worker_between_two_second_steps_is_not_disturbed(minutes, batch_s):
+    job, main, other = saved(running(A, B)), StallClock(), StallClock()
+    for second in range(60 * minutes):
+        own = main.update(Sample(marker=second // (batch_s or 1)), job.now)
+        waits = other.update(Sample(0, 0, in_collective=True), job.now)
+        w1 = {"device_wait_s": waits.seconds, "in_collective": waits.in_collective}
+        assert not killed(report(job, after=1, w0={"entered": None, "device_wait_s": own.seconds}, w1=w1))
+    assert (job.view.number, job.cluster_state.status) == (1, JobStatus.RUNNING)
+
+
+def test_a_device_that_recovers_before_the_kill_is_spared():
+    job = report(running(A, B), w1=hung())
+    assert not report(job).cluster_state.stuck
+    assert not job.cluster_state.device_hangs
+
+
+def test_the_last_holders_are_killed_only_if_there_is_a_checkpoint():
+    job = report(running(A, B), w0=hung(), w1=hung(LIMIT_S - 1))
+    assert not job.cluster_state.stuck
+    assert [e.outcome for e in report(job, w0=hung(), w1=hung()).cluster_state.stuck] == [Outcome.KEPT] * 2
+    assert not killed(job)
+    assert killed(report(saved(job), w0=hung(), w1=hung())) == [A, B]
+
+
+def test_the_only_holder_of_some_optimizer_state_is_kept():
+    job = report(running(A, B), w0={"owned": "5"}, w1=hung(owned="6"))
+    assert [entry.outcome for entry in job.cluster_state.stuck] == [Outcome.KEPT]
+    assert killed(report(job, w0={"owned": "7"}, w1=hung(owned="6"))) == [B]
+
+
+def test_a_new_leader_does_not_go_back_to_a_checkpoint_before_it_has_heard_all_members():
+    job = saved(running(A, B))
+    job.statuses = {}
+    job.says(B, applied=3, view=1, opened=1, steps_per_s=0.5, **hung())
+    assert not job.decides().cluster_state.stuck
+
+
+def test_a_joiner_without_the_state_is_no_reason_to_kill_its_only_holder():
+    job = running(A, B).dies(B).decides().goes_on(A).ready(B2).decides()
+    assert job.members == (A, B2)
+    report(job, w0=hung(), w1={"applied": None, "opened": None, "entered": None, "phase": Phase.TRAINING})
+    assert [entry.outcome for entry in job.cluster_state.stuck] == [Outcome.KEPT]
+
+
+def test_a_collective_is_aborted_once_and_only_after_the_slowest_member_has_arrived():
+    job = report(running(A, B), w0={"computing": 0}, w1=WAITS)
+    report(job, after=5000, w0=WAITS, w1=WAITS)
+    assert report(job, after=LIMIT_S - 1, w0=WAITS, w1=WAITS).view.number == 1
+    report(job, after=1, w0=WAITS, w1=WAITS)
+    assert (job.view.number, job.view.cause, job.members, killed(job)) == (2, Cause.BROKEN, (A, B), [])
+
+
+def hangs_and_dies(job, worker, after=LIMIT_S, **more):
+    report(job, after, **{worker.split(".")[0]: hung(**more)})
+    return report(job.dies(worker).decides())
+
+
+def test_a_shard_that_hangs_three_devices_fails_the_job():
+    job = running(A, B, C, D)
+    for worker, shards in ((B, (1,)), (C, (1, 2)), (D, (0, 1))):
+        assert not job.cluster_state.failure
+        hangs_and_dies(job, worker, shards=shards)
+    failure = job.cluster_state.failure
+    assert (job.cluster_state.status, failure.kind, failure.step, failure.shard) == (JobStatus.FAILED, "poison", 4, 1)
+
+
+def test_a_shard_that_also_hangs_the_last_device_fails_a_job_without_a_checkpoint():
+    job = hangs_and_dies(running(A, B), B)
+    assert report(job, LIMIT_S, w0=hung(shards=(0, 1))).cluster_state.failure.kind == "poison"
+
+
+def test_devices_that_hang_together_do_not_fail_the_job():
+    job = running(A, B, C, D)
+    for worker in (B, C, D):
+        hangs_and_dies(job, worker, after=1)
+    assert (len(job.cluster_state.device_hangs), job.cluster_state.failure) == (3, None)
+
+
+def test_one_bad_device_does_not_fail_the_job():
+    job = running(A, B)
+    for incarnation in (1, 2, 3):
+        hangs_and_dies(job, f"w1.{incarnation}")
+        job.says(f"w1.{incarnation + 1}", Phase.READY, reached=(A,)).decides()
+    assert (len(job.cluster_state.device_hangs), job.cluster_state.failure) == (3, None)
+
+
+def test_a_hang_that_returns_after_each_restart_fails_the_job():
+    job = saved(running(A))
+    for incarnation in (1, 2):
+        hangs_and_dies(job, f"w0.{incarnation}")
+        job.says(f"w0.{incarnation + 1}", Phase.READY, applied=1).decides()
+        assert not job.cluster_state.failure
+    assert report(job, LIMIT_S, w0=hung()).cluster_state.failure.kind == "poison"
+
+
+def test_the_time_for_which_a_process_was_stopped_is_no_stall():
+    clock = StallClock()
+    clock.update(Sample(marker=1), 0.0)
+    assert clock.update(Sample(marker=1), 3600.0) == Stall(1.0)
