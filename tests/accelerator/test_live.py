@@ -20,5 +20,6 @@ def test_neither_workers_nor_deaths_nor_errors_of_a_device_change_the_weights(tm
     assert summary["weights_sha256"] == plain["weights_sha256"]
     assert summary["bit_exact"] and plain["bit_exact"]
     assert summary["lost_steps"] == 0
+    assert "could not write" not in ended.output  # the final checkpoint is written straight from the device
     assert summary["restarts"] == 2
     assert "the accelerator of this worker has failed" in ended.output

@@ -12,7 +12,7 @@ A checkpoint counts only once it has a manifest. The first member writes the man
 import json
 import time
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -25,7 +25,7 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane.tensors.buffer_pool import empty_once
-from orch_core.dataplane.tensors.side_stream import HostCopy
+from orch_core.dataplane.tensors.side_stream import HostCopy, SideStream, moment
 from orch_core.dataplane.wire.group import Blob
 from orch_core.protocol.checkpoint.parts import Writers
 from orch_core.worker.checkpoint import finite_check
@@ -52,11 +52,12 @@ class Part:
     requires_grad: Sequence[bool] = ()  # of the parameters
     last: bool = False  # this is the final checkpoint
     copy: HostCopy | None = None  # the copy that owns `tensors`; transfers from the device may be pending
+    ready: Any = None  # the device's event after which `tensors` may be read, if they are not copies
 
     def copied(self, room: Tensor) -> "Part":
         """Return a part whose tensors are copies in the host buffer `room`."""
         copy = HostCopy(list(self.tensors.values()), room)
-        return replace(self, tensors=dict(zip(self.tensors, copy.tensors, strict=True)), copy=copy)
+        return replace(self, tensors=dict(zip(self.tensors, copy.tensors, strict=True)), copy=copy, ready=None)
 
     @property
     def size(self) -> int:
@@ -118,7 +119,13 @@ def part_of(
         "owned": owned,
     }
     part = Part(name, order, writers, tensors, shards, about, apart, names, snapshot.state.header["requires_grad"])
-    return part, sum(tensor.nbytes for tensor in blob.tensors)
+    ready = moment(_device_of((*blob.tensors, *tensors.values())))
+    return replace(part, ready=ready), sum(tensor.nbytes for tensor in blob.tensors)
+
+
+def _device_of(tensors: Iterable[Tensor]) -> torch.device:
+    """Return the accelerator that has any of `tensors`, or else the CPU."""
+    return next((tensor.device for tensor in tensors if not tensor.is_cpu), torch.device("cpu"))
 
 
 def share(sizes: Sequence[int], index: int, count: int) -> range:
@@ -141,6 +148,8 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None
     crc, size = 0, 0
     if part.copy is not None:
         part.copy.complete()
+    if part.ready is not None:
+        SideStream(_device_of(part.tensors.values())).after(part.ready)
 
     def measured() -> Iterator[bytes]:
         nonlocal crc, size

@@ -300,7 +300,8 @@ class Checkpoints:
 
         def make_part(index: int) -> Part:
             """Build a dead member's part, without the strategy state of its shards, which was lost with it."""
-            return part_of(bare, replace(writers, index=index), part.save_order, facts, self._names)[0]
+            other = part_of(bare, replace(writers, index=index), part.save_order, facts, self._names)[0]
+            return replace(other, ready=part.ready)  # this thread's own event would not follow the script's work
 
         self._queue.make_final_part = None if snapshot.owned else make_part  # sharded optimizer state may be lost, too
         return replace(part, last=True), size

@@ -52,7 +52,7 @@ def pieces(tensors: Mapping[str, Tensor]) -> Iterator[memoryview]:
     text += b" " * (-len(text) % _ALIGNED)
     yield memoryview(struct.pack("<Q", len(text)) + text)
     for tensor in tensors.values():
-        yield bytes_of(tensor.detach().contiguous())
+        yield bytes_of(tensor.detach().cpu().contiguous())
 
 
 def parse(data: bytes | memoryview) -> dict[str, Tensor]:
