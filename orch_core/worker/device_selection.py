@@ -9,6 +9,7 @@ An out-of-tree backend whose devices can be hidden names the variable in its mod
 import contextlib
 import os
 from collections.abc import Callable, Mapping, MutableMapping
+from itertools import takewhile
 from pathlib import Path
 
 import torch
@@ -26,7 +27,8 @@ def list_devices(kind: str, environment: Mapping[str, str]) -> tuple[Device, ...
         return tuple(Device(name) for name in names)
     count = getattr(torch, kind).device_count()
     if not count and kind == "cuda" and torch.version.cuda:  # a failed driver counts none
-        count = _device_files() if listed is None else min(_device_files(), len({*names} - {"-1"}))
+        valid = list(takewhile(lambda name: name.isdigit() or name.startswith("GPU-"), names))  # as CUDA reads them
+        count = _device_files() if listed is None else min(_device_files(), len(valid))
     names += [str(index) for index in range(len(names), count)]
     return tuple(Device(names[index], uuid(kind, index), kind) for index in range(count))
 

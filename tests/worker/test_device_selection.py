@@ -65,4 +65,5 @@ def test_gpus_count_although_their_driver_has_failed(monkeypatch, tmp_path):
     for name in ("nvidia0", "nvidia1", "nvidiactl"):
         (tmp_path / name).touch()
     assert len(device_selection.list_devices("cuda", {})) == 2
-    assert not device_selection.list_devices("cuda", {"CUDA_VISIBLE_DEVICES": ""})
+    for hidden in ("", "-1", "NoDevFiles"):
+        assert not device_selection.list_devices("cuda", {"CUDA_VISIBLE_DEVICES": hidden})
