@@ -41,6 +41,7 @@ class DeviceGuard:
         self._kind: str | None = None  # of the selected device
         self._is_hidden = self._is_checked = self._is_claimed = False
         self._fault = ""  # the result of the check
+        self._is_unproven = brief.joins  # a lack of memory is blamed on the device
         self._steps: set[int] = set()  # the first ones that this worker has computed
 
     def select(self, *, forks: bool = True) -> None:
@@ -99,12 +100,17 @@ class DeviceGuard:
 
     def computes(self, step: int) -> None:
         """Record that this worker computes a pass of `step`."""
-        if len(self._steps) <= PROVING_STEPS:
+        if self._is_unproven:
             self._steps.add(step)
+            self._is_unproven = len(self._steps) <= PROVING_STEPS
+
+    def training_ended(self) -> None:
+        """Record the end of training. A lack of memory in the rest of the script is an error of the script."""
+        self._is_unproven = False
 
     def exit_if_at_fault(self, error: BaseException) -> None:
         """Exit if the device, and not the script, has caused `error`."""
-        if device_errors.is_out_of_memory(error) and self._brief.joins and len(self._steps) <= PROVING_STEPS:
+        if device_errors.is_out_of_memory(error) and self._is_unproven:
             self._exit(
                 DeviceState.UNFIT, f"a joining worker ran out of memory ({device_check.first_line(error)})", error
             )

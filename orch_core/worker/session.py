@@ -258,6 +258,8 @@ class Session:
 
     def finished(self) -> None:
         """Handle the committed end of training: under plain Python, write the summary."""
+        if self.guard is not None:
+            self.guard.training_ended()
         told = self._bridge.read().told
         if told.done is not None:
             self._write_summary(JobStatus.FINISHED)  # the status "stopped" is reserved for `orch stop`

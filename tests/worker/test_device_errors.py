@@ -3,8 +3,10 @@
 import pytest
 import torch
 
+from orch_core.contracts.devices import DeviceBrief, DeviceState
 from orch_core.worker import device_check
 from orch_core.worker.device_errors import device_fault, is_out_of_memory
+from orch_core.worker.device_guard import DeviceGuard
 from tests.scripts import cuda_errors
 
 OF_LIBRARIES = [
@@ -55,3 +57,17 @@ def test_the_check_finds_a_wrong_result_and_draws_no_random_numbers(monkeypatch)
     assert torch.equal(before, torch.get_rng_state())
     monkeypatch.setattr(torch.Tensor, "cpu", lambda tensor: tensor + 1)
     assert "wrong result" in device_check.check(torch.device("cpu"))
+
+
+@pytest.mark.parametrize(
+    ("steps", "ended", "exits"), [(0, False, True), (3, False, True), (4, False, False), (0, True, False)]
+)
+def test_a_joiners_lack_of_memory_is_blamed_on_its_device_only_in_its_first_steps(monkeypatch, steps, ended, exits):
+    guard, reported = DeviceGuard(0, DeviceBrief(joins=True), {}), []
+    monkeypatch.setattr(guard, "_exit", lambda state, *_: reported.append(state))
+    for step in range(steps):
+        guard.computes(step)
+    if ended:
+        guard.training_ended()
+    guard.exit_if_at_fault(torch.cuda.OutOfMemoryError("CUDA out of memory"))
+    assert reported == [DeviceState.UNFIT] * exits
