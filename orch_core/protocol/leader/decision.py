@@ -40,7 +40,15 @@ from orch_core.protocol.leader import (
 from orch_core.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, silent_at
 from orch_core.protocol.leader.incarnations import stop, take_in, updated_slots
 from orch_core.protocol.leader.partitions import evict_hint, unheard_members, watch
-from orch_core.protocol.leader.slot_assignment import LOST_S, assign, can_make_room, has_agent, heard_agents, unhosted
+from orch_core.protocol.leader.slot_assignment import (
+    LOST_S,
+    assign,
+    can_make_room,
+    has_agent,
+    heard_agents,
+    main_lacks_device,
+    unhosted,
+)
 from orch_core.protocol.leader.views import form, next_view
 
 __all__ = [
@@ -169,7 +177,10 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     new = amended(new, status=_status(new), places=updated_slots(new, observed))
     gone = {p.worker for p in new.places if p.state is IncarnationState.GONE}
     new = amended(new, draining=tuple(w for w in new.draining if w not in gone))
-    new, loss_at = assign(new, observed, now, wall, trained=_all_done(new, observed))
+    trained = _all_done(new, observed)
+    new, loss_at = assign(new, observed, now, wall, trained=trained)
+    if trained:
+        new = device_faults.wait_for_main(new, observed, now, wall)
     new = fleet_manager.choose(new, observed, now, wall)
     new = dashboard_placement.choose(new, observed, now, wall)
     check_times = [at for at in (again, loss_at) if at is not None]
@@ -240,6 +251,8 @@ def _is_main_expected(cluster_state: ClusterState, observed: Observed, now: floa
         return False
     if any(slot_and_incarnation(w)[0] == MAIN for w in view.workers):
         return False
+    if main_lacks_device(cluster_state, observed, now):
+        return True  # `device_faults.wait_for_main` limits this wait
     return has_agent(MAIN, cluster_state, observed, now) or can_make_room(cluster_state, observed, now)
 
 

@@ -12,6 +12,9 @@ from orch_core.contracts.devices import Rejection
 from orch_core.contracts.ids import MAIN, WorkerId
 from orch_core.protocol.leader.commands import with_slots
 from orch_core.protocol.leader.failure_detector import STALL_S, Observed
+from orch_core.protocol.leader.slot_assignment import can_make_room, main_lacks_device
+
+MAIN_PATIENCE_S = 600.0  # after training, for a host to join and for the members to write the final checkpoint
 
 
 def respond(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
@@ -31,6 +34,25 @@ def may_join(worker: WorkerId, cluster_state: ClusterState, observed: Observed) 
     return _fingerprint(cluster_state, observed) == status.fingerprint
 
 
+def wait_for_main(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Fail the job if the main worker still has no device MAIN_PATIENCE_S after training.
+
+    Call this once all members have left their loops, and after slots have been assigned.
+    """
+    if cluster_state.is_ending or not main_lacks_device(cluster_state, observed, now):
+        return cluster_state
+    if can_make_room(cluster_state, observed, now):
+        return cluster_state
+    problem = f"training is complete, but no host has a device on which the main worker, {MAIN}, can finish the script"
+    if now < max(observed.workers[one].phase_since for one in cluster_state.living_members) + MAIN_PATIENCE_S:
+        text = f"{problem}: the job fails unless one joins within {MAIN_PATIENCE_S / 60:.0f} minutes"
+        is_known = any(event.text == text for event in cluster_state.events)
+        return cluster_state if is_known else cluster_state.told(wall, "waiting", text)
+    how = " with --resume" if cluster_state.named_checkpoints else ""
+    message = f"{problem}: check the devices with orch doctor, and start the job again{how}"
+    return replace(cluster_state, failure=Failure(cluster_state.out_of_service[-1].worker, "device", message, at=wall))
+
+
 def _fingerprint(cluster_state: ClusterState, observed: Observed) -> str:
     """Return the fingerprint of the oldest member that has reported one, or an empty string."""
     statuses = (observed.status(member) for member in cluster_state.living_members)
@@ -41,7 +63,9 @@ def _record(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     known = cluster_state.out_of_service
     reported = [one for heard in observed.agents.values() for one in heard.status.out_of_service]
     is_early = now - observed.leading_since <= STALL_S  # an agent may not have found this leader yet
-    kept = [one for one in known if one in reported or (is_early and one.agent not in observed.agents)]
+    of_main = {a.agent for a in cluster_state.assignments if a.place == MAIN}  # `main_lacks_device` needs its entries
+    unheard = {one.agent for one in known if is_early or one.agent in of_main} - observed.agents.keys()
+    kept = [one for one in known if one in reported or one.agent in unheard]
     new = [one for one in reported if one not in known]
     for one in new:
         cluster_state = cluster_state.told(wall, "device", one.text, one.worker)

@@ -104,6 +104,14 @@ def without_device(cluster_state: ClusterState, observed: Observed, now: float) 
     return min(lost, unhosted(cluster_state, observed, now)) if lost else 0
 
 
+def main_lacks_device(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    """Return whether the main worker's slot is waiting for an agent after a device has failed on its last one."""
+    failed = {one.agent for one in cluster_state.out_of_service}
+    if not any(a.place == MAIN and a.agent in failed for a in cluster_state.assignments):
+        return False
+    return MAIN in _waiting(cluster_state, _offers(observed, now), observed, now)[0]
+
+
 def _waiting(
     cluster_state: ClusterState, offers: Mapping[AgentId, Offer], observed: Observed, now: float
 ) -> tuple[Sequence[SlotId], Counter[AgentId]]:
