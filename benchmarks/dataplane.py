@@ -30,7 +30,7 @@ import torch.distributed as dist
 
 from orch_core.contracts.address import joined
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.device.transport import Transport, TransportOptions
+from orch_core.dataplane.device.transport_selection import Transport, TransportOptions
 from orch_core.dataplane.reduce.rounds import Call, Operation, RoundContext
 from orch_core.dataplane.wire.group import Group, Link
 from orch_core.local.peer_memory import Window, reach

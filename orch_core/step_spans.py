@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from statistics import median_low
 
 from orch_core import telemetry
-from orch_core.local.journal import BACKWARD, DATA, FORWARD, OPTIMIZER, SYNC, Interval, StepRecord
+from orch_core.local.step_timing_ring_buffer import BACKWARD, DATA, FORWARD, OPTIMIZER, SYNC, Interval, StepRecord
 from orch_core.telemetry import PastSpan, Sender, Trace
 
 Piece = tuple[str, int, int]  # phase, begin, end

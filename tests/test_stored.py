@@ -13,7 +13,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.testing.live import LiveJob
-from orch_dashboard_panel.history import History
+from orch_dashboard_panel.sqlite_storage import History
 from orch_dashboard_panel.store import Store
 from tests.support.frameworks import check_resumed
 

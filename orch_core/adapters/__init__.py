@@ -10,11 +10,11 @@ The adapters do not infer from a script's settings what its batches, losses and 
 * :mod:`.own_loop` does the same for a script that has a training loop of its own.
 """
 
+from orch_core.adapters.custom_training_loop import OwnLoop
+from orch_core.adapters.dataloader_batch_order import Interleaved
 from orch_core.adapters.evaluation import load, share
 from orch_core.adapters.main_first import main_first
 from orch_core.adapters.object_changes import APPEND, Snapshot
-from orch_core.adapters.order import Interleaved
-from orch_core.adapters.own_loop import OwnLoop
 from orch_core.adapters.partial_batch_results import Outcome, Piece, count_tokens
 from orch_core.adapters.script_state import EarlierState, EarlierVariables
 from orch_core.adapters.script_variables import is_own, is_own_module, script_frames

@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from orch_core.adapters import merging, partial_batch_results
-from orch_core.adapters.determinism import EXACT, ConstantRandomness
-from orch_core.adapters.merging import LAST, PART_RULES, SAMPLES, SEQUENCE_RULES, Parts
+from orch_core.adapters import batch_part_merge_rules, partial_batch_results
+from orch_core.adapters.batch_part_merge_rules import LAST, PART_RULES, SAMPLES, SEQUENCE_RULES, Parts
+from orch_core.adapters.disable_randomness import EXACT, ConstantRandomness
 from orch_core.adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, UNSENDABLE, Snapshot, can_send
 from orch_core.adapters.partial_batch_results import Outcome, Piece
 from orch_core.adapters.script_variables import shown
@@ -200,13 +200,17 @@ class Trial:
         """
         rules, tolerance = dict(known), self._sandbox.tolerance
         for parts, value, candidates in compare(whole.outcomes):
-            for name, fitting in merging.matching(parts, value, candidates, tolerance):
+            for name, fitting in batch_part_merge_rules.matching(parts, value, candidates, tolerance):
                 if len(parts.values) > 1 or not fitting:
                     rules[name] = [rule for rule in rules.get(name, fitting) if rule in fitting]
         if not all(rules.values()):  # a value that differs between equal runs, such as a time, may come from any part
             again = _in_sequence(self._start, [self._run(batches)])
             for parts, value, _ in again(whole.outcomes):
-                rules |= {name: [LAST] for name, same in merging.matching(parts, value, [LAST], tolerance) if not same}
+                rules |= {
+                    name: [LAST]
+                    for name, same in batch_part_merge_rules.matching(parts, value, [LAST], tolerance)
+                    if not same
+                }
         obstacles = [f"{name} cannot be made out of parts of a batch" for name, own in rules.items() if not own]
         if self._needs_all_values:
             last = whole.outcomes[-1]
@@ -277,4 +281,4 @@ def _sketch(tensors: Sequence[Tensor]) -> Tensor:
 
 
 def _is_near(one: Tensor, other: Tensor, tolerance: float) -> bool:
-    return merging.is_close(one, other, tolerance * 0.01 * merging.magnitude(other))
+    return batch_part_merge_rules.is_close(one, other, tolerance * 0.01 * batch_part_merge_rules.magnitude(other))

@@ -5,7 +5,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from orch_core.adapters import merging, object_changes, partial_batch_results
+from orch_core.adapters import batch_part_merge_rules, object_changes, partial_batch_results
 from orch_core.adapters.object_changes import APPEND, COPIED_BYTES, SENT_BYTES, Changes, Snapshot
 from orch_core.adapters.partial_batch_results import Outcome
 from orch_core.adapters.script_variables import Path, Table, shown
@@ -72,7 +72,9 @@ def share(
     rules = partial_batch_results.declared_rules(start.table)[1]
     found = [Outcome(None, *row) for rows in ranges for row in rows or ()]
     return partial_batch_results.in_sequence(
-        found, start, lambda parts: merging.merge(parts, rules, [merging.LAST], lambda _: None)
+        found,
+        start,
+        lambda parts: batch_part_merge_rules.merge(parts, rules, [batch_part_merge_rules.LAST], lambda _: None),
     )
 
 

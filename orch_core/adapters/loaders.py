@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
-from orch_core.adapters.order import EpochOrder, OpaqueOrder
+from orch_core.adapters.dataloader_batch_order import EpochOrder, OpaqueOrder
 from orch_core.adapters.trial_results import Division, Span, divide
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Shard

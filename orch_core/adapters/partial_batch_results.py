@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from orch_core.adapters import object_changes
-from orch_core.adapters.merging import ADD, LAST, MEANS, SAMPLES, Parts
+from orch_core.adapters.batch_part_merge_rules import ADD, LAST, MEANS, SAMPLES, Parts
 from orch_core.adapters.object_changes import APPEND, BIND, OVERWRITE, Changes, Snapshot
 from orch_core.adapters.script_variables import Path, Table, shown
 

@@ -21,10 +21,10 @@ from typing import Any
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from orch_core.adapters import loaders, merging, object_changes, partial_batch_results
+from orch_core.adapters import batch_part_merge_rules, loaders, object_changes, partial_batch_results
+from orch_core.adapters.batch_part_merge_rules import ADD, CONCATENATE, MEANS, SAMPLES, Parts
 from orch_core.adapters.batch_split_trial import RunPieces, Sandbox, Trial
 from orch_core.adapters.loaders import IndexedMicroBatches, StreamMicroBatches
-from orch_core.adapters.merging import ADD, CONCATENATE, MEANS, SAMPLES, Parts
 from orch_core.adapters.object_changes import SENT_BYTES, UNSENDABLE, Snapshot
 from orch_core.adapters.partial_batch_results import Outcome, Piece
 from orch_core.adapters.script_state import ScriptState, listed
@@ -33,7 +33,7 @@ from orch_core.adapters.tracker_reports import MissedReports
 from orch_core.adapters.trial_results import FIRST_TRIALS, Division, Evidence, Span, graph_checksum
 from orch_core.worker.loops.iterables import Batch
 from orch_core.worker.run import Run, current
-from orch_core.worker.state.carried import Carried
+from orch_core.worker.state.recurrent_state import Carried
 
 LAST_STREAM_TRIAL = 100  # a trial reads all lanes, and finding a late position in a lane can take long
 
@@ -341,10 +341,12 @@ class Training:
             partial_batch_results.joined(parts[number], start, merge_parts, results=self.merges_results)
             for number in sorted(parts)
         ]
-        return partial_batch_results.in_sequence(whole, start, self._merger(sequence_rules, (ADD, merging.LAST)))
+        return partial_batch_results.in_sequence(
+            whole, start, self._merger(sequence_rules, (ADD, batch_part_merge_rules.LAST))
+        )
 
     def _merger(self, known: Mapping[str, Sequence[str]], fallback: Sequence[str]) -> Callable[[Parts], Any]:
-        return lambda parts: merging.merge(parts, known, fallback, self._doubt)
+        return lambda parts: batch_part_merge_rules.merge(parts, known, fallback, self._doubt)
 
     def _doubt(self, name: str) -> None:
         self.warn(

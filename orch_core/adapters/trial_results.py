@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from orch_core.adapters.merging import COUNTS
+from orch_core.adapters.batch_part_merge_rules import COUNTS
 from orch_core.protocol.sharding.sample_order import cut
 
 FIRST_TRIALS = 3  # conclusive trials before a batch is divided. One is not enough: totals begin at zero

@@ -18,14 +18,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from orch_core import telemetry
-from orch_core.agent.cluster.duties import ClusterDuties, ClusterHost
 from orch_core.agent.cluster.fleet import Fleet
+from orch_core.agent.cluster.leader_assigned_roles import ClusterDuties, ClusterHost
 from orch_core.agent.coordinators import Coordinators, coordinator_program
 from orch_core.agent.coordinators import Program as CoordinatorProgram
 from orch_core.agent.folder import JobFolder
 from orch_core.agent.leader_connection import Connect, LeaderConnection
+from orch_core.agent.report.display_interface import JobDisplay, JobSnapshot
 from orch_core.agent.report.event_reporter import EventReporter
-from orch_core.agent.report.job_display import JobDisplay, JobSnapshot
 from orch_core.agent.report.status import EventLog, Reporter, first_failure, stamped
 from orch_core.agent.spawn.environment import (
     COLD_START,
@@ -49,7 +49,7 @@ from orch_core.protocol.agent.children import Intent, inherited, reconcile
 from orch_core.protocol.agent.shutdown import Closing
 from orch_core.protocol.job_summary import exit_code, summarize
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
-from orch_core.rpc.stream import LeaderStream
+from orch_core.rpc.leader_stream import LeaderStream
 from orch_core.rpc.tls_mismatch import check_tls_mode
 
 FIT_S = 5.0  # while there is no leader, how often to check for a configuration mismatch

@@ -34,7 +34,7 @@ class BackgroundExecutor:
             logger.warning("event=chore-lost thread=%s", self._thread.name)
 
     def close(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for the queued tasks to finish, and stop the thread. Idempotent."""
+        """Ask the thread to exit after the queued tasks, and wait up to `timeout_s`, unless the queue is full."""
         if self._thread.ident is None:
             return
         try:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from orch_core.contracts import codec
-from orch_core.contracts.devices import DeviceReport
+from orch_core.contracts.device_messages import DeviceReport
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import WorkerId
 from orch_core.local.exit_report import ExitReport

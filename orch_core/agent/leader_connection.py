@@ -18,14 +18,14 @@ from orch_core.protocol.agent.children import Process
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.rpc import leader_outage
 from orch_core.rpc.leader_outage import Absence, Back, Missed
-from orch_core.rpc.stream import Whereabouts
+from orch_core.rpc.leader_stream import Whereabouts
 from orch_core.rpc.wire import Update
 
 logger = logging.getLogger(__name__)
 
 
 class Line(Protocol):
-    """The interface of :class:`orch_core.rpc.stream.LeaderStream` that the agent uses, so that tests can replace it."""
+    """The interface of `LeaderStream` that the agent uses, so that tests can replace it."""
 
     leader: str | None
     has_forgotten: bool

@@ -14,8 +14,8 @@ from typing import Any, Protocol, assert_never
 
 from orch_core.agent.device_reports import DeviceReports, check_timeout_s
 from orch_core.agent.folder import JobFolder
-from orch_core.agent.report.journals import Journals
 from orch_core.agent.report.status import ExitRecord, Reporter, read_failure
+from orch_core.agent.report.step_telemetry_export import Journals
 from orch_core.agent.spawn import guardian
 from orch_core.agent.spawn.deathwatch import DeathWatch
 from orch_core.agent.spawn.environment import worker_environment
@@ -25,18 +25,18 @@ from orch_core.agent.spawn.process import Child, Spawner
 from orch_core.agent.stack_dumps import StackCollector
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck
-from orch_core.contracts.devices import VARIABLE as DEVICE_BRIEF
-from orch_core.contracts.devices import DeviceState
+from orch_core.contracts.device_messages import VARIABLE as DEVICE_BRIEF
+from orch_core.contracts.device_messages import DeviceState
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Stacks
 from orch_core.local.crash_note import read_note, read_view
+from orch_core.local.death_detection_lock import VARIABLE as LIFELINE
+from orch_core.local.death_detection_lock import Lifeline
 from orch_core.local.exit_report import VARIABLE as EXIT_REPORT
 from orch_core.local.exit_report import ExitReport
-from orch_core.local.journal import VARIABLE as JOURNAL
-from orch_core.local.lifeline import VARIABLE as LIFELINE
-from orch_core.local.lifeline import Lifeline
+from orch_core.local.step_timing_ring_buffer import VARIABLE as JOURNAL
 from orch_core.protocol.agent.children import Action, Kill, Process, Signal, Start, observe, prune
 from orch_core.protocol.agent.devices import free_device_for_main
 from orch_core.protocol.worker.leaderless import LeaderlessEnd

@@ -14,7 +14,7 @@ from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import GlobalStep, Step
-from orch_core.contracts.metric import Metric
+from orch_core.contracts.keep_best_metric import Metric
 
 FORMAT = 1
 MANIFEST = "manifest.json"

@@ -16,9 +16,9 @@ from orch_core.contracts.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from orch_core.agent.agent import Agent, Outcome, Part
-    from orch_core.agent.cluster.duties import ClusterHost
+    from orch_core.agent.cluster.leader_assigned_roles import ClusterHost
     from orch_core.agent.folder import JobFolder
-    from orch_core.agent.report.job_display import JobDisplay
+    from orch_core.agent.report.display_interface import JobDisplay
     from orch_core.contracts.cluster_state import Failure
     from orch_core.contracts.job import JobFile
     from orch_core.contracts.summary import Summary

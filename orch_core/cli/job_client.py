@@ -43,11 +43,11 @@ def running(job: str | None) -> Path:
 def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
     """Send a command to the leader of the job in the folder `path`, and return the job's name once it is committed."""
     from orch_core.agent import folder
-    from orch_core.cli import submission
+    from orch_core.cli import submit_host_state
     from orch_core.cli.output import resume_command
     from orch_core.rpc import client
 
-    if submission.is_unattended(path):
+    if submit_host_state.is_unattended(path):
         with suppress(Unreachable):
             inspect(path)  # finds coordinators that have moved
         if not folder.is_unfinished(path):
@@ -57,7 +57,7 @@ def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
     try:
         client.command(addresses, described.token, name, args, tls_token=described.tls_token)
     except Unreachable as error:
-        if submission.is_unattended(own := folder.submitting_folder(path)):
+        if submit_host_state.is_unattended(own := folder.submitting_folder(path)):
             again = resume_command.attaching(folder.read_description(own))
             raise Unreachable(f"job {own.name} has no leader, but its workers may train on; type: {again}") from error
         raise
@@ -71,7 +71,7 @@ def inspect(path: Path, ask: Inspect | None = None) -> dict[str, Any]:
     and may find that it has ended. `ask(addresses, token, tls_token)` defaults to `client.inspect`.
     """
     from orch_core.agent import folder
-    from orch_core.cli import submission
+    from orch_core.cli import submit_host_state
     from orch_core.rpc import client
 
     def query() -> dict[str, Any]:
@@ -79,12 +79,12 @@ def inspect(path: Path, ask: Inspect | None = None) -> dict[str, Any]:
         return (ask or client.inspect)([one.address for one in job.coordinators], job.token, job.tls_token)
 
     agents: Mapping[str, AgentState] = {}
-    if submission.is_unattended(path):
+    if submit_host_state.is_unattended(path):
         with suppress(Unreachable):
             if not (status := query())["stale"] and not JobStatus(status["status"]).final:
                 return status
         try:
-            agents = submission.collect(path)
+            agents = submit_host_state.collect(path)
         except OrchError as error:
             click.echo(f"orch: the hosts of job {path.name} cannot be asked: {error}", err=True)
         if not folder.is_unfinished(path):

@@ -13,8 +13,8 @@ from typing import Literal, TypeVar
 
 from orch_core.contracts.address import host_of
 from orch_core.contracts.cursor import Cursor, Resharding, Reshardings
-from orch_core.contracts.dashboard import DashboardPlacement
-from orch_core.contracts.devices import OutOfService, Rejection
+from orch_core.contracts.dashboard_messages import DashboardPlacement
+from orch_core.contracts.device_messages import OutOfService, Rejection
 from orch_core.contracts.ids import (
     SUBMITTER,
     AgentId,

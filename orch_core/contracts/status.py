@@ -12,8 +12,8 @@ from typing import Literal, TypeAlias
 
 from orch_core.contracts.cluster_state import Failure, Finished, Recovery, Training
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.dashboard import DashboardStatus
-from orch_core.contracts.devices import OutOfService
+from orch_core.contracts.dashboard_messages import DashboardStatus
+from orch_core.contracts.device_messages import OutOfService
 from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, ViewNumber, WorkerId
 
 

@@ -26,10 +26,10 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Status, WorkerStatus
-from orch_core.coordinator.elections import Elections
+from orch_core.coordinator.election_monitor import Elections
 from orch_core.coordinator.membership import Membership
 from orch_core.coordinator.publish import Board
-from orch_core.coordinator.report import saved_at
+from orch_core.coordinator.status_document import saved_at
 from orch_core.protocol.leader import decision
 from orch_core.protocol.leader.leader_state import HEARD_LIMIT, Clock, Decide, Judge
 

@@ -24,9 +24,9 @@ from orch_core.contracts.consensus import Consensus, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import SAVED_STATE, CoordinatorAddress, JobFile
-from orch_core.coordinator.elections import Elections
+from orch_core.coordinator.cannot_vote_messages import Obstacles
+from orch_core.coordinator.election_monitor import Elections
 from orch_core.coordinator.leader_loop import Leader
-from orch_core.coordinator.obstacles import Obstacles
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.service import Service
 from orch_core.local.folder_archive import ARCHIVE

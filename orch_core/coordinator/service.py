@@ -22,10 +22,10 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost, Malfo
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
+from orch_core.coordinator.cannot_vote_messages import say
 from orch_core.coordinator.leader_loop import Leader
-from orch_core.coordinator.obstacles import say
 from orch_core.coordinator.publish import Board
-from orch_core.coordinator.report import coordinators, status_json
+from orch_core.coordinator.status_document import coordinators, status_json
 from orch_core.rpc import wire
 from orch_core.rpc.folder_transfer import send_archive
 from orch_core.rpc.tls_mismatch import difference

@@ -15,8 +15,8 @@ from collections.abc import Sequence
 import torch
 
 from orch_core.contracts import codec
-from orch_core.contracts.devices import Device
-from orch_core.dataplane.device.transport import describe_transport
+from orch_core.contracts.device_messages import Device
+from orch_core.dataplane.device.transport_selection import describe_transport
 from orch_core.worker import accelerator, device_check, device_selection
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import torch
 
-from orch_core.contracts.devices import Device
+from orch_core.contracts.device_messages import Device
 
 DEVICE_FILES = Path("/dev")
 

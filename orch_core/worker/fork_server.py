@@ -59,7 +59,7 @@ from orch_core import plugins
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.job import JobFile
-from orch_core.local import proc, script_copy
+from orch_core.local import proc, script_location
 from orch_core.network.hosts import leaves_host
 from orch_core.network.tls import prepare
 from orch_core.worker.internals.clone_parent import can_clone, refresh_native_id
@@ -212,9 +212,9 @@ def _finding_modules_beside(found: tuple[str, str] | None) -> Iterator[None]:
 def _script_of(target: Sequence[str]) -> tuple[str, str] | None:
     """Return the script's file and the folder that comes first on its `sys.path`, or None if they are unknown."""
     if target[:1] != ["-m"]:
-        full = os.path.abspath(script_copy.script_path(target[0]))
+        full = os.path.abspath(script_location.script_path(target[0]))
         return full, os.path.dirname(os.path.realpath(full))
-    folder, name = script_copy.module_folder(), target[1]
+    folder, name = script_location.module_folder(), target[1]
     found = None if "." in name else importlib.machinery.PathFinder.find_spec(name, [folder, *sys.path])
     if found is None or not isinstance(found.loader, importlib.machinery.SourceFileLoader) or found.origin is None:
         return None

@@ -24,11 +24,17 @@ from typing import Any
 from orch_core import failpoints, plugins, telemetry
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.local import environ, journal, lifeline, script_copy, stacks
+from orch_core.local import (
+    death_detection_lock,
+    script_location,
+    setenv_race_workaround,
+    stacks,
+    step_timing_ring_buffer,
+)
 from orch_core.local.shared_memory import attach
 from orch_core.protocol.worker.member import is_failure
 from orch_core.worker import accelerator, missing_init, script_errors
-from orch_core.worker.device_guard import DeviceGuard
+from orch_core.worker.device_lifecycle import DeviceGuard
 from orch_core.worker.internals import import_hooks
 from orch_core.worker.run import attach as attach_run
 from orch_core.worker.session import Session
@@ -61,7 +67,7 @@ def main(argv: Sequence[str]) -> int:
     _hold_lifeline()
     _share_journal()
     _show_stacks_on_signal(setting)
-    environ.make_safe()
+    setenv_race_workaround.make_safe()
     with plugins.exporting_if_possible(setting.spec, setting.worker, "worker") as flush:
         bridge = ControlBridge.of(setting.spec)
         control = ControlThread(setting, bridge, lambda code, reason: leave(setting, code, reason, flush))
@@ -105,22 +111,22 @@ def _hold_lifeline() -> None:
 
     Call this in the main thread, which ends only with the process.
     """
-    path = os.environ.pop(lifeline.VARIABLE, "")
+    path = os.environ.pop(death_detection_lock.VARIABLE, "")
     if not path:
         return
     try:
-        lifeline.hold(path)
+        death_detection_lock.hold(path)
     except OSError as error:
         logger.warning("event=no-lifeline why=%r", str(error))  # the agent detects a death a little later
 
 
 def _share_journal() -> None:
     """Share the journal of steps with the agent, which exports it to telemetry."""
-    path = os.environ.pop(journal.VARIABLE, "")
+    path = os.environ.pop(step_timing_ring_buffer.VARIABLE, "")
     if not path:
         return
     try:
-        telemetry.STEPS_TOLD.share(attach(path, journal.SIZE))
+        telemetry.STEPS_TOLD.share(attach(path, step_timing_ring_buffer.SIZE))
     except OSError as error:
         logger.warning("event=no-journal why=%r", str(error))  # charts will lack this worker's steps
 
@@ -195,10 +201,10 @@ def program(argv: Sequence[str]) -> Program:
     if argv[:1] == ["-m"] and len(argv) > 1:
         run = _module(argv[1], argv[2:])
     elif argv:
-        run = _script(script_copy.script_path(argv[0]), argv[1:])
+        run = _script(script_location.script_path(argv[0]), argv[1:])
     else:
         raise ConfigurationError("there is no script to run: give its path, or -m and a module")
-    os.environ.pop(script_copy.VARIABLE, None)  # it does not apply to jobs that the script starts
+    os.environ.pop(script_location.VARIABLE, None)  # it does not apply to jobs that the script starts
     return run
 
 
@@ -219,14 +225,14 @@ def _script(path: str, arguments: Sequence[str]) -> Program:
         None,
         lines,
         full,
-    )  # loop_body.py needs the original source, even if the file is edited later
+    )  # replays need the original source, even if the file is edited later
     loader = importlib.machinery.SourceFileLoader("__main__", full)
     module = _main_module(full, None, None, loader)
     return lambda: exec(compile(source, full, "exec", dont_inherit=True), module.__dict__)
 
 
 def _module(name: str, arguments: Sequence[str]) -> Program:
-    sys.path.insert(0, script_copy.module_folder())
+    sys.path.insert(0, script_location.module_folder())
     sys.argv = ["-m", *arguments]  # as in Python while it searches for the module
     try:
         spec = importlib.util.find_spec(name)

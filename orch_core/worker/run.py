@@ -12,7 +12,7 @@ from orch_core.worker.loops.iterables import Batches, Epochs
 from orch_core.worker.loops.training_loader import TrainingLoader
 from orch_core.worker.session import Session
 from orch_core.worker.settings import read_settings
-from orch_core.worker.state.carried import Carried
+from orch_core.worker.state.recurrent_state import Carried
 from orch_core.worker.streams.mixing import mixed
 from orch_core.worker.streams.shuffling import shuffled
 

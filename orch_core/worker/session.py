@@ -18,9 +18,9 @@ from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.errors import ConfigurationError, OrchError, PluginError
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.metric import Metric
+from orch_core.contracts.keep_best_metric import Metric
 from orch_core.contracts.status import Note
-from orch_core.dataplane.device.transport import TransportOptions
+from orch_core.dataplane.device.transport_selection import TransportOptions
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.tensors.layout import Layout
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
@@ -29,14 +29,14 @@ from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.worker import accelerator, script_errors
 from orch_core.worker.checkpoint.run_save import FileSaver
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
-from orch_core.worker.device_guard import DeviceGuard
+from orch_core.worker.device_lifecycle import DeviceGuard
 from orch_core.worker.loops.collectives import Gathering
 from orch_core.worker.loops.loops import ONE_TRAINING, Loops
 from orch_core.worker.seeds import fingerprint, seed_all
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.standalone import SummaryFile, standalone_bridge
-from orch_core.worker.state.carried import Carried, CarriedValues, Values
 from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.recurrent_state import Carried, CarriedValues, Values
 from orch_core.worker.state.variables import LoopVariables, check_names
 from orch_core.worker.step.driver import StepDriver
 from orch_core.worker.view.thread_bridge import Announcement, ControlBridge

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from orch_core.contracts import codec, devices
+from orch_core.contracts import codec, device_messages
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
-from orch_core.contracts.devices import DeviceBrief
+from orch_core.contracts.device_messages import DeviceBrief
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, slot_and_incarnation, worker_id
 from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
@@ -67,7 +67,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         slot_and_incarnation(worker)
         folder = Path(environment["ORCH_JOB_FOLDER"])
         job = codec.decode(JobFile, (folder / "job.json").read_bytes())
-        brief = codec.decode(DeviceBrief, environment.get(devices.VARIABLE, "{}"))
+        brief = codec.decode(DeviceBrief, environment.get(device_messages.VARIABLE, "{}"))
     except (KeyError, ValueError, OSError, MalformedMessage) as error:
         raise ConfigurationError(
             f"ORCH_WORKER is set, but this worker cannot find its job ({error}): workers are started by `orch run`; "

@@ -15,9 +15,9 @@ import torch
 import torch.distributed as dist
 
 from orch_core.contracts.errors import ViewBroken
-from orch_core.dataplane.device import backends, collective, device_rounds
-from orch_core.dataplane.device.collective import FORMING, WAITING
-from orch_core.dataplane.device.transport import describe_transport
+from orch_core.dataplane.device import backends, device_rounds, process_group
+from orch_core.dataplane.device.process_group import FORMING, WAITING
+from orch_core.dataplane.device.transport_selection import describe_transport
 from orch_core.dataplane.tensors.side_stream import SideStream
 from orch_core.testing import fake_device
 from tests.accelerator.fake_nccl import FakeNccl
@@ -66,7 +66,7 @@ def nccl(monkeypatch):
 @pytest.fixture
 def clock(monkeypatch):
     clock = SimpleNamespace(now=1.0, monotonic=lambda: clock.now, sleep=time.sleep)
-    monkeypatch.setattr(collective, "time", clock)
+    monkeypatch.setattr(process_group, "time", clock)
     return clock
 
 

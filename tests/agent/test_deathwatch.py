@@ -8,14 +8,14 @@ import pytest
 
 from orch_core.agent.spawn.deathwatch import DeathWatch
 from orch_core.agent.spawn.process import Spawner
-from orch_core.local import lifeline
-from orch_core.local.lifeline import Lifeline
+from orch_core.local import death_detection_lock
+from orch_core.local.death_detection_lock import Lifeline
 
 HANG_S = 30.0
 BIG = 512 << 20
 PROGRAM = f"""
 import os, time
-from orch_core.local import lifeline
+from orch_core.local import death_detection_lock
 lifeline.hold(os.environ[lifeline.VARIABLE])
 memory = bytearray({BIG})
 memory[::4096] = bytes(len(memory[::4096])).replace(b"\\0", b"\\1")
@@ -31,7 +31,7 @@ async def watched(folder, ends, act):
     spawner.start()
     ours, theirs = os.pipe()
     try:
-        environment = {**os.environ, lifeline.VARIABLE: line.path}
+        environment = {**os.environ, death_detection_lock.VARIABLE: line.path}
         program = [sys.executable, "-c", PROGRAM.replace("ENDS", ends)]
         child = spawner.spawn("w0.1", program, environment, theirs)
         watch = DeathWatch(child, line, lambda dying, number: told.append((number, dying.alive)))

@@ -7,9 +7,9 @@ import pytest
 from orch_core.agent import folder as folders
 from orch_core.agent import saved_state
 from orch_core.agent.cluster.job_search import JobSearch
-from orch_core.agent.report import records
+from orch_core.agent.report import output_status_records
 from orch_core.agent.report.remote_logs import RemoteLogs
-from orch_core.cli.multihost.queued import JobIsOver, SharedFolder
+from orch_core.cli.multihost.queued_agent_job_search import JobIsOver, SharedFolder
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState
@@ -37,7 +37,7 @@ class Job:
         return ClusterState(self.job.spec, self.job.started_at, revision=revision, coordinators=replicas)
 
     def record(self, state, summary=None):
-        (self.folder.outputs / "a0.out").write_text(f"orch: {records.message(state, summary)}\n")
+        (self.folder.outputs / "a0.out").write_text(f"orch: {output_status_records.message(state, summary)}\n")
 
     def search(self, led_at=LONG_AGO):
         outputs = RemoteLogs(self.folder.outputs, None, self.job.started_at)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.cli.multihost.remote_dashboard import FILES, RECEIVER, send_to_dashboard, variables
+from orch_core.cli.multihost.dashboard_telemetry import FILES, RECEIVER, send_to_dashboard, variables
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 HOST = "10.77.0.1"

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.agent.report.job_display import JobSnapshot
+from orch_core.agent.report.display_interface import JobSnapshot
 from orch_core.cli.output import display
 from orch_core.cli.output.display import Display, StatusFormatter, failure_text, summary_text
 from orch_core.contracts.cluster_state import (

@@ -6,7 +6,7 @@ from orch_core.agent import folder as folders
 from orch_core.cli.commands import status
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import CoordinatorId, Term
-from orch_core.coordinator.report import status_json
+from orch_core.coordinator.status_document import status_json
 from orch_core.rpc import client
 
 LIVE = {

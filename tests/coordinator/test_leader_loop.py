@@ -18,7 +18,7 @@ from orch_core.contracts.ids import AgentId, CoordinatorId, JobName, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, Progress
 from orch_core.coordinator import leader_loop
-from orch_core.coordinator.elections import Elections
+from orch_core.coordinator.election_monitor import Elections
 from orch_core.coordinator.leader_loop import Leader
 from orch_core.coordinator.publish import Board
 from orch_core.protocol.leader import decision as cluster

@@ -24,7 +24,7 @@ from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 from orch_core.contracts.status import Phase
 from orch_core.coordinator import main as main_module
 from orch_core.rpc import client
-from orch_core.rpc.stream import LeaderStream
+from orch_core.rpc.leader_stream import LeaderStream
 from orch_core.testing.consensus_fake import FakeCluster, FakeConsensus
 from tests.support.control import HANG_S, worker_status
 

@@ -6,7 +6,7 @@ from functools import partial
 import torch
 
 from orch_core.contracts.cursor import Cursor
-from orch_core.dataplane.device.transport import TransportOptions
+from orch_core.dataplane.device.transport_selection import TransportOptions
 from orch_core.dataplane.step.barrier import MemberReport
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.tensors.layout import Layout

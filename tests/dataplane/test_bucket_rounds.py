@@ -10,7 +10,7 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane import Comm
-from orch_core.dataplane.device.transport import Transport, TransportOptions
+from orch_core.dataplane.device.transport_selection import Transport, TransportOptions
 from orch_core.dataplane.reduce.rounds import RoundContext
 from orch_core.dataplane.step.open_step import OpenStep
 from orch_core.dataplane.strategy.bucket_rounds import BucketRounds

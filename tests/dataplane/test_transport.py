@@ -7,7 +7,7 @@ import weakref
 import pytest
 
 from orch_core.contracts.errors import ViewBroken
-from orch_core.dataplane.device.collective import Collective
+from orch_core.dataplane.device.process_group import Collective
 from orch_core.dataplane.reduce import rounds
 from orch_core.dataplane.reduce.rounds import CursorMismatch
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted

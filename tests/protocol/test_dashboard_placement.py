@@ -7,12 +7,12 @@ import pytest
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.consensus import ConsensusStatus
-from orch_core.contracts.dashboard import DashboardPlacement, DashboardStatus
+from orch_core.contracts.dashboard_messages import DashboardPlacement, DashboardStatus
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.status import AgentStatus
 from orch_core.coordinator.publish import for_workers
-from orch_core.coordinator.report import status_json
+from orch_core.coordinator.status_document import status_json
 from orch_core.protocol.leader.dashboard_placement import choose
 from orch_core.protocol.leader.failure_detector import Heard, Observed
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from orch_core.contracts.cluster_state import Assignment, Cause, ClusterState, IncarnationState, Slot, View, ViewMember
-from orch_core.contracts.devices import Device, DeviceReport, DeviceState, OutOfService
+from orch_core.contracts.device_messages import Device, DeviceReport, DeviceState, OutOfService
 from orch_core.contracts.job import NEWEST, JobSpec, JobStatus
 from orch_core.contracts.status import AgentProgress, AgentStatus, Offer, Phase, WorkerStatus
 from orch_core.protocol.agent import devices

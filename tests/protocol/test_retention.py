@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_core.contracts.checkpoint import Checkpoint
-from orch_core.contracts.metric import Metric
+from orch_core.contracts.keep_best_metric import Metric
 from orch_core.protocol.checkpoint.retention import Rule, best, keep, resume_candidates
 
 LOSS = Metric("loss", highest=False)

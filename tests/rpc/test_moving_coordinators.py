@@ -7,7 +7,7 @@ from functools import partial
 
 from orch_core.network.calls import serve
 from orch_core.rpc import client, wire
-from orch_core.rpc.stream import LeaderStream
+from orch_core.rpc.leader_stream import LeaderStream
 from orch_core.rpc.v1 import control_pb2 as pb
 from orch_core.rpc.v1 import control_pb2_grpc
 from tests.support.control import HANG_S, until

@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
-from orch_core.dataplane.device.collective import Collective
+from orch_core.dataplane.device.process_group import Collective
 from orch_core.dataplane.tensors.layout import Layout
 from orch_core.testing import fake_device
 

@@ -22,7 +22,7 @@ torch.utils.deterministic.fill_uninitialized_memory = False
 run = orch.init()
 hangs = os.environ.get("HANGS") == os.environ.get("ORCH_WORKER", "nobody")
 logged = []
-transport = logging.getLogger("orch_core.dataplane.device.transport")
+transport = logging.getLogger("orch_core.dataplane.device.transport_selection")
 transport.setLevel(logging.INFO)
 transport.addFilter(lambda record: logged.append(record.getMessage()))
 g = torch.Generator().manual_seed(5)

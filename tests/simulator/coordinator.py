@@ -14,7 +14,7 @@ from orch_core.contracts.status import WorkerStatus
 from orch_core.protocol.leader import decision
 from orch_core.protocol.leader.leader_state import Judge
 from orch_core.protocol.leader.log_recovery import knows, mark
-from orch_core.rpc.stream import SILENCE_S as LEADER_SILENCE_S
+from orch_core.rpc.leader_stream import SILENCE_S as LEADER_SILENCE_S
 from tests.simulator.world import Connection, Process
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from orch_core.contracts.address import joined
 from orch_core.contracts.ids import CoordinatorId, JobName, WorkerId
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.coordinator.elections import Elections
+from orch_core.coordinator.election_monitor import Elections
 from orch_core.coordinator.leader_loop import Leader
 from orch_core.coordinator.main import start_server
 from orch_core.coordinator.publish import Board

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from orch_core.contracts.devices import Device, DeviceBrief
+from orch_core.contracts.device_messages import Device, DeviceBrief
 from orch_core.worker import accelerator, device_selection
-from orch_core.worker.device_guard import DeviceGuard
+from orch_core.worker.device_lifecycle import DeviceGuard
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 

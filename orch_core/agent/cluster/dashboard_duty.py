@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Self
 
-from orch_core.contracts.dashboard import SETTINGS_LIMIT, DashboardPlacement, DashboardStatus
+from orch_core.contracts.dashboard_messages import SETTINGS_LIMIT, DashboardPlacement, DashboardStatus
 from orch_core.contracts.errors import OrchError, PluginError
 from orch_core.contracts.exporter import Dashboard
 from orch_core.contracts.ids import SUBMITTER, AgentId

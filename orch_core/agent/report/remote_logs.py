@@ -1,8 +1,8 @@
 """Processing of the output of remote agents, which arrives in one file per agent.
 
 Lines from workers are appended to the job's logs. An agent's own last line is kept as the reason for its exit, and the
-newest :mod:`record <orch_core.agent.report.records>` tells where the job is. The position in each file is saved, so the
-next process continues where this one has stopped.
+newest :mod:`record <orch_core.agent.report.output_status_records>` tells where the job is. The position in each file is
+saved, so the next process continues where this one has stopped.
 """
 
 import re
@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from orch_core.agent.report import records
-from orch_core.agent.report.records import Record
+from orch_core.agent.report import output_status_records
+from orch_core.agent.report.output_status_records import Record
 from orch_core.agent.spawn.log_capture import Lines, clean
 from orch_core.contracts import codec
 from orch_core.contracts.errors import MalformedMessage
@@ -60,8 +60,8 @@ class RemoteLogs:
             is_full = len(data) == READ_SIZE
             if whole := data[: data.rfind(b"\n") + 1] or (data if is_full else b""):
                 more |= is_full
-                self.record = records.newest(self.record, whole, self._started_at)
-                self._take(path.stem, Lines().feed(records.LINE.sub(b"", whole), 0.0))
+                self.record = output_status_records.newest(self.record, whole, self._started_at)
+                self._take(path.stem, Lines().feed(output_status_records.LINE.sub(b"", whole), 0.0))
                 self._read[path.stem] = self._read.get(path.stem, 0) + len(whole)
         if self._read != before:
             (new := self._folder / f"{POSITIONS}.new").write_bytes(codec.encode(_Positions(self._read, self.record)))

@@ -12,7 +12,7 @@ from pathlib import Path
 from orch_core import telemetry
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure
-from orch_core.contracts.dashboard import DashboardStatus
+from orch_core.contracts.dashboard_messages import DashboardStatus
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
 from orch_core.contracts.status import AgentStatus, Note, Offer, ProcessReport, ProcessState, Stacks

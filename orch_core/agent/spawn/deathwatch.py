@@ -1,9 +1,9 @@
-"""Early detection that a signal is killing a worker, before its memory is freed (see :mod:`orch_core.local.lifeline`).
+"""Early detection that a signal is killing a worker, before its memory is freed.
 
-The agent then reports the worker as exited, so the survivors get their next view while the dead worker's sockets are
-still open. The slot's next incarnation waits until the process is reaped, because its memory and devices are in use
-until then. `benchmarks/detection.py` measures the effect. Each worker has one watcher thread, which costs nothing while
-it waits.
+It uses :mod:`orch_core.local.death_detection_lock`. The agent then reports the worker as exited, so the survivors get
+their next view while the dead worker's sockets are still open. The slot's next incarnation waits until the process is
+reaped, because its memory and devices are in use until then. `benchmarks/detection.py` measures the effect. Each worker
+has one watcher thread, which costs nothing while it waits.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 
 from orch_core.agent.spawn.process import Child
-from orch_core.local.lifeline import Lifeline, killed_by
+from orch_core.local.death_detection_lock import Lifeline, killed_by
 
 STARTUP_POLL_S = 0.1  # how often to check whether a new worker holds its lifeline; it imports torch first
 WAIT_S = 1.0  # how often the waiting thread checks whether it was closed

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from orch_core.cli.multihost import join as joins
-from orch_core.cli.multihost.addresses import option
+from orch_core.cli.multihost.token_and_address_options import option
 from orch_core.cli.options.run_checks import at_least, default_workers
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.status import Offer

@@ -20,8 +20,8 @@ def command(detach: bool, job: str | None) -> int:
     """
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
     from orch_core.agent import folder
-    from orch_core.cli import submission
-    from orch_core.cli.multihost import client, submitter
+    from orch_core.cli import submit_host_state
+    from orch_core.cli.multihost import attached_terminal, submit_host_daemon
     from orch_core.cli.output import job_outcome, resume_command
 
     path = folder.submitting_folder(folder.to_show(folder.home(), job))
@@ -30,13 +30,13 @@ def command(detach: bool, job: str | None) -> int:
         if folder.is_unfinished(path):  # submitted by an earlier release
             raise ConfigurationError(f"to attach to job {described.job}, type: {resume_command.typed(described)}")
         raise ConfigurationError(f"job {described.job} was not started with --on: use orch status --watch, or logs -f")
-    if submission.is_unattended(path):
+    if submit_host_state.is_unattended(path):
         with contextlib.suppress(folder.InUse):  # another command was faster
             with contextlib.closing(folder.reclaim(path)) as claimed:
                 if folder.is_unfinished(path):
                     with contextlib.suppress(OSError):
                         os.chdir(described.directory)  # the backend's options may name files
-                    submitter.start(claimed, folder.read_description(path))
+                    submit_host_daemon.start(claimed, folder.read_description(path))
     if not folder.is_living(path) and job_outcome.read_summary(path) is not None:
-        return client.show_ended(path)
-    return client.attach(path, owns=False, detaches=detach)
+        return attached_terminal.show_ended(path)
+    return attached_terminal.attach(path, owns=False, detaches=detach)

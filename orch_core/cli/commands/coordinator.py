@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from orch_core.cli.multihost.addresses import check_addresses, option, token, token_options
+from orch_core.cli.multihost.token_and_address_options import check_addresses, option, token, token_options
 from orch_core.cli.options import launcher_options
 from orch_core.cli.options.run_options import RunCommand
 from orch_core.cli.output import resume_command
@@ -129,7 +129,7 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
     from orch_core.agent.report.status import write_summary
     from orch_core.contracts import codec
     from orch_core.coordinator.main import run_replica
-    from orch_core.coordinator.report import unheard
+    from orch_core.coordinator.status_document import unheard
     from orch_core.local.atomic import write_atomically
     from orch_core.local.priority import raise_priority
     from orch_core.protocol.job_summary import INTERRUPTED, exit_code, summarize

@@ -24,7 +24,7 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
     WORKER: w1, or w1.2 for the second process of w1, or a coordinator such as c0. Default: all workers.
     """
     from orch_core.agent import folder
-    from orch_core.cli import submission
+    from orch_core.cli import submit_host_state
     from orch_core.cli.output.log_tail import LogTail
 
     def show(name: str, text: str) -> None:
@@ -38,7 +38,7 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
         raise ConfigurationError(f"there is no log of {worker!r} in {path}; there are: {known}")
     tail.read(_paths(path, worker))
     while follow and (folder.is_living(path) or folder.is_unfinished(path)):
-        time.sleep(COLLECT_S if submission.is_unattended(path) else FOLLOW_S)
+        time.sleep(COLLECT_S if submit_host_state.is_unattended(path) else FOLLOW_S)
         _collect(path)
         tail.read(_paths(path, worker))
     if follow:
@@ -49,10 +49,10 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
 
 
 def _collect(path: Path) -> None:
-    from orch_core.cli import submission
+    from orch_core.cli import submit_host_state
 
     try:
-        submission.collect(path)
+        submit_host_state.collect(path)
     except OrchError as error:
         click.echo(f"orch: newer output cannot be fetched: {error}", err=True)
 

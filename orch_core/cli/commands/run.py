@@ -30,19 +30,19 @@ def execute(options: RunOptions) -> int:
         from orch_core.cli.multihost import launch
 
         return launch.execute(options, options.on)
-    from orch_core.cli import earlier_runs
+    from orch_core.cli import old_checkpoint_cleanup
     from orch_core.cli.options import flags_after_script
     from orch_core.cli.output import resume_command
 
     visible_processes()
     messages = [
-        *earlier_runs.startup_messages(options),
+        *old_checkpoint_cleanup.startup_messages(options),
         *_check_location(options),
         *flags_after_script.unknown(options),
     ]
     folder = _claim(options)
     try:
-        earlier_runs.tidy(folder.path, options.resumed)
+        old_checkpoint_cleanup.tidy(folder.path, options.resumed)
         name = folder.path.name
         continued = resume_command.resumed("run", options, name)
         job = folder.describe(options.spec(name), options.coordinators, continued, os.getcwd())

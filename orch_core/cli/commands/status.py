@@ -70,7 +70,7 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
     from orch_core.agent import folder
     from orch_core.cli import job_client
     from orch_core.cli.output import job_history, job_outcome
-    from orch_core.coordinator.report import EVENTS_SHOWN
+    from orch_core.coordinator.status_document import EVENTS_SHOWN
 
     described = folder.read_description(path)
     rows = [{"id": c.id, "pid": None, "address": c.address, "role": "unreachable"} for c in described.coordinators]
@@ -111,7 +111,7 @@ def _without_coordinators(
 ) -> StatusJson:
     """Build the status of a job of which only the launcher backend knows, for example while its hosts are queued."""
     from orch_core.agent import saved_state
-    from orch_core.coordinator.report import unheard
+    from orch_core.coordinator.status_document import unheard
 
     queued, saved = agents.count(AgentState.PENDING), saved_state.newest(path, described, saved_state.RECENT)
     status = _offline_status(described, "waiting" if queued == len(agents) else "running", coordinators)
@@ -123,7 +123,7 @@ def _offline_status(described: "JobFile", status: str, coordinators: list[dict[s
     """Build the status for when no coordinator responds: the usual fields, with None for what only they know."""
     from orch_core.contracts.consensus import ConsensusStatus
     from orch_core.contracts.ids import CoordinatorId, Term
-    from orch_core.coordinator.report import status_json
+    from orch_core.coordinator.status_document import status_json
 
     nobody = ConsensusStatus(CoordinatorId(""), "follower", Term(0), leader=None, quorum=False)
     fields = status_json(described, 0, nobody, None, None, time.time())
@@ -235,7 +235,7 @@ def _headlines(status: StatusJson) -> list[str]:
     from orch_core.cli.output.display import lasted, means_text
     from orch_core.contracts import codec
     from orch_core.contracts.cluster_state import Training
-    from orch_core.contracts.devices import OutOfService
+    from orch_core.contracts.device_messages import OutOfService
 
     training = status.get("training")
     total = codec.from_json(Training, training).steps if training else None

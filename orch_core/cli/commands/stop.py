@@ -29,17 +29,17 @@ def command(job: str | None) -> None:
 def _stop_agents(path: Path) -> bool:
     """End a job of `orch run --on` through its launcher backend, and return whether this host can do that."""
     from orch_core.agent import folder
-    from orch_core.cli import submission
+    from orch_core.cli import submit_host_state
 
     path = folder.submitting_folder(path)
     if folder.is_unfinished(path) and folder.is_held_here(path):
         os.kill(folder.read_description(path).agent_pid, signal.SIGINT)
         return True
-    if not submission.is_unattended(path) or folder.read_description(path).spec.cluster is None:
+    if not submit_host_state.is_unattended(path) or folder.read_description(path).spec.cluster is None:
         return False
     try:
         answers = bool(inspect(path))
     except Unreachable:
         answers = False
-    submission.abandon(path, answers=answers)
+    submit_host_state.abandon(path, answers=answers)
     return True

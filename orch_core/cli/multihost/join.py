@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from orch_core.cli.multihost.addresses import check_addresses, option, token, token_options
+from orch_core.cli.multihost.token_and_address_options import check_addresses, option, token, token_options
 from orch_core.cli.options.run_checks import seconds, visible_processes
 from orch_core.contracts.address import joined, listed, split
 from orch_core.contracts.errors import ConfigurationError
@@ -21,10 +21,10 @@ from orch_core.contracts.status import AgentStatus, Offer
 from orch_core.network.hosts import own_address, read_list
 
 if TYPE_CHECKING:
-    from orch_core.cli.multihost.queued import SharedFolder
+    from orch_core.cli.multihost.queued_agent_job_search import SharedFolder
     from orch_core.contracts.cluster_state import ClusterState
     from orch_core.contracts.job import JobFile, JobSpec
-    from orch_core.rpc.stream import LeaderStream
+    from orch_core.rpc.leader_stream import LeaderStream
 
     Revive = Callable[[], ClusterState | None]
 
@@ -149,11 +149,11 @@ def run(wanted: Joining) -> int:
     from orch_core.agent import folder
     from orch_core.agent.agent import Part
     from orch_core.agent.cluster import launchers
-    from orch_core.agent.cluster.duties import ClusterHost
+    from orch_core.agent.cluster.leader_assigned_roles import ClusterHost
     from orch_core.cli.agent_runner import log_to, run_agent
     from orch_core.cli.multihost import sent_folder
-    from orch_core.cli.multihost.queued import JobIsOver, SharedFolder
-    from orch_core.cli.multihost.remote_dashboard import follow_dashboard
+    from orch_core.cli.multihost.dashboard_telemetry import follow_dashboard
+    from orch_core.cli.multihost.queued_agent_job_search import JobIsOver, SharedFolder
 
     visible_processes()
     shared, variables = SharedFolder.find(wanted.secret), launchers.inherited_variables()
@@ -225,7 +225,7 @@ def _description(wanted: Joining, cluster_state: "ClusterState") -> "JobFile":
 
 
 async def _job(wanted: Joining) -> "JobSpec":
-    from orch_core.rpc.stream import LeaderStream
+    from orch_core.rpc.leader_stream import LeaderStream
 
     async with LeaderStream(
         wanted.addresses, wanted.secret, wanted.name, wanted.tls_token, wanted.whereabouts
@@ -241,7 +241,7 @@ async def _register(
     Any earlier agent with this ID has exited by now, so workers that the returned state attributes to the ID were that
     agent's, and this one inherits them. While no leader answers, `revive` may provide the state instead.
     """
-    from orch_core.rpc.stream import LeaderStream
+    from orch_core.rpc.leader_stream import LeaderStream
 
     look = wanted.whereabouts if shared is None else partial(shared.addresses, wanted.addresses)
     async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, look) as stream:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from orch_core import plugins
-from orch_core.cli.multihost.addresses import warn
+from orch_core.cli.multihost.token_and_address_options import warn
 from orch_core.cli.options.launcher_options import On
 from orch_core.cli.options.run_checks import visible_processes
 from orch_core.cli.options.run_options import RunOptions
@@ -33,7 +33,7 @@ ANY_PORT = 22  # any port will do for looking up the route to a host
 
 def execute(options: RunOptions, on: On) -> int:
     from orch_core.agent import folder
-    from orch_core.cli.multihost import client, sent_folder, submitter
+    from orch_core.cli.multihost import attached_terminal, sent_folder, submit_host_daemon
 
     visible_processes()
     root, name = folder.home(), _name(options)
@@ -43,7 +43,7 @@ def execute(options: RunOptions, on: On) -> int:
     continues = f"job {name} continues, with the options that it was started with"
     if folder.is_unfinished(root / name) and folder.is_held_here(root / name):
         click.echo(f"orch: {continues}", err=True)
-        return client.attach(root / name, owns=True, detaches=on.detach)
+        return attached_terminal.attach(root / name, owns=True, detaches=on.detach)
     spec, host = _plan(options, on, root / name)
     claimed = folder.reclaim(root / name) if folder.is_unfinished(root / name) else folder.claim(root, name)
     try:
@@ -56,11 +56,11 @@ def execute(options: RunOptions, on: On) -> int:
             job = _describe_new_job(claimed, options, on, spec, host)
             words = [f"the files of the previous run are now in {claimed.previous}"] if claimed.previous else []
             words += [_survival(spec), *([sent] if sent else [])]
-        submitter.remember(claimed, job, options)
-        submitter.start(claimed, job, words)
+        submit_host_daemon.remember(claimed, job, options)
+        submit_host_daemon.start(claimed, job, words)
     finally:
         claimed.close()
-    return client.attach(claimed.path, owns=True, detaches=on.detach, is_new=not claimed.is_reattached)
+    return attached_terminal.attach(claimed.path, owns=True, detaches=on.detach, is_new=not claimed.is_reattached)
 
 
 def _name(options: RunOptions) -> JobName:

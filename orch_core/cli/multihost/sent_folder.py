@@ -17,7 +17,7 @@ from pathlib import Path
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
-from orch_core.local import folder_archive, script_copy
+from orch_core.local import folder_archive, script_location
 from orch_core.local.folder_archive import ARCHIVE, NEVER_SENT
 
 
@@ -31,7 +31,7 @@ class Installed:
 
     def enter(self) -> None:
         """Make the workers that this process starts from now on run the copy."""
-        os.environ[script_copy.VARIABLE] = str(self.copy)
+        os.environ[script_location.VARIABLE] = str(self.copy)
         os.chdir(self.directory)
 
 

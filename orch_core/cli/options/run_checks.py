@@ -20,7 +20,7 @@ import click
 
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
 from orch_core.contracts.job import read_interval
-from orch_core.contracts.metric import Metric
+from orch_core.contracts.keep_best_metric import Metric
 from orch_core.local import cgroups, proc
 
 MOST_WORKERS_BY_DEFAULT = 4

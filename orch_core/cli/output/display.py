@@ -20,7 +20,7 @@ from enum import IntEnum, auto
 from pathlib import Path
 from typing import TextIO
 
-from orch_core.agent.report.job_display import JobSnapshot
+from orch_core.agent.report.display_interface import JobSnapshot
 from orch_core.agent.spawn.log_capture import clean
 from orch_core.contracts.cluster_state import Event, Failure, Recovery
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, workers_in

@@ -23,12 +23,12 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import ViewBroken
-from orch_core.dataplane.device.collective import Collective
+from orch_core.dataplane.device.process_group import Collective
 from orch_core.dataplane.device.wait_thread import Job, WaitThread
 from orch_core.dataplane.reduce import rounds
 from orch_core.dataplane.reduce.rounds import Call, CursorMismatch, Operation, Round, RoundContext
 from orch_core.dataplane.tensors.buffer_pool import empty_once
-from orch_core.dataplane.tensors.scattered import whole
+from orch_core.dataplane.tensors.multi_tensor_flat_view import whole
 from orch_core.dataplane.tensors.side_stream import moment, pinned
 from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind
 from orch_core.protocol.sharding import reduction_routes

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 from orch_core.dataplane.device import backends
-from orch_core.dataplane.device.collective import FORMING, READY, TIMED_OUT, WAITING, Collective
+from orch_core.dataplane.device.process_group import FORMING, READY, TIMED_OUT, WAITING, Collective
 from orch_core.protocol.sharding.reduction_routes import Sets, together
 
 BUSY = "busy"  # the state of a member whose previous collective is still being aborted

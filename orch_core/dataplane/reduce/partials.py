@@ -12,7 +12,7 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.tensors.buffer_pool import empty
-from orch_core.dataplane.tensors.scattered import Scattered, Value, whole
+from orch_core.dataplane.tensors.multi_tensor_flat_view import Scattered, Value, whole
 from orch_core.protocol.sharding.summation_tree import Subtree, joined, leaf, parent
 
 

@@ -18,7 +18,7 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError, ViewBroken
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.tensors.buffer_pool import empty
-from orch_core.dataplane.tensors.scattered import Value, add, cut_out, within
+from orch_core.dataplane.tensors.multi_tensor_flat_view import Value, add, cut_out, within
 from orch_core.dataplane.wire.group import Group
 from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind, bytes_of
 from orch_core.protocol.sharding import reduction_routes

@@ -65,7 +65,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     learnt: int = 0  # a checksum of part of shard 0's gradient, while a joiner is expected; else 0
     inexact: str = ""  # why the weights depend on the workers, as far as it knows
     said: str = ""  # its payload in a gather, or the findings of its stream readers
-    forms: str = ""  # its progress in forming a process group: see `transport.py`
+    forms: str = ""  # its progress in forming a process group: see `transport_selection.py`
     misled: bool = False  # it has once sent a gradient too early: see `overlap.py`
 
 

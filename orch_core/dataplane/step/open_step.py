@@ -7,7 +7,7 @@ from torch import Tensor
 
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import GlobalStep, Shard, Step
-from orch_core.dataplane.device.transport import Transport
+from orch_core.dataplane.device.transport_selection import Transport
 from orch_core.dataplane.reduce.rounds import RoundContext
 from orch_core.dataplane.step.barrier import BarrierPart, MemberReport
 from orch_core.dataplane.step.mean_round import MeanRound

@@ -19,15 +19,15 @@ from torch import Tensor
 
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.device.transport import Transport
+from orch_core.dataplane.device.transport_selection import Transport
 from orch_core.dataplane.reduce.rounds import RoundContext
 from orch_core.dataplane.step.mean_round import MeanRound
 from orch_core.dataplane.step.open_step import OpenStep
 from orch_core.dataplane.tensors.layout import Layout
 from orch_core.dataplane.tensors.model_buffers import same_bits
-from orch_core.dataplane.tensors.scattered import Value, whole
+from orch_core.dataplane.tensors.multi_tensor_flat_view import Value, whole
 from orch_core.dataplane.tensors.side_stream import has_room
-from orch_core.dataplane.tensors.torch_modes import in_plain_mode
+from orch_core.dataplane.tensors.torch_mode_isolation import in_plain_mode
 from orch_core.dataplane.wire.group import Group
 
 SLOW_S = 0.02  # links are slow if a step's rounds wait longer than this,

@@ -55,7 +55,7 @@ from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, GlobalStep, Shard, Step
 from orch_core.contracts.sync import GradientSync
-from orch_core.dataplane.device.transport import Transport, TransportOptions
+from orch_core.dataplane.device.transport_selection import Transport, TransportOptions
 from orch_core.dataplane.reduce.rounds import CursorMismatch, RoundContext, ShardAssignment
 from orch_core.dataplane.step import barrier
 from orch_core.dataplane.step.barrier import EMPTY_REPORT, BarrierPart, MemberReport
@@ -69,7 +69,7 @@ from orch_core.dataplane.strategy.strategy_state import StateKey, StrategyState
 from orch_core.dataplane.tensors import model_buffers
 from orch_core.dataplane.tensors.layout import Layout, add_up
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
-from orch_core.dataplane.tensors.torch_modes import in_plain_mode
+from orch_core.dataplane.tensors.torch_mode_isolation import in_plain_mode
 from orch_core.dataplane.wire.group import Blob, Group
 from orch_core.dataplane.wire.tcp import Kind, UnexpectedFrame
 from orch_core.protocol.sharding.summation_tree import maximal

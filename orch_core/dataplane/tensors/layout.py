@@ -19,7 +19,7 @@ from torch import Tensor
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.sync import Bucket, BucketParameter
 from orch_core.dataplane.tensors.buffer_pool import empty
-from orch_core.dataplane.tensors.scattered import Scattered, Value
+from orch_core.dataplane.tensors.multi_tensor_flat_view import Scattered, Value
 from orch_core.dataplane.tensors.side_stream import pinned
 
 ALIGNED = 64  # bytes

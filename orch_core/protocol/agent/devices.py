@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from orch_core.contracts.cluster_state import ClusterState
-from orch_core.contracts.devices import Device, DeviceBrief, DeviceReport, DeviceState, OutOfService
+from orch_core.contracts.device_messages import Device, DeviceBrief, DeviceReport, DeviceState, OutOfService
 from orch_core.contracts.ids import MAIN, AgentId, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import Offer
 from orch_core.protocol.agent.children import Action, Kill, Process, Signal

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from orch_core.contracts.checkpoint import Checkpoint
-from orch_core.contracts.metric import Metric
+from orch_core.contracts.keep_best_metric import Metric
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ has not declined. Only agents of a job with `--dashboard` report a `DashboardSta
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState
-from orch_core.contracts.dashboard import DashboardPlacement
+from orch_core.contracts.dashboard_messages import DashboardPlacement
 from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_core.protocol.leader.failure_detector import Observed
 from orch_core.protocol.leader.slot_assignment import LOST_S

@@ -35,7 +35,7 @@ from orch_core.protocol.leader import (
     fleet_manager,
     hang_detector,
     log_recovery,
-    replica_events,
+    lost_log_events,
 )
 from orch_core.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, silent_at
 from orch_core.protocol.leader.incarnations import stop, take_in, updated_slots
@@ -168,7 +168,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     else:
         new, again = next_view(new, observed, now, wall)
         new = form(new, observed, wall)
-        new = replica_events.watch(watch(cluster_state, new, observed, now, wall), observed, now, wall)
+        new = lost_log_events.watch(watch(cluster_state, new, observed, now, wall), observed, now, wall)
         new = _stop(_disagreement(new, observed, now, wall), observed)
         new, next_stuck = hang_detector.find(new, observed, now, wall)
         new, due = checkpoint_schedule.order(new, wall)

@@ -8,7 +8,7 @@ slots instead, as `orch drain` does. The shard count does not change, and so nei
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, amended
-from orch_core.contracts.devices import Rejection
+from orch_core.contracts.device_messages import Rejection
 from orch_core.contracts.ids import MAIN, WorkerId
 from orch_core.protocol.leader.commands import with_slots
 from orch_core.protocol.leader.failure_detector import STALL_S, Observed

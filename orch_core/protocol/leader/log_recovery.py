@@ -167,9 +167,10 @@ def _newest(known: Collection[ClusterState]) -> ClusterState:
 
 
 def gather(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple[ClusterState, float | None]:
-    """Wait until all live members have adopted the view installed after a log recovery, then end the recovery.
+    """End a log recovery if all live members have adopted the view that it installed.
 
-    Returns the cluster state and the Unix time at which to check again.
+    A job without live members ends here if it was asked to stop. Returns the cluster state and the Unix time at which
+    to check again.
     """
     view = cluster_state.view
     assert view is not None

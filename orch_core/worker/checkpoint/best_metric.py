@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from orch_core.contracts.metric import Metric
+from orch_core.contracts.keep_best_metric import Metric
 
 STEPS = 100
 

@@ -7,7 +7,7 @@ from typing import Any
 from orch_core.checkpoints import manifests
 from orch_core.contracts.checkpoint import Checkpoint
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.metric import Metric
+from orch_core.contracts.keep_best_metric import Metric
 from orch_core.protocol.checkpoint.retention import best, resume_candidates
 
 ALIKE = 0.85  # the similarity cutoff for typos: val_loss may be logged later than loss, and is no typo of it

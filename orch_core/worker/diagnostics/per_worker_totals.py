@@ -21,7 +21,7 @@ from torch import nn
 
 from orch_core.contracts.errors import LoopError
 from orch_core.worker.internals import frames
-from orch_core.worker.internals.loop_body import _PARSING, Scope, _own, _pair, _path, _reading, _stored
+from orch_core.worker.internals.loop_body_replay import _PARSING, Scope, _own, _pair, _path, _reading, _stored
 
 _COLLECTING = {"add", "append", "appendleft", "extend", "update", "add_", "add_batch"}
 _COMBINING = {"max", "min", "maximum", "minimum", "cat", "concat", "concatenate"}

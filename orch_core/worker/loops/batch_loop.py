@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from orch_core import failpoints
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.ids import GlobalStep
-from orch_core.local.journal import OPTIMIZER, SYNC
+from orch_core.local.step_timing_ring_buffer import OPTIMIZER, SYNC
 from orch_core.worker.data.loader import Loader
 from orch_core.worker.loops.iterables import Batch
 from orch_core.worker.loops.passes import PassContext, Passes

@@ -21,7 +21,7 @@ from orch_core.contracts.ids import WorkerId
 from orch_core.dataplane.wire.tcp import bytes_of
 from orch_core.worker import accelerator
 from orch_core.worker.seeds import Generators, seed_all, seed_of
-from orch_core.worker.state.carried import decode, encode
+from orch_core.worker.state.recurrent_state import decode, encode
 
 if TYPE_CHECKING:
     from orch_core.worker.loops.loops import Loops

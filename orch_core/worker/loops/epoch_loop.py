@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from orch_core.worker.loops.batch_loop import BatchLoop
-from orch_core.worker.loops.call_checks import LoopGuard
 from orch_core.worker.loops.position import LoopPosition
+from orch_core.worker.loops.sticky_error_check import LoopGuard
 from orch_core.worker.seeds import epoch_seed, seed_all
 from orch_core.worker.view.thread_bridge import Ended
 

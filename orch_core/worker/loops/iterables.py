@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from orch_core.contracts.ids import GlobalStep
-from orch_core.worker.loops.call_checks import LoopGuard
 from orch_core.worker.loops.position import AnyLoader
+from orch_core.worker.loops.sticky_error_check import LoopGuard
 from orch_core.worker.step.stopwatch import LOSS
 
 if TYPE_CHECKING:

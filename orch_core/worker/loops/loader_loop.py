@@ -27,13 +27,13 @@ from orch_core.contracts.errors import LoopError
 from orch_core.contracts.ids import Shard
 from orch_core.worker.internals import frames
 from orch_core.worker.internals.backward_patch import intercept_backward
-from orch_core.worker.internals.loop_body import OTHER_LOOP, Body, Done, variables_again
+from orch_core.worker.internals.loop_body_replay import OTHER_LOOP, Body, Done, variables_again
 from orch_core.worker.loops.batch_loop import BatchLoop
 from orch_core.worker.loops.iterables import Batch
 from orch_core.worker.loops.passes import Passes
 from orch_core.worker.loops.position import AnyLoader
 from orch_core.worker.state.variables import LoopVariables
-from orch_core.worker.step.gradients import Gradients
+from orch_core.worker.step.gradient_collection import Gradients
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.dataplane.tensors.dtypes import why_not
 from orch_core.local.parameter_names import COMPILED, bare, true_names
-from orch_core.worker.state.carried import CarriedValues
+from orch_core.worker.state.recurrent_state import CarriedValues
 from orch_core.worker.state.variables import LoopVariables
 
 PLAIN_KEPT = (dict, list, Tensor, torch.Generator)

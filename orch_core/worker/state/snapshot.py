@@ -1,7 +1,7 @@
 """The training state as a worker sends or stores it: everything needed to resume at a step and to serve joiners.
 
-Snapshots are taken only at the start of a batch (:mod:`orch_core.worker.step.held_state`), and offered to each
-:class:`Sink`. A member that copies the state to another member within a view uses the same format.
+Snapshots are taken only at the start of a batch (:mod:`orch_core.worker.step.training_state_manager`), and offered to
+each :class:`Sink`. A member that copies the state to another member within a view uses the same format.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -18,7 +18,7 @@ from orch_core.dataplane.step.barrier import STATE_LOST
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.dataplane.wire.group import Blob
 from orch_core.protocol.sharding.stream_lanes import Progress
-from orch_core.worker.state.history import History
+from orch_core.worker.state.training_progress import History
 
 VERSION = 6
 

@@ -11,7 +11,7 @@
     end()                   the loops are over: serves the state until the end of the job is committed
 
 :meth:`StepDriver.run_step` shows a step from top to bottom. Which task comes next is decided in
-:mod:`orch_core.protocol.worker.stepper`, never here. The tasks are implemented in `held_state.py` (the training state),
+:mod:`orch_core.protocol.worker.stepper`, never here. The tasks are implemented in `training_state_manager.py`,
 `links.py` (connections to the members) and `step_end.py` (a step's results).
 """
 
@@ -61,15 +61,15 @@ from orch_core.worker.resume.initial_options import options_of
 from orch_core.worker.resume.partial_epoch import PartialEpoch
 from orch_core.worker.sharded_optimizer.owners import Owners
 from orch_core.worker.state.capture import Start, capture, weights_sha256
-from orch_core.worker.state.carried import CarriedValues
-from orch_core.worker.state.history import History
 from orch_core.worker.state.prepared import Prepared
-from orch_core.worker.step.gradients import Gradients
-from orch_core.worker.step.held_state import HeldState
+from orch_core.worker.state.recurrent_state import CarriedValues
+from orch_core.worker.state.training_progress import History
+from orch_core.worker.step.current_step_record import Work
+from orch_core.worker.step.gradient_collection import Gradients
 from orch_core.worker.step.links import Links
 from orch_core.worker.step.logged_totals import Totals
 from orch_core.worker.step.step_end import StepEnd
-from orch_core.worker.step.step_work import Work
+from orch_core.worker.step.training_state_manager import HeldState
 from orch_core.worker.view.thread_bridge import ControlBridge, Ended
 
 POLL_S = 0.02  # how often to check whether the last checkpoint is complete

@@ -10,7 +10,7 @@ from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.wire.group import Group, LinkLost
 from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.stepper import Stepper
-from orch_core.worker.diagnostics.divergence import StatesDiffer, describe_peer_position
+from orch_core.worker.diagnostics.divergence_messages import StatesDiffer, describe_peer_position
 from orch_core.worker.view.thread_bridge import ControlBridge
 
 MISMATCH_LIMIT = 3  # cursor mismatches with one member before the job fails; by then the leader knows of them

@@ -1,8 +1,8 @@
 """The timing of a step's phases: data, forward, backward, sync, wait and optimizer.
 
 The script's thread only writes a timestamp into the journal when a phase begins, so a step costs a few microseconds.
-The agent turns the journal into metrics and spans (:mod:`orch_core.agent.report.journals`). Without an exporter nothing
-is written.
+The agent turns the journal into metrics and spans (:mod:`orch_core.agent.report.step_telemetry_export`). Without an
+exporter nothing is written.
 """
 
 import itertools
@@ -11,7 +11,7 @@ from time import perf_counter_ns
 
 from orch_core import telemetry
 from orch_core.contracts.ids import GlobalStep
-from orch_core.local.journal import BACKWARD, BEGIN, WAIT, Interval, Journal
+from orch_core.local.step_timing_ring_buffer import BACKWARD, BEGIN, WAIT, Interval, Journal
 
 LOSS = "loss"
 LOGGED_LIMIT = 64  # the most logged names that are exported for one step

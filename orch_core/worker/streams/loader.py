@@ -27,11 +27,11 @@ from orch_core.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_core.worker.internals import rank_patches
 from orch_core.worker.seeds import seed_of
 from orch_core.worker.streams import lane_count_dependence, library_workarounds, repeatability_checks
+from orch_core.worker.streams.isolated_stream import Stream
 from orch_core.worker.streams.lane_copies import parts_of
 from orch_core.worker.streams.order import StreamOrder
 from orch_core.worker.streams.reader import Answer, Request, collate
-from orch_core.worker.streams.readers import Readers
-from orch_core.worker.streams.source import Stream
+from orch_core.worker.streams.reader_pool import Readers
 
 if TYPE_CHECKING:
     from orch_core.worker.step.driver import StepDriver

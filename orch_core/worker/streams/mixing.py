@@ -9,8 +9,8 @@ from typing import Any
 from torch.utils.data import ChainDataset
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.worker.streams.isolated_stream import has_state
 from orch_core.worker.streams.shuffling import drawn_seed
-from orch_core.worker.streams.source import has_state
 
 _ENDED = object()
 

@@ -20,7 +20,7 @@ from orch_core.protocol.sharding.stream_lanes import Lane, Mark, Report
 from orch_core.worker.internals import rank_patches
 from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.streams.checksums import checksum
-from orch_core.worker.streams.source import Source, Stream
+from orch_core.worker.streams.isolated_stream import Source, Stream
 
 PROOF = 256  # minimum number of samples between a published mark and the position
 MARK_EVERY = 512  # minimum number of samples between marks

@@ -5,11 +5,11 @@ from contextlib import closing
 from dataclasses import replace
 
 from orch_core.protocol.sharding.stream_lanes import Lane, Progress
+from orch_core.worker.streams.isolated_stream import Stream
 from orch_core.worker.streams.lane_copies import parts_of
 from orch_core.worker.streams.lane_count_dependence import has_own_code
 from orch_core.worker.streams.reader import OPENING, Answer, Request
-from orch_core.worker.streams.readers import Readers
-from orch_core.worker.streams.source import Stream
+from orch_core.worker.streams.reader_pool import Readers
 
 COUNT_FOR_S = 3.0  # time limit for counting, during which the job waits
 COUNT_AT_ONCE = 16  # samples between two checks of the time limit

@@ -16,7 +16,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.worker.seeds import seed_of
-from orch_core.worker.streams.source import has_state
+from orch_core.worker.streams.isolated_stream import has_state
 
 
 def shuffled(stream: Any, buffer_size: int = 1000) -> "Shuffled":

@@ -62,7 +62,7 @@ from orch_core.protocol.worker.member import (
 from orch_core.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
 from orch_core.protocol.worker.stepper import Instructions
-from orch_core.rpc.stream import LeaderStream
+from orch_core.rpc.leader_stream import LeaderStream
 from orch_core.worker import close_on_fork
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.device_watch import DeviceWatch

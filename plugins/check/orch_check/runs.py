@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from orch_check import sandbox
-from orch_check.probe import trackers
+from orch_check.probe import disable_experiment_trackers
 from orch_check.trace import PLAIN, VARIABLE, Instructions, Trace, TraceReader, slot_of
 from orch_core.contracts.errors import ConfigurationError
 
@@ -120,7 +120,7 @@ def _environment(setup: Setup, shared: Path, *, workers: bool) -> dict[str, str]
         for name, value in os.environ.items()
         if name in KEPT_VARIABLES or not name.startswith(DROPPED_VARIABLES)
     }
-    environment |= trackers.variables(shared)
+    environment |= disable_experiment_trackers.variables(shared)
     environment |= {"ORCH_HOME": str(shared / "jobs"), "PYTHONUNBUFFERED": "1"}
     if setup.isolation == sandbox.OVERLAY and not setup.network:
         environment["HF_HUB_OFFLINE"] = "1"  # use the cache at once, without retries

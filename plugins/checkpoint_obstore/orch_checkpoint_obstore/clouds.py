@@ -11,7 +11,7 @@ from obstore.exceptions import BaseError
 from obstore.store import AzureStore, GCSStore, S3Store
 
 from orch_checkpoint_obstore import credentials
-from orch_checkpoint_obstore.folder import Folder
+from orch_checkpoint_obstore.bucket_url import Folder
 from orch_core.contracts.errors import ConfigurationError
 
 if TYPE_CHECKING:

@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_dashboard_panel.history import HistoryError
-from orch_dashboard_panel.job import JobError
+from orch_dashboard_panel.job_client import JobError
 from orch_dashboard_panel.pages.page_cache import cache_folder
 from orch_dashboard_panel.server import (
     PORT,
@@ -23,6 +22,7 @@ from orch_dashboard_panel.server import (
     existing,
     serve,
 )
+from orch_dashboard_panel.sqlite_storage import HistoryError
 
 LOG = "dashboard.log"
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"

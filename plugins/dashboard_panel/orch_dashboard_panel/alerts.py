@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from orch_dashboard_panel import alert_templates
+from orch_dashboard_panel import alert_message_renderer
 from orch_dashboard_panel.metric_names import Labels
 from orch_dashboard_panel.promql import Expression, QueryError, Row, evaluate
 from orch_dashboard_panel.rules import (
@@ -308,8 +308,8 @@ def _rendered(pairs: Labels, labels: Mapping[str, str], value: float) -> dict[st
     found = {}
     for key, template in pairs:
         try:
-            found[key] = alert_templates.render(template, labels, value)
-        except alert_templates.TemplateError as error:
+            found[key] = alert_message_renderer.render(template, labels, value)
+        except alert_message_renderer.TemplateError as error:
             found[key] = f"{template} ({error})"
     return found
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 
-from orch_dashboard_panel.history import FILE, History, HistoryError
+from orch_dashboard_panel.sqlite_storage import FILE, History, HistoryError
 from orch_dashboard_panel.store import Logged, Store
 
 logger = logging.getLogger(__name__)

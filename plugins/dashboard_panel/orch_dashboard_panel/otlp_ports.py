@@ -9,7 +9,7 @@ from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network.hosts import to_listen_on
 from orch_dashboard_panel.access_control import is_loopback
-from orch_dashboard_panel.job import Job
+from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp import Intake
 from orch_dashboard_panel.receiver import GrpcReceiver
 

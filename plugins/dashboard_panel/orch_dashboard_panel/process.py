@@ -15,7 +15,7 @@ from typing import Any
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.exporter import Dashboard
 from orch_core.contracts.ids import JobName
-from orch_dashboard_panel import rule_copy
+from orch_dashboard_panel import last_valid_rules
 
 START_S = 60.0  # enough for imports and for fetching the job's status on a busy machine
 END_S = 30.0  # enough to save the history on a busy machine
@@ -71,14 +71,14 @@ class DashboardProcess(Dashboard):
         self._options += ["--receive-at", host]
 
     def alert_settings(self) -> str:
-        return rule_copy.read(self._folder)
+        return last_valid_rules.read(self._folder)
 
     def stand_in(self, alert_settings: str) -> None:
         try:
-            rule_copy.write(self._folder, alert_settings)
+            last_valid_rules.write(self._folder, alert_settings)
         except OSError as error:
             raise PluginError(f"the alert rules cannot be written to {self._folder}: {error}") from error
-        self._options += ["--stand-in", "--rules", str(self._folder / rule_copy.FILE)]
+        self._options += ["--stand-in", "--rules", str(self._folder / last_valid_rules.FILE)]
 
     def has_exited(self) -> bool:
         return self._child is not None and self._child.poll() is not None

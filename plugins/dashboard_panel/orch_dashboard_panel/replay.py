@@ -19,11 +19,11 @@ import numpy as np
 
 from orch_dashboard_panel import alerts
 from orch_dashboard_panel.alerts import Alert, Alerts, State
-from orch_dashboard_panel.history import FILE, History, HistoryError
 from orch_dashboard_panel.insight_queries import Figures
 from orch_dashboard_panel.insights import Insight, compute, keep_clock_offsets
 from orch_dashboard_panel.promql import Expression, Row, evaluate
 from orch_dashboard_panel.rules import RecordingRule, RuleError, RuleFile, check_file, default_rules
+from orch_dashboard_panel.sqlite_storage import FILE, History, HistoryError
 from orch_dashboard_panel.store import Store
 
 INSIGHTS_S = 10  # as often as the dashboard computes them

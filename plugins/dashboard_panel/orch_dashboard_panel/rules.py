@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 
 import yaml
 
-from orch_dashboard_panel import alert_templates
+from orch_dashboard_panel import alert_message_renderer
 from orch_dashboard_panel.metric_names import Labels, plain
 from orch_dashboard_panel.promql import Expression, QueryError, parse
 from orch_dashboard_panel.promql.lexer import seconds
@@ -245,8 +245,8 @@ class _Table:
             if not re.fullmatch(r"[a-zA-Z_][a-zA-Z0-9_]*", str(name)):
                 raise table.error(f"{name!r} is no name for a label: letters, digits and underscores")
             try:
-                alert_templates.check(text)
-            except alert_templates.TemplateError as error:
+                alert_message_renderer.check(text)
+            except alert_message_renderer.TemplateError as error:
                 raise table.error(f"{name}: {error}") from error
         return found
 

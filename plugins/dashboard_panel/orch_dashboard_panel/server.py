@@ -26,11 +26,11 @@ from orch_dashboard_panel.access_control import Guard, is_loopback, page_token
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
 from orch_dashboard_panel.dashboard_state import Board
-from orch_dashboard_panel.history import FILE as HISTORY
-from orch_dashboard_panel.job import Job
+from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp_ports import OtlpPorts
 from orch_dashboard_panel.pages import Site
 from orch_dashboard_panel.reverse_proxy import ReverseProxyMiddleware
+from orch_dashboard_panel.sqlite_storage import FILE as HISTORY
 
 PORT = 8080
 PORTS_TRIED = 100

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from orch_dashboard_panel.dashboard_state import Board
-from orch_dashboard_panel.job import Job
+from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.metric_names import Kind, Labels, Metric
 from orch_dashboard_panel.pages.page_cache import cache_folder
 from orch_dashboard_panel.server import Settings, end_with_signals, serve_board

@@ -19,7 +19,7 @@ from orch_dashboard_panel.access_control import COOKIE, Guard, cookie_value, pag
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.insights import Insight
-from orch_dashboard_panel.job import Job, JobError
+from orch_dashboard_panel.job_client import Job, JobError
 from orch_dashboard_panel.live_feed import QUEUE_LIMIT, TOPICS_LIMIT, VIEWERS_LIMIT, Feed, StreamError
 from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.rules import read

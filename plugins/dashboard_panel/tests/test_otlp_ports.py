@@ -11,8 +11,8 @@ import grpc
 import pytest
 from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2 as metrics_pb
 
-from orch_core.cli.multihost.remote_dashboard import variables
-from orch_dashboard_panel.job import Job
+from orch_core.cli.multihost.dashboard_telemetry import variables
+from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp import Intake
 from orch_dashboard_panel.otlp_ports import OtlpPorts
 from orch_dashboard_panel.receiver import SIGNALS

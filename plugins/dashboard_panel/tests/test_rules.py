@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_dashboard_panel import alert_templates
+from orch_dashboard_panel import alert_message_renderer
 from orch_dashboard_panel.rule_reloader import RuleBook
 from orch_dashboard_panel.rules import (
     SEVERITIES,
@@ -87,7 +87,7 @@ def test_the_defaults_are_few_enough_to_read_and_each_says_something() -> None:
     assert len({rule.name for rule in rules}) == len(rules)
     for each in rules:
         assert each.severity in SEVERITIES
-        assert alert_templates.render(dict(each.annotations)["summary"], {}, 3.0)
+        assert alert_message_renderer.render(dict(each.annotations)["summary"], {}, 3.0)
 
 
 @pytest.mark.parametrize(
@@ -173,13 +173,13 @@ def test_a_group_of_the_same_name_replaces_the_default() -> None:
     ],
 )
 def test_messages_are_those_of_prometheus(template: str, value: float, expected: str) -> None:
-    assert alert_templates.render(template, {"a": "x"}, value) == expected
+    assert alert_message_renderer.render(template, {"a": "x"}, value) == expected
 
 
 @pytest.mark.parametrize("template", ["{{ }}", "{{ 1 2 }}", '{{ printf "%d" }}', "{{ $value | 3 }}", "{{ ! }}"])
 def test_templates_that_mean_nothing_are_refused(template: str) -> None:
-    with pytest.raises(alert_templates.TemplateError):
-        alert_templates.check(template)
+    with pytest.raises(alert_message_renderer.TemplateError):
+        alert_message_renderer.check(template)
 
 
 def test_matchers_fit_whole_values() -> None:

@@ -14,7 +14,7 @@ from schemathesis.specs.openapi.checks import positive_data_acceptance
 from orch_dashboard_panel.access_control import Guard
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.dashboard_state import Board
-from orch_dashboard_panel.job import Job, JobError
+from orch_dashboard_panel.job_client import Job, JobError
 from orch_dashboard_panel.metric_names import Kind, Metric
 
 pytestmark = pytest.mark.slow

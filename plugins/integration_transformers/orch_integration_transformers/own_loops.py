@@ -19,10 +19,10 @@ from torch.utils.data import IterableDataset
 from orch_core import Run
 from orch_core.adapters import EarlierVariables, Generators, MicroBatchLoader, OwnLoop, Training, readers, say
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_integration_transformers import loop_source, unsupported_accelerate
-from orch_integration_transformers.epochs import OtherLoops, Sized, Watch, tracked
-from orch_integration_transformers.loop_source import Reader
-from orch_integration_transformers.ranks import batches_of_ranks
+from orch_integration_transformers import training_loop_detection, unsupported_accelerate
+from orch_integration_transformers.per_worker_batches import batches_of_ranks
+from orch_integration_transformers.resumable_range import OtherLoops, Sized, Watch, tracked
+from orch_integration_transformers.training_loop_detection import Reader
 
 ENDLESS = 2**31 - 1  # epochs
 LEAVES_LOOP = (
@@ -59,7 +59,7 @@ class OwnLoops:
     # ---------------------------------------------------------------- epochs
 
     def _take(self, frame: FrameType, loop: ast.For, found: range) -> Iterable[int]:
-        if self._implicit is None and not self._tracked and loop_source.is_over_epochs(loop):
+        if self._implicit is None and not self._tracked and training_loop_detection.is_over_epochs(loop):
             self.watch.end()
             first = found.start if found.step == 1 and found.start >= 0 else 0
             self._begin(frame, loop, first)
@@ -87,7 +87,7 @@ class OwnLoops:
         self.training = training = Training(run, frame)
         run.prepare(*accelerator._models, *(one.optimizer for one in accelerator._optimizers))
         run.prepare(*(one.scheduler for one in accelerator._schedulers), *accelerator._custom_objects)
-        run.prepare(*training.with_state_dict(loop_source.names_in(loop), but=_is_accelerates))
+        run.prepare(*training.with_state_dict(training_loop_detection.names_in(loop), but=_is_accelerates))
         run.prepare(*filter(None, [accelerator.scaler]), EarlierVariables(training.objects))
         run.keep(accelerator=self)
         training.begin()
@@ -100,7 +100,7 @@ class OwnLoops:
         self.other_loops.begin(first)
         if not run.step:
             say(run, f"Accelerate trains on orch: {training.batch_message(0)}; --no-integrations leaves it alone")
-        elif lines := loop_source.main_only_lines(loop):
+        elif lines := training_loop_detection.main_only_lines(loop):
             say(
                 run,
                 f"this main worker takes over at step {run.step}, and may lack what the script keeps only on the main "

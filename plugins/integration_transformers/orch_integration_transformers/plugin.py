@@ -15,10 +15,10 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
 
 @functools.cache
 def _adopt_loops() -> None:
-    from orch_integration_transformers import accelerator, processes
+    from orch_integration_transformers import accelerate_integration, process_identity
 
-    processes.stand_alone()
-    accelerator.adopt()
+    process_identity.stand_alone()
+    accelerate_integration.adopt()
 
 
 @functools.cache

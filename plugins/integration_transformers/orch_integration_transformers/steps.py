@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from orch_core.adapters import Outcome, Piece, Training, count_tokens
 from orch_integration_transformers import trl_metrics
-from orch_integration_transformers.ranks import batches_of_ranks
+from orch_integration_transformers.per_worker_batches import batches_of_ranks
 
 ITEMS, FLOPS = "items", "floating-point operations"
 TOKENS_SEEN, LOGGED = "num_input_tokens_seen", "what compute_loss() logs"

@@ -21,9 +21,9 @@ from transformers.trainer_callback import CallbackHandler
 from orch_core import adapters
 from orch_core.adapters import EarlierState, Training, say
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_transformers import processes, trl_metrics, unsupported_settings
+from orch_integration_transformers import process_identity, trl_metrics, unsupported_settings
 from orch_integration_transformers.evaluation import CLOCKED, Evaluates
-from orch_integration_transformers.ranks import CountsRanks, mix_in
+from orch_integration_transformers.per_worker_batches import CountsRanks, mix_in
 from orch_integration_transformers.steps import Placeholder, Steps, TrainLoader
 from orch_integration_transformers.trainer_state import OWN, Callbacks, Counters, History
 
@@ -265,7 +265,7 @@ class OnOrch(Evaluates):
             job.is_writing = True
             state.__dict__.update(dict.fromkeys(identity, True))
             try:
-                with processes.as_main():
+                with process_identity.as_main():
                     save(model, trial)
             finally:
                 job.is_writing = False

@@ -11,8 +11,13 @@ from accelerate.state import PartialState
 from transformers import Trainer
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_transformers import loop_source, processes, unsupported_accelerate, unsupported_settings
-from orch_integration_transformers.epochs import OtherLoops
+from orch_integration_transformers import (
+    process_identity,
+    training_loop_detection,
+    unsupported_accelerate,
+    unsupported_settings,
+)
+from orch_integration_transformers.resumable_range import OtherLoops
 
 
 def trainer(kind=Trainer, **given):
@@ -66,11 +71,11 @@ def test_a_model_that_is_shared_out_is_refused_in_a_sentence(options, environmen
 
 
 def test_what_only_the_main_process_does_is_known(monkeypatch):
-    monkeypatch.setattr(loop_source, "script_frames", lambda frame: [frame])
+    monkeypatch.setattr(training_loop_detection, "script_frames", lambda frame: [frame])
     accelerator = SimpleNamespace(is_main_process=True)
-    assert not loop_source.is_for_main(sys._getframe())
+    assert not training_loop_detection.is_for_main(sys._getframe())
     if accelerator.is_main_process:
-        assert loop_source.is_for_main(sys._getframe())
+        assert training_loop_detection.is_for_main(sys._getframe())
 
 
 def test_other_loops_are_counted_for_each_epoch_and_handed_on():
@@ -86,18 +91,18 @@ def test_other_loops_are_counted_for_each_epoch_and_handed_on():
 
 
 def test_accelerate_sees_one_process_and_scripts_still_see_their_rank(monkeypatch):
-    for name in ("__init__", "main_process_first", "local_main_process_first", *processes.DECORATORS):
+    for name in ("__init__", "main_process_first", "local_main_process_first", *process_identity.DECORATORS):
         monkeypatch.setattr(PartialState, name, getattr(PartialState, name))
     for module in (accelerate.utils, accelerate.utils.random):
         monkeypatch.setattr(module, "set_seed", module.set_seed)
     monkeypatch.setenv("RANK", "2")
     monkeypatch.setenv("LOCAL_RANK", "2")
-    processes.stand_alone()
+    process_identity.stand_alone()
     PartialState._reset_state()
     state = PartialState(cpu=True)
     assert (state.num_processes, state.process_index, state.is_main_process) == (1, 2, False)
     assert os.environ["LOCAL_RANK"] == "2"
-    with processes.as_main():
+    with process_identity.as_main():
         assert state.is_main_process
         assert state.on_main_process(lambda: "ran")() == "ran"
     assert not state.is_main_process

@@ -20,9 +20,9 @@ from urllib.parse import urlsplit
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
 from orch_launch_kubernetes import access, manifests, pods
+from orch_launch_kubernetes.agent_log_files import LAST_WORDS_S, Outputs
 from orch_launch_kubernetes.kubectl import Kubectl, NotFound
 from orch_launch_kubernetes.manifests import GRACE, JOIN, POD, STOP_DEADLINE_S, TOKEN, Manifest
-from orch_launch_kubernetes.outputs import LAST_WORDS_S, Outputs
 from orch_launch_kubernetes.pods import Agent
 
 ASK_S, NEVER = 3.0, float("-inf")

@@ -14,7 +14,7 @@ from typing import Any
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
 from orch_launch_ray.driver import Driver
-from orch_launch_ray.request import Request
+from orch_launch_ray.options import Request
 
 PREFIX = "ray-"  # of an agent's name; the suffix is random, because an earlier run's agent may survive on a lost node
 ENDED = "ended"

@@ -7,7 +7,7 @@ from orch_core.contracts.launch import AgentCommand
 from orch_core.hookspecs import hookimpl
 from orch_launch_ray.driver import connected
 from orch_launch_ray.launcher import Ray
-from orch_launch_ray.request import read
+from orch_launch_ray.options import read
 
 
 @hookimpl

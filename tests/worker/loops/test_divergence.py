@@ -1,7 +1,7 @@
 """What people read when the scripts of two workers are at different places."""
 
 from orch_core.contracts.cursor import Cursor, ExchangeKind
-from orch_core.worker.diagnostics.divergence import describe_peer_position
+from orch_core.worker.diagnostics.divergence_messages import describe_peer_position
 
 
 def test_an_evaluation_on_one_worker_only_is_named_as_the_cause():

@@ -18,7 +18,7 @@ from torch.utils.data import ConcatDataset, DataLoader, TensorDataset
 
 from orch_core import telemetry
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_core.local.journal import BACKWARD, FORWARD, OPTIMIZER, SIZE, Journal, Reader
+from orch_core.local.step_timing_ring_buffer import BACKWARD, FORWARD, OPTIMIZER, SIZE, Journal, Reader
 from orch_core.worker.script_errors import add_hints
 from orch_core.worker.state.capture import weights_sha256
 

@@ -6,8 +6,8 @@ from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.ids import Step
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.protocol.worker.stepper import Fetch
+from orch_core.worker.step.current_step_record import Work
 from orch_core.worker.step.step_end import VALUES, StepEnd
-from orch_core.worker.step.step_work import Work
 
 
 def test_who_is_a_step_behind_passes_the_new_values_of_an_update_on_to_a_follower():

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from orch_core import telemetry
 from orch_core.contracts.ids import Step
-from orch_core.local.journal import SYNC, Journal, Reader, StepRecord
+from orch_core.local.step_timing_ring_buffer import SYNC, Journal, Reader, StepRecord
 from orch_core.step_spans import NAMES, cut
 from orch_core.worker.step.stopwatch import Stopwatch
 

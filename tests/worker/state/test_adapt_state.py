@@ -17,9 +17,9 @@ from orch_core.worker.checkpoint.storage_format import Stored
 from orch_core.worker.resume.adapt_state import fitted
 from orch_core.worker.resume.initial_options import options_of
 from orch_core.worker.state.capture import Start, capture, install
-from orch_core.worker.state.history import History
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.state.snapshot import Snapshot
+from orch_core.worker.state.training_progress import History
 
 
 def net():

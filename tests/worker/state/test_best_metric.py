@@ -2,7 +2,7 @@
 
 import math
 
-from orch_core.contracts.metric import Metric
+from orch_core.contracts.keep_best_metric import Metric
 from orch_core.worker.checkpoint.best_metric import STEPS, LoggedMetrics
 
 ACCURACY = Metric.of("accuracy")

@@ -24,9 +24,9 @@ from orch_core.testing.checkpoint import MemoryStore
 from orch_core.worker.checkpoint import torch_exports
 from orch_core.worker.checkpoint.storage_format import complete, part_of, write
 from orch_core.worker.state.capture import Start, capture, raw
-from orch_core.worker.state.history import History
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.state.snapshot import Snapshot
+from orch_core.worker.state.training_progress import History
 
 NAME = "00000000001-step-000000003-1"
 X = torch.arange(12).view(4, 3)

@@ -17,7 +17,7 @@ from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD
-from orch_core.contracts.metric import Metric
+from orch_core.contracts.keep_best_metric import Metric
 from orch_core.dataplane.wire.group import Blob
 from orch_core.protocol.checkpoint.parts import News, alone
 from orch_core.protocol.checkpoint.retention import Rule
@@ -28,9 +28,9 @@ from orch_core.worker.checkpoint import store_connection, write_queue
 from orch_core.worker.checkpoint.cleanup import RESERVE
 from orch_core.worker.checkpoint.storage_format import load, share
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
-from orch_core.worker.state.history import History
 from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.state.tensorfile import parse, pieces
+from orch_core.worker.state.training_progress import History
 
 FACTS = {"job": "test", "started_at": 1.5, "seed": 7}
 TENSORS = [torch.arange(12.0).view(3, 4), torch.tensor(5), torch.zeros(0), torch.full((7,), 1.5, dtype=torch.bfloat16)]

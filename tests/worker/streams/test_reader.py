@@ -12,9 +12,9 @@ import orch_core as orch
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.protocol.sharding import stream_lanes
 from orch_core.protocol.sharding.stream_lanes import Batching, Lane
+from orch_core.worker.streams.isolated_stream import Stream
 from orch_core.worker.streams.lane_copies import copy_of
 from orch_core.worker.streams.reader import MARK_EVERY, PROOF, Reader, Request
-from orch_core.worker.streams.source import Stream
 from tests.worker.streams.sources import Augmented, Numbers, Resumable, Unrepeatable, Whole
 
 ROWS = 2400

@@ -15,8 +15,8 @@ from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.wire.group import Blob
 from orch_core.dataplane.wire.tcp import HEADER_BYTES, Header, Kind
 from orch_core.protocol.worker import catch_up
-from orch_core.worker.state.history import History
 from orch_core.worker.state.snapshot import Snapshot
+from orch_core.worker.state.training_progress import History
 from orch_core.worker.view import state_sender as module
 from orch_core.worker.view.state_sender import Feeds
 

@@ -7,7 +7,7 @@ the script's, and the coordinators and the agent of a job stay small.
 import json
 import os
 
-from orch_check.probe import frameworks, job, randomness, trackers
+from orch_check.probe import disable_experiment_trackers, frameworks, orch_state_access, randomness
 from orch_check.probe.patching import after_import
 from orch_check.probe.recorder import Recorder, process_name
 from orch_check.trace import PLAIN, VARIABLE, Instructions
@@ -21,9 +21,9 @@ def install() -> None:
     recorder = Recorder(instructions)
     after_import("torch", recorder.attach)
     after_import("torch", randomness.disable_dropout)
-    job.observe(recorder)
+    orch_state_access.observe(recorder)
     frameworks.observe(recorder)
-    trackers.disable()
+    disable_experiment_trackers.disable()
     if process_name() == PLAIN and not instructions.workers:
         randomness.seed_like_a_worker(instructions.seed)
     if instructions.other_random_numbers:

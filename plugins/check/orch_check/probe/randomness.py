@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from orch_check.probe import job
+from orch_check.probe import orch_state_access
 from orch_check.probe.patching import after_import, wrap
 from orch_check.probe.recorder import Recorder
 
@@ -50,7 +50,7 @@ def vary(recorder: Recorder) -> None:
 
     Comparing it with a normal run shows how much difference randomness alone causes.
     """
-    job.vary_seeds()
+    orch_state_access.vary_seeds()
     after_import("torch", _Reseeder(recorder).attach)
 
 
@@ -83,7 +83,11 @@ class _Reseeder:
         import torch
 
         trains = self._has_optimizer and torch.is_grad_enabled()
-        if self._state is None and not job.exists() and (trains or torch.utils.data.get_worker_info() is not None):
+        if (
+            self._state is None
+            and not orch_state_access.exists()
+            and (trains or torch.utils.data.get_worker_info() is not None)
+        ):
             seed = (torch.initial_seed() + 0x9E3779B9) % 2**32
             torch.manual_seed(seed)
             random.seed(seed)

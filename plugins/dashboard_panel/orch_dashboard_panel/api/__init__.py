@@ -12,7 +12,7 @@ from fastapi.exceptions import RequestValidationError
 from starlette.middleware.gzip import GZipMiddleware
 
 from orch_dashboard_panel.access_control import QUERIES
-from orch_dashboard_panel.api import actions, alerts, job, live, metrics, steps, traces
+from orch_dashboard_panel.api import actions, alerts, job, live, logged_values_export, metrics, traces
 from orch_dashboard_panel.api.live import API
 from orch_dashboard_panel.api.metrics import BadQuery
 from orch_dashboard_panel.api.post_queries import PostedQueries
@@ -33,7 +33,7 @@ def create_app(board: Board) -> FastAPI:
     )
     app.include_router(job.router(board), prefix=API, tags=["job"], responses=REFUSED)
     app.include_router(metrics.router(board), prefix=API, tags=["metrics"])
-    app.include_router(steps.router(board), prefix=API, tags=["metrics"])
+    app.include_router(logged_values_export.router(board), prefix=API, tags=["metrics"])
     app.include_router(traces.router(board), prefix=API, tags=["traces and events"], responses=REFUSED)
     app.include_router(alerts.router(board), prefix=API, tags=["alerts and insights"], responses=REFUSED)
     app.include_router(actions.router(board), prefix=API, tags=["actions"], responses=TOKEN)

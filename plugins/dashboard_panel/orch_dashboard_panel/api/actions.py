@@ -13,7 +13,7 @@ from orch_dashboard_panel.api.shared_types import (
     Strict,
 )
 from orch_dashboard_panel.dashboard_state import Board
-from orch_dashboard_panel.job import JobError
+from orch_dashboard_panel.job_client import JobError
 from orch_dashboard_panel.rules import SIZE_LIMIT, RuleError, read
 
 

@@ -11,6 +11,7 @@ from fastapi.responses import StreamingResponse
 from pydantic import BaseModel
 
 from orch_dashboard_panel import export, selector_hints
+from orch_dashboard_panel.api.logged_values_export import Mark, marked
 from orch_dashboard_panel.api.shared_types import (
     LATEST_S,
     REFUSED,
@@ -21,7 +22,6 @@ from orch_dashboard_panel.api.shared_types import (
     Step,
     seconds_or,
 )
-from orch_dashboard_panel.api.steps import Mark, marked
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.promql import Matrix, QueryError, Row, evaluate, parse
 from orch_dashboard_panel.promql.evaluate import select

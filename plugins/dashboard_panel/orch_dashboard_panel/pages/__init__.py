@@ -1,11 +1,11 @@
 """The dashboard's web page, which is rendered once without data and filled in by the browser.
 
 Panel and Bokeh render the empty page (`render.py`, `charts.py`) when the wheel is built, or else in a child process
-when the dashboard starts. Every viewer gets the same bytes (`site.py`), and the scripts in `static/` load the data from
-the REST API and the stream. So there is no session per viewer: no Panel code runs in the server's event loop, and a
-closed tab leaves nothing behind.
+when the dashboard starts. Every viewer gets the same bytes (`static_routes.py`), and the scripts in `static/` load the
+data from the REST API and the stream. So there is no session per viewer: no Panel code runs in the server's event loop,
+and a closed tab leaves nothing behind.
 """
 
-from orch_dashboard_panel.pages.site import Site
+from orch_dashboard_panel.pages.static_routes import Site
 
 __all__ = ["Site"]

@@ -24,12 +24,12 @@ from orch_core.worker.resume.adapt_state import fitted
 from orch_core.worker.resume.partial_epoch import PartialEpoch
 from orch_core.worker.sharded_optimizer.owners import Owners
 from orch_core.worker.state.capture import Captured, Start, capture
-from orch_core.worker.state.carried import CarriedValues
-from orch_core.worker.state.history import History
 from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.recurrent_state import CarriedValues
 from orch_core.worker.state.snapshot import Sink, Snapshot
+from orch_core.worker.state.training_progress import History
 from orch_core.worker.step import state_transfers
-from orch_core.worker.step.epoch_log import EpochLog
+from orch_core.worker.step.epoch_results_cache import EpochLog
 from orch_core.worker.step.incoming_state import IncomingState
 from orch_core.worker.view.thread_bridge import ControlBridge
 

@@ -26,7 +26,7 @@ from orch_core.adapters.script_variables import SCALARS, Variables, scope_name, 
 from orch_core.adapters.training import MicroBatchLoader, Training, undoable
 from orch_core.adapters.trial_results import Division
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_core.worker.internals import frames, loop_body
+from orch_core.worker.internals import frames, loop_body_replay
 from orch_core.worker.loops.loader_loop import Iterations, IterationStage, _Iteration
 
 Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
@@ -79,7 +79,7 @@ class OwnLoop(Iterations):
         training.objects.scopes |= scopes_of(frame)
         training.state.begin_loop()
         try:
-            self._body = found = loop_body.Body.of(self, frame)
+            self._body = found = loop_body_replay.Body.of(self, frame)
         except LoopError as error:
             reason = str(error).replace("run.loader()", "the data loader").partition("): ")[0] + ")"
             if training.ranks:
@@ -92,8 +92,8 @@ class OwnLoop(Iterations):
             self._steps.history.irregular |= not self._joins_within
             return
         training.site = f"{self._name} {zlib.crc32(ast.dump(found.loop).encode()):08x}"
-        scope, targets = scope_name(found.frame), loop_body._stored([found.loop.target])
-        assigned = loop_body._stored(found._first_part) - loop_body._handed_on(found.loop)
+        scope, targets = scope_name(found.frame), loop_body_replay._stored([found.loop.target])
+        assigned = loop_body_replay._stored(found._first_part) - loop_body_replay._handed_on(found.loop)
         self._temporaries = targets | {name for name in assigned if not training.state.existed((scope, name))}
         training.objects.temporaries |= {(scope, name) for name in self._temporaries}
 
@@ -148,7 +148,9 @@ class OwnLoop(Iterations):
         if frame is not None:
             callers = script_frames(frame)
             is_loop = [
-                loop_body.ITEMS in frames.seen(one, [loop_body.ITEMS]) if is_replay else one is self._body.frame
+                loop_body_replay.ITEMS in frames.seen(one, [loop_body_replay.ITEMS])
+                if is_replay
+                else one is self._body.frame
                 for one in callers
             ]
             if is_replay and self._body.frame.f_code.co_name == "<module>":
@@ -295,7 +297,7 @@ class OwnLoop(Iterations):
         self._before, self._loss, self._deferred = Snapshot(self._training.objects), None, {}
         self._stage, self._observed = IterationStage.AGAIN, Outcome()
         try:
-            with suppress(loop_body.Done):
+            with suppress(loop_body_replay.Done):
                 self._body.run(piece.inputs, {})
         finally:
             if self._loss is None:  # the script has skipped the batch, or has failed

@@ -13,9 +13,9 @@ from torch import Tensor
 
 from orch_core.contracts.address import host_of
 from orch_core.dataplane.device import backends
-from orch_core.dataplane.device.collective import Collective
 from orch_core.dataplane.device.device_rounds import DeviceRound, Island
 from orch_core.dataplane.device.formation import Formation, History, Placement
+from orch_core.dataplane.device.process_group import Collective
 from orch_core.dataplane.device.wait_thread import WaitThread
 from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_core.dataplane.wire.group import Group

@@ -8,8 +8,9 @@ from time import perf_counter_ns
 
 import pytest
 
-from orch_core.local import journal
-from orch_core.local.journal import (
+from orch_core.local import step_timing_ring_buffer
+from orch_core.local.shared_memory import Shared, attach
+from orch_core.local.step_timing_ring_buffer import (
     BACKWARD,
     BEGIN,
     DATA,
@@ -21,7 +22,6 @@ from orch_core.local.journal import (
     Journal,
     Reader,
 )
-from orch_core.local.shared_memory import Shared, attach
 
 RECORDS = 6  # of one step, as it is written here
 
@@ -155,9 +155,9 @@ def test_a_record_that_was_cut_off_is_not_believed(shared):
         write(ring, step)
     before = Reader(shared.memory).take_rest(10**9)
     torn = ring._written + 1
-    journal._MARK.pack_into(shared.memory, torn % SLOTS * 64, BEGIN, 5, 5, torn - SLOTS)
+    step_timing_ring_buffer._MARK.pack_into(shared.memory, torn % SLOTS * 64, BEGIN, 5, 5, torn - SLOTS)
     assert Reader(shared.memory).take_rest(10**9) == before
-    journal._MARK.pack_into(shared.memory, torn % SLOTS * 64, BEGIN, 5, 5, 0)
+    step_timing_ring_buffer._MARK.pack_into(shared.memory, torn % SLOTS * 64, BEGIN, 5, 5, 0)
     assert Reader(shared.memory).take_rest(10**9) == before
     assert before[-1].step == SLOTS // RECORDS + 1
 

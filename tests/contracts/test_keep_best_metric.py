@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from orch_core.contracts.metric import Metric
+from orch_core.contracts.keep_best_metric import Metric
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any
 
 from orch_core.adapters import script_frames
-from orch_integration_transformers import loop_source
+from orch_integration_transformers import training_loop_detection
 
 NAME = "range"
 
@@ -41,8 +41,12 @@ class Watch:
         self._modules.clear()
 
     def called(self, frame: FrameType, found: range) -> Iterable[int]:
-        loop = loop_source.loop_over_call(frame)
-        return self._take(frame, loop, found) if loop is not None and loop_source.reaches_backward(loop) else found
+        loop = training_loop_detection.loop_over_call(frame)
+        return (
+            self._take(frame, loop, found)
+            if loop is not None and training_loop_detection.reaches_backward(loop)
+            else found
+        )
 
 
 class _Range(type):

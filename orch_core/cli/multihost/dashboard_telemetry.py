@@ -21,7 +21,7 @@ from orch_core.agent.cluster.dashboard_duty import DashboardDuty
 from orch_core.agent.cluster.launchers import RECEIVER
 from orch_core.cli.job_dashboard import OTLP, SIGNALS, DashboardInfo, sending_to
 from orch_core.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN
-from orch_core.cli.submission import Submission
+from orch_core.cli.submit_host_state import Submission
 from orch_core.contracts.address import host_of
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.exporter import Dashboard

@@ -23,7 +23,7 @@ from orch_core.dataplane.wire.tcp import bytes_of
 from orch_core.worker.internals import rank_patches
 from orch_core.worker.internals.worker_info import LaneInfo, WorkerInfo, swap_worker_info
 from orch_core.worker.seeds import Generators, seed_of, seed_sample
-from orch_core.worker.state.carried import decode, encode
+from orch_core.worker.state.recurrent_state import decode, encode
 from orch_core.worker.streams import lane_count_dependence, library_workarounds
 from orch_core.worker.streams.lane_copies import check_apart, copy_of, parts_of
 

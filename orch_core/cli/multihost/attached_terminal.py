@@ -19,7 +19,7 @@ from orch_core.cli.agent_runner import closing_text
 from orch_core.cli.output import job_outcome
 from orch_core.cli.output.display import Display
 from orch_core.cli.output.log_tail import LogTail, worker_logs
-from orch_core.cli.submission import MESSAGES
+from orch_core.cli.submit_host_state import MESSAGES
 from orch_core.contracts import codec
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobFile
@@ -102,9 +102,9 @@ class _Client:
 
     async def _watch(self, *, detaches: bool) -> None:
         from orch_core.agent.leader_connection import LeaderConnection
-        from orch_core.agent.report.job_display import JobSnapshot
+        from orch_core.agent.report.display_interface import JobSnapshot
         from orch_core.agent.report.status import Reporter
-        from orch_core.rpc.stream import LeaderStream
+        from orch_core.rpc.leader_stream import LeaderStream
 
         job = self._job
         leader = LeaderConnection(Reporter(), {one.address: one.id for one in job.coordinators}, None)

@@ -1,7 +1,8 @@
 """The background process that `orch run --on` and `orch attach` leave on the submitting host.
 
 It is an agent without workers. It runs the job's first coordinator, the launcher and the dashboard with its alerts, and
-collects the workers' output. Terminals attach to it through the job's folder (:mod:`orch_core.cli.multihost.client`).
+collects the workers' output. Terminals attach to it through the job's folder
+(:mod:`orch_core.cli.multihost.attached_terminal`).
 
 SIGINT ends the job. SIGTERM and SIGHUP, which a host sends when it shuts down, end only this process.
 """
@@ -20,11 +21,11 @@ from pathlib import Path
 from orch_core.agent import saved_state
 from orch_core.agent.cluster import launchers
 from orch_core.agent.folder import JobFolder
-from orch_core.cli import submission
+from orch_core.cli import submit_host_state
 from orch_core.cli.agent_runner import log_to, supervise
 from orch_core.cli.job_dashboard import ENDPOINT, show_dashboard
 from orch_core.cli.options.run_options import RunOptions
-from orch_core.cli.submission import MESSAGES, Submission
+from orch_core.cli.submit_host_state import MESSAGES, Submission
 from orch_core.contracts.address import host_of, split
 from orch_core.contracts.cluster_state import Replica
 from orch_core.contracts.errors import ConfigurationError, OrchError
@@ -53,7 +54,7 @@ class Messages:
 
 def remember(claimed: JobFolder, job: JobFile, options: RunOptions) -> None:
     """Store the options of `orch run --on` that concern only this host, and a new job's first cluster state."""
-    ports = submission.read(claimed.path).ports if claimed.is_reattached else None
+    ports = submit_host_state.read(claimed.path).ports if claimed.is_reattached else None
     if job.spec.coordinators_move and not claimed.is_reattached:
         first = job.coordinators[0]
         ports = first.address, first.peer_address
@@ -62,7 +63,7 @@ def remember(claimed: JobFolder, job: JobFile, options: RunOptions) -> None:
         saved_state.save(claimed.path, replace(cluster_state, coordinators=(replica,), coordinators_total=1))
     summary = str(options.summary or "")
     own = Submission(ports, summary, options.dashboard_port, options.dashboard_host, options.dashboard_url)
-    submission.write(claimed.path, own)
+    submit_host_state.write(claimed.path, own)
 
 
 def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = ()) -> None:
@@ -70,10 +71,10 @@ def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = ()) -> None:
 
     `words` are messages for the user. Raises ConfigurationError if the agent cannot have the ports that it needs.
     """
-    own = submission.read(claimed.path)
+    own = submit_host_state.read(claimed.path)
     if claimed.is_reattached:
         own = replace(own, ports=_reserve_again(claimed, job, own.ports))
-        submission.write(claimed.path, own)
+        submit_host_state.write(claimed.path, own)
     messages = os.open(claimed.path / MESSAGES, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
     sys.stdout.flush()
     sys.stderr.flush()
@@ -133,8 +134,8 @@ def _leave_terminal(messages: int) -> None:
 
 def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[str]) -> int:
     from orch_core.agent.agent import Agent
-    from orch_core.agent.cluster.duties import ClusterHost
-    from orch_core.cli.multihost.remote_dashboard import duty_of_submitter
+    from orch_core.agent.cluster.leader_assigned_roles import ClusterHost
+    from orch_core.cli.multihost.dashboard_telemetry import duty_of_submitter
 
     display, environment = Messages(), launchers.inherited_variables()
     is_watched = own.dashboard_port is not None and ENDPOINT not in os.environ

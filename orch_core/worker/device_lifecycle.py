@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts import codec
-from orch_core.contracts.devices import Device, DeviceBrief, DeviceReport, DeviceState
+from orch_core.contracts.device_messages import Device, DeviceBrief, DeviceReport, DeviceState
 from orch_core.worker import accelerator, device_check, device_errors, device_selection, script_errors
 
 CPU = torch.device("cpu")

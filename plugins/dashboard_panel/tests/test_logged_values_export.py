@@ -15,8 +15,8 @@ from starlette.testclient import TestClient
 
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.dashboard_state import Board
-from orch_dashboard_panel.history import FILE, STEPS_AT_ONCE
-from orch_dashboard_panel.job import Job
+from orch_dashboard_panel.job_client import Job
+from orch_dashboard_panel.sqlite_storage import FILE, STEPS_AT_ONCE
 
 NOW = 1_800_000_000
 LEADS, OTHER = b"", b"12345678"  # parents of a step's span

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_dashboard_panel import job as module
-from orch_dashboard_panel.job import UNKNOWN, Job
+from orch_dashboard_panel import job_client as module
+from orch_dashboard_panel.job_client import UNKNOWN, Job
 
 
 @pytest.fixture

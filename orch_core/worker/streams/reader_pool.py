@@ -8,8 +8,8 @@ from functools import partial
 from orch_core.protocol.sharding.stream_lanes import Lane, Mark, Progress
 from orch_core.worker.data import loader_process
 from orch_core.worker.data.loader_process import ENDS_WITHIN_S, Failed
+from orch_core.worker.streams.isolated_stream import Stream
 from orch_core.worker.streams.reader import Answer, Reader, Request
-from orch_core.worker.streams.source import Stream
 
 KEPT_OPEN = 1000  # batches for which an unused lane stays open, so a shard that returns soon rereads less
 

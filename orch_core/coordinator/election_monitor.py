@@ -6,7 +6,7 @@ import time
 
 from orch_core import telemetry
 from orch_core.contracts.consensus import Consensus
-from orch_core.coordinator.obstacles import Obstacles
+from orch_core.coordinator.cannot_vote_messages import Obstacles
 from orch_core.rpc.leader_outage import Absence, Back, Missed
 
 LOOK_S = 0.1  # this also limits the precision of an election's span

@@ -3,7 +3,7 @@ import sys
 
 SCRIPT = """
 import ctypes, os, subprocess
-from orch_core.local import environ
+from orch_core.local import setenv_race_workaround
 
 def where():
     return ctypes.c_void_p.in_dll(ctypes.CDLL(None), "environ").value

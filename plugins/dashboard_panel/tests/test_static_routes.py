@@ -10,8 +10,8 @@ import pytest
 from fastapi import FastAPI
 from starlette.testclient import TestClient
 
-from orch_dashboard_panel.pages import page_cache, site
-from orch_dashboard_panel.pages.site import Site
+from orch_dashboard_panel.pages import page_cache, static_routes
+from orch_dashboard_panel.pages.static_routes import Site
 
 Open = Callable[[Path], TestClient]
 
@@ -38,7 +38,7 @@ def test_who_comes_before_the_page_is_drawn_is_told_so(
         drawn.set()
         return "<p>the page"
 
-    monkeypatch.setattr(site, "_draw", draw)
+    monkeypatch.setattr(static_routes, "_draw", draw)
     first = visitor(tmp_path)
     early = first.get("/")
     assert early.status_code == 202
@@ -65,7 +65,7 @@ def test_the_next_dashboard_does_not_draw(visitor: Open, tmp_path: Path, monkeyp
     async def draw() -> str:
         raise AssertionError("it was kept")
 
-    monkeypatch.setattr(site, "_draw", draw)
+    monkeypatch.setattr(static_routes, "_draw", draw)
     page_cache.write(page_cache.path_in(tmp_path), "<p>the page")
     later = visitor(tmp_path)
     later.get("/")
@@ -78,7 +78,7 @@ def test_a_page_that_cannot_be_drawn_is_tried_again(
     async def draw() -> str:
         raise OSError("no memory")
 
-    monkeypatch.setattr(site, "_draw", draw)
+    monkeypatch.setattr(static_routes, "_draw", draw)
     client = visitor(tmp_path)
     assert [client.get("/").status_code for _ in range(4)] == [202, 503, 503, 503]
 

@@ -8,7 +8,7 @@ import pytest
 from orch_checkpoint_local.store import LocalStore
 from orch_core.agent import folder as folders
 from orch_core.checkpoints import manifests
-from orch_core.cli import earlier_runs
+from orch_core.cli import old_checkpoint_cleanup
 from orch_core.cli.options.run_options import parse_run
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
@@ -31,7 +31,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalStore:
 
 
 def startup_messages(*words: str) -> list[str]:
-    return earlier_runs.startup_messages(parse_run([*words, "train.py"]))
+    return old_checkpoint_cleanup.startup_messages(parse_run([*words, "train.py"]))
 
 
 @pytest.mark.parametrize("name", [[], ["--job", "mine"]])
@@ -88,13 +88,13 @@ def test_only_finished_runs_are_deleted_and_the_newest_of_these_stays(store: Loc
     continued = write_empty(store, 4000, 60, FINISHED)
     finished = [write_empty(store, run, 60, FINISHED) for run in (2000, 5000, 6000)]
     goes_on = write_empty(store, 7000, 70, {"origins": [continued]})
-    earlier_runs.tidy(path, None)
+    old_checkpoint_cleanup.tidy(path, None)
     assert manifests.found(store) == [*cut_off[:1], *cut_off[1:], continued, finished[-1], goes_on]
     write_empty(store, 8000, 60, FINISHED)
     resumed = parse_run(["--resume-from", finished[-1], "--job", "mine", "train.py"]).resumed
-    earlier_runs.tidy(path, resumed)
+    old_checkpoint_cleanup.tidy(path, resumed)
     assert finished[-1] in manifests.found(store), "it is to go on"
-    earlier_runs.tidy(path, None)
+    old_checkpoint_cleanup.tidy(path, None)
     assert finished[-1] not in manifests.found(store)
 
 

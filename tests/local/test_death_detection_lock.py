@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.local import lifeline
-from orch_core.local.lifeline import Lifeline, killed_by
+from orch_core.local import death_detection_lock
+from orch_core.local.death_detection_lock import Lifeline, killed_by
 
 HANG_S = 30.0
 HOLDS = """
 import ctypes, os, sys, threading, time
-from orch_core.local import lifeline
+from orch_core.local import death_detection_lock
 lifeline.hold(os.environ[lifeline.VARIABLE])
 def ready(): print("ready", flush=True)
 """
@@ -29,7 +29,7 @@ def held():
         def start(program):
             process = subprocess.Popen(
                 [sys.executable, "-c", HOLDS + program],
-                env={**os.environ, lifeline.VARIABLE: line.path},
+                env={**os.environ, death_detection_lock.VARIABLE: line.path},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
             )

@@ -22,10 +22,10 @@ from orch_core.agent.cluster.fleet import Fleet, LauncherBackend
 from orch_core.agent.cluster.job_search import JobSearch
 from orch_core.agent.coordinators import Coordinators
 from orch_core.agent.folder import JobFolder, read_description
-from orch_core.agent.report import records
+from orch_core.agent.report import output_status_records
 from orch_core.agent.report.remote_logs import RemoteLogs
 from orch_core.contracts.cluster_state import ClusterState, Failure
-from orch_core.contracts.dashboard import DashboardStatus
+from orch_core.contracts.dashboard_messages import DashboardStatus
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import SUBMITTER, AgentId, CoordinatorId
 from orch_core.contracts.job import JobFile
@@ -122,7 +122,7 @@ class ClusterDuties:
             has_moved = cluster_state.coordinators != (() if before is None else before.coordinators)
             has_new_hosts = before is not None and before.hosts_in_use != cluster_state.hosts_in_use
             if self._host.prints_records and (has_moved or (has_new_hosts and self._own_coordinators())):
-                self._owner.announce(records.message(cluster_state))
+                self._owner.announce(output_status_records.message(cluster_state))
             if has_moved or self._own_coordinators() or (self.is_submitter and cluster_state.coordinators):
                 self._job = saved_state.moved(self._job, cluster_state.coordinators, cluster_state.revision)
                 with self._lock:
@@ -191,7 +191,7 @@ class ClusterDuties:
         if state is None or summary.left or not self._host.prints_records:
             return
         if state.status.final or (is_final and summary.weights_sha256 is not None):
-            self._owner.announce(records.message(state, summary))
+            self._owner.announce(output_status_records.message(state, summary))
             ended = replace(state, status=summary.status, revision=state.revision + revival.REVISIONS // 2)
             with contextlib.suppress(OSError):  # a queued agent must not revive the job
                 if not state.status.final:

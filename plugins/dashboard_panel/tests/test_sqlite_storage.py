@@ -5,9 +5,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from orch_dashboard_panel.history import History, HistoryError
 from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.series_buffers import RAW, WINDOWS
+from orch_dashboard_panel.sqlite_storage import History, HistoryError
 from orch_dashboard_panel.store import Event, Phase, Span, Store
 
 T0 = 1_800_000_000.0

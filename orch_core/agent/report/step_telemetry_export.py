@@ -17,8 +17,8 @@ from opentelemetry import context, trace
 
 from orch_core import telemetry
 from orch_core.contracts.ids import WorkerId
-from orch_core.local.journal import SIZE, Reader, StepRecord
 from orch_core.local.shared_memory import Shared
+from orch_core.local.step_timing_ring_buffer import SIZE, Reader, StepRecord
 from orch_core.step_spans import Piece, alone, clock_offset_ns, cut, lasted, spans_of, traced
 from orch_core.telemetry import PastSpan, Sender, WorkerInstruments
 

@@ -69,7 +69,7 @@ def abandon(path: Path, *, answers: bool) -> None:
     host can reach the job at all.
     """
     from orch_core.agent.cluster.launchers import reaches
-    from orch_core.coordinator.report import unheard
+    from orch_core.coordinator.status_document import unheard
     from orch_core.protocol.job_summary import summarize
 
     with _backend(path) as found:

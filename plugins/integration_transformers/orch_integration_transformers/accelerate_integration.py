@@ -24,10 +24,10 @@ from torch.utils.data import IterableDataset
 from orch_core import Run, adapters
 from orch_core.adapters import is_own_module, say
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_transformers import processes, unsupported_accelerate
-from orch_integration_transformers.loop_source import is_for_main, reader_of
+from orch_integration_transformers import process_identity, unsupported_accelerate
 from orch_integration_transformers.own_loops import OwnLoops, check_readers
-from orch_integration_transformers.ranks import CountsRanks, mix_in
+from orch_integration_transformers.per_worker_batches import CountsRanks, mix_in
+from orch_integration_transformers.training_loop_detection import is_for_main, reader_of
 
 FRAMEWORKS = {"transformers", "trl"}  # their trainers have an Accelerator, too
 
@@ -102,7 +102,9 @@ def _counting(plain: Callable[[Any], int]) -> Callable[[Any], int]:
 
 
 def _note_evaluation(loader: Any, frame: FrameType) -> None:
-    if _active is not None and not processes.runs_for_main and not is_for_main(frame):  # all workers count the same
+    if (
+        _active is not None and not process_identity.runs_for_main and not is_for_main(frame)
+    ):  # all workers count the same
         _active.loops.other_loops.count()
     if _active is not None and vars(loader).pop("was_counted", False) and not vars(loader).get("is_evaluated"):
         _active.warn(
@@ -178,7 +180,7 @@ class OnOrch(CountsRanks, Accelerator):
         if self.run.step and self.loops.training is None:
             say(self.run, f"training continues from orch's own state of step {self.run.step}, not from load_state()")
         self.loops.was_loaded = True
-        with processes.as_main():
+        with process_identity.as_main():
             super().load_state(*args, **options)
 
     @property
@@ -233,7 +235,7 @@ class OnOrch(CountsRanks, Accelerator):
         return super().reduce(tensor, reduction, scale)
 
     def wait_for_everyone(self) -> None:
-        if not (self.loops.counted is not None or self._is_writing or processes.runs_for_main):
+        if not (self.loops.counted is not None or self._is_writing or process_identity.runs_for_main):
             self.run.once(lambda: None)
 
     def end_training(self) -> None:
@@ -270,12 +272,12 @@ class OnOrch(CountsRanks, Accelerator):
         def write() -> None:
             self._is_writing = True
             try:
-                with processes.as_main():
+                with process_identity.as_main():
                     act()
             finally:
                 self._is_writing = False
 
-        if not (self.loops.counted is not None or processes.runs_for_main or is_for_main(frame)):
+        if not (self.loops.counted is not None or process_identity.runs_for_main or is_for_main(frame)):
             self.run.once(write)
         elif self.run.is_main:
             write()

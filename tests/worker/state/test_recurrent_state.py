@@ -7,7 +7,7 @@ from torch.utils.data import TensorDataset
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.job import NEWEST
-from orch_core.worker.state.carried import decode, encode
+from orch_core.worker.state.recurrent_state import decode, encode
 
 SAMPLES, BATCH = 12, 4
 
