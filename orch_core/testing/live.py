@@ -246,7 +246,9 @@ class LiveJob:
             living = [w for w in status["workers"] if w["state"] != "gone"]
             if not len(members(status)) == len(living) == count or status["formed"] != status["view"]["number"]:
                 return False
-            return set(self.workers()) == {w["pid"] for w in members(status)}  # false just after a kill
+            found = {*self.workers()}
+            own = {pid for pid in found if _parent(pid) not in found}  # data loaders are forks of workers
+            return own == {w["pid"] for w in members(status)}  # false just after a kill
 
         status = self.wait(f"{count} workers, and nobody else", is_settled, timeout_s)
         return {str(w["id"]) for w in members(status)}
@@ -475,6 +477,13 @@ def _environment(pid: int) -> bytes:
 
 def _zombie(pid: int) -> bool:
     return proc.state(pid) in ("Z", "X", "")
+
+
+def _parent(pid: int) -> int | None:
+    try:
+        return int(proc.fields(Path(f"/proc/{pid}/stat").read_bytes())[1])
+    except OSError:
+        return None
 
 
 def _command(pid: int) -> str:
