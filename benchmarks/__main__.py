@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from orch_core.local.atomic import write_atomically
-from orch_core.testing.parent import end_with_parent
+from orch_core.testing.die_with_parent import end_with_parent
 
 HERE = Path(__file__).parent
 MINUTES, SHORT_MINUTES = 25.0, 8.0  # for all of them; an idle machine with two cores needs less

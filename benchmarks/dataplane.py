@@ -36,7 +36,7 @@ from orch_core.dataplane.wire.group import Group, Link
 from orch_core.local.peer_memory import Window, reach
 from orch_core.protocol.sharding.summation_tree import leaf
 from orch_core.testing import netns
-from orch_core.testing.parent import end_with_parent
+from orch_core.testing.die_with_parent import end_with_parent
 
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20}
 NOT_HERE = 77

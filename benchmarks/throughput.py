@@ -39,8 +39,8 @@ from typing import Any
 import torch
 from gate import Gate, Turn
 
+from orch_core.testing.die_with_parent import end_with_parent
 from orch_core.testing.live import LiveJob
-from orch_core.testing.parent import end_with_parent
 
 SCRIPT = Path(__file__).parent / "workloads" / "plain_ddp_orch_loops.py"
 WORKLOADS = ("mlp-4k", "mlp-100k", "mlp-1m", "mlp-25m", "digits", "bytegpt")

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, RandomSampler
 
-from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import Generators
 
 _FOLLOW_FROM_EPOCH = ("SeedableRandomSampler", "DistributedSampler", "SequentialSampler")
@@ -84,7 +84,7 @@ class EpochOrder:
         outside = Generators.now()
         self._generators.put_back()
         try:
-            with rank_patches.as_zero():
+            with disable_split_by_rank.as_zero():
                 yield
         finally:
             self._generators = Generators.now()

@@ -29,7 +29,7 @@ SUBCOMMANDS: Mapping[str, tuple[str, str]] = {  # name -> (module, summary in `o
     "logs": ("orch_core.cli.commands.logs", "Show what workers have printed."),
     "checkpoint": ("orch_core.cli.commands.checkpoint", "List, verify, export, delete or request checkpoints."),
     "dashboard": ("orch_core.cli.commands.dashboard", "Serve a live web page for a job."),
-    "alerts": ("orch_core.cli.commands.alerts", "Check a file of alert rules."),
+    "alerts": ("orch_core.cli.commands.alerts_check", "Check a file of alert rules."),
     "coordinator": ("orch_core.cli.commands.coordinator", "Run one coordinator of a multi-host job."),
     "agent": ("orch_core.cli.commands.agent", "Run workers of a multi-host job on this host."),
     "worker": ("orch_core.cli.commands.worker", "Run a single worker of a multi-host job, for batch schedulers."),

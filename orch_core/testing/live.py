@@ -32,7 +32,7 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import DEFAULT_SHARDS
 from orch_core.local import proc
 from orch_core.rpc import client
-from orch_core.testing.parent import end_with_parent
+from orch_core.testing.die_with_parent import end_with_parent
 
 MARKER = "ORCH_TEST_MARKER"
 HANG_S = 120.0

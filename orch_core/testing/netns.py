@@ -38,7 +38,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from orch_core.local import syscalls
-from orch_core.testing.parent import end_with_parent
+from orch_core.testing.die_with_parent import end_with_parent
 
 _CLONE_NEWNET = 0x40000000
 _SIOCGIFFLAGS, _IFF_RUNNING = 0x8913, 0x40

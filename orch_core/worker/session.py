@@ -27,11 +27,11 @@ from orch_core.dataplane.tensors.model_buffers import BufferLayout
 from orch_core.local.crash_note import NoteWriter
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.worker import accelerator, script_errors
-from orch_core.worker.checkpoint.run_save import FileSaver
+from orch_core.worker.checkpoint.save_file_once import FileSaver
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
 from orch_core.worker.device_lifecycle import DeviceGuard
 from orch_core.worker.loops.collectives import Gathering
-from orch_core.worker.loops.loops import ONE_TRAINING, Loops
+from orch_core.worker.loops.loop_setup import ONE_TRAINING, Loops
 from orch_core.worker.seeds import fingerprint, seed_all
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.standalone import SummaryFile, standalone_bridge

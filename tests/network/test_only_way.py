@@ -14,7 +14,7 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     "plugins/launch_slurm/orch_launch_slurm/placement.py": {"create_connection"},  # probes the user's Slurm nodes
     "orch_core/testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
     "plugins/check/orch_check/sandbox/overlay.py": {"socket"},  # brings up the loopback interface of a sandbox
-    "orch_core/worker/internals/rank_patches.py": {"bind"},  # inspect.Signature.bind
+    "orch_core/worker/internals/disable_split_by_rank.py": {"bind"},  # inspect.Signature.bind
     "plugins/integration_lightning/orch_integration_lightning/log_replay.py": {"bind"},  # inspect.Signature.bind
     "orch_core/testing/netns.py": {"socket"},  # asks the kernel for its interfaces
 }

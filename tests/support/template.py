@@ -24,7 +24,7 @@ from typing import Any, NoReturn
 
 from orch_core.local import proc
 from orch_core.testing import netns
-from orch_core.testing.parent import end_with_parent
+from orch_core.testing.die_with_parent import end_with_parent
 from orch_core.worker import fork_server
 from orch_core.worker import main as worker_main
 from tests.support import warm

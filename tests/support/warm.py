@@ -21,7 +21,7 @@ from typing import Any
 from orch_core.agent.spawn import exec_child
 from orch_core.agent.spawn.environment import LARGE_MODELS
 from orch_core.local.shared_memory import memory_file
-from orch_core.testing.parent import end_with_parent
+from orch_core.testing.die_with_parent import end_with_parent
 
 NAME = "tests.support.template"
 ROOM = 16384  # bytes for the environment of any process, and a quarter of it for its arguments

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
-from orch_core.testing import check
+from orch_core.testing import sync_conformance_runner
 from orch_core.testing.sync import AllReduce, SyncSuite
 from orch_core.testing.sync_rule_tracer import RuleBroken
 
@@ -225,7 +225,7 @@ IN_A_STEP = "test_reduce_keeps_the_rules"
 def test_a_broken_rule_is_named_and_its_line_is_shown(strategy: type[GradientSync], promise: str) -> None:
     assert strategy.__doc__
     with pytest.raises(RuleBroken, match=strategy.__doc__) as caught:
-        getattr(check.Suite(strategy), promise)()
+        getattr(sync_conformance_runner.Suite(strategy), promise)()
     [broken] = caught.value.broken
     assert broken.line is not None
     assert broken.line.source.endswith("# here"), broken
@@ -256,7 +256,7 @@ class TestUnusual(SyncSuite):
 
 
 def test_all_is_checked_and_measured_where_nothing_is_broken() -> None:
-    said = list(check.check(AllReduce))
+    said = list(sync_conformance_runner.check(AllReduce))
     assert [one["broken"] for one in said if "ended" in one] == [[]] * 9
     assert said[-1] == {"sent": 1.0}
 
@@ -276,8 +276,8 @@ def test_a_strategy_that_hangs_is_shown_with_its_line(monkeypatch: pytest.Monkey
             """The limit is over when it hangs."""
             Waits.entered.wait()
 
-    monkeypatch.setattr(check.threading, "Thread", Thread)
-    said = [one for one in check.check(Waits) if "begins" not in one]
+    monkeypatch.setattr(sync_conformance_runner.threading, "Thread", Thread)
+    said = [one for one in sync_conformance_runner.check(Waits) if "begins" not in one]
     Waits.release.set()
     [broken] = said[0]["broken"]
     assert broken["sentence"] == "reduce hangs: it has not come back for 30 s"
@@ -291,7 +291,7 @@ class Exits(GradientSync):
 
 
 def test_a_strategy_that_exits_is_shown_with_its_line() -> None:
-    [_, ended, _] = check.check(Exits)
+    [_, ended, _] = sync_conformance_runner.check(Exits)
     [broken] = ended["broken"]
     assert broken["sentence"] == "enough"
     assert broken["source"].endswith("# here")
@@ -306,7 +306,7 @@ def test_a_debugger_or_a_coverage_tool_goes_on_after_it(trace: Callable[..., Non
 
     trace(tool)
     try:
-        check.Suite(AllReduce).observe()
+        sync_conformance_runner.Suite(AllReduce).observe()
         assert tool in (sys.gettrace(), sys.getprofile())
     finally:
         sys.settrace(before[0])

@@ -12,8 +12,8 @@ import psutil
 import pytest
 
 from orch_core.testing import netns
+from orch_core.testing.die_with_parent import end_with_parent
 from orch_core.testing.live import LiveJob
-from orch_core.testing.parent import end_with_parent
 from tests.support import warm
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"

@@ -10,7 +10,7 @@ import torch
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.worker.diagnostics.reproducibility import OTHER_SAMPLES
-from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals import disable_split_by_rank
 from tests.worker.loops.threaded_job import Job, strategy
 from tests.worker.streams.sources import Numbers, Unrepeatable, Whole
 from tests.worker.streams.test_loader import batches_of, plain, script_with
@@ -59,7 +59,7 @@ def test_a_data_set_is_read_as_by_rank_0(alone, monkeypatch, capsys, dataset, pr
 def test_a_rank_in_a_world_that_the_script_has_set_up_stays(monkeypatch):
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    with rank_patches.as_zero():
+    with disable_split_by_rank.as_zero():
         assert os.environ["RANK"] == "1"
 
 
@@ -96,7 +96,7 @@ def test_libraries_split_as_for_process_0_of_1(start):
 
 def test_a_package_of_the_script_may_be_named_datasets(monkeypatch):
     monkeypatch.setitem(sys.modules, "datasets.distributed", own := type(sys)("datasets.distributed"))
-    rank_patches.install(lambda name, act: name == "datasets.distributed" and act())
+    disable_split_by_rank.install(lambda name, act: name == "datasets.distributed" and act())
     assert not hasattr(own, "split_dataset_by_node")
 
 

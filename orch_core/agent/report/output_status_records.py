@@ -29,7 +29,7 @@ class Record:
 
 
 def message(cluster_state: ClusterState, summary: Summary | None = None) -> str:
-    """Return the message that an agent prints for a record. It is ASCII without spaces, which survive any display."""
+    """Return the message `record JSON` for an agent to print. The JSON is ASCII without spaces, for any display."""
     state, hosts = cluster_state, tuple(sorted(cluster_state.hosts_in_use))
     record = Record(state.started_at, state.revision, state.coordinators, state.coordinators_total, hosts, summary)
     return "record " + json.dumps(codec.to_json(record), separators=(",", ":")).replace(" ", "\\u0020")

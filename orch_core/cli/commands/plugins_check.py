@@ -18,7 +18,7 @@ from orch_core.cli.options.shared import json_option
 from orch_core.cli.output.progress import CLEAR
 from orch_core.contracts.errors import ConfigurationError
 
-CHECKS = "orch_core.testing.check"
+CHECKS = "orch_core.testing.sync_conformance_runner"
 
 
 @click.command("check", short_help="Check that a gradient strategy survives failures.")

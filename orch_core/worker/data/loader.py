@@ -22,7 +22,7 @@ from orch_core.protocol.sharding.sample_order import check_batch, cut
 from orch_core.worker.data.loader_pool import Pool
 from orch_core.worker.data.samples import Samples, ShardSamples
 from orch_core.worker.data.sampling import ReadingOrder, Sampling, checksum
-from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import Generators, seed_of
 
 if TYPE_CHECKING:
@@ -199,7 +199,7 @@ def check_processes(num_workers: int) -> None:
         raise ConfigurationError(f"num_workers is {num_workers!r}: it is a number of processes, 0 for none")
 
 
-@rank_patches.as_zero()
+@disable_split_by_rank.as_zero()
 def samples_in(dataset: Any) -> int:
     """Return the length of a map-style data set. Raises LoopError for anything else."""
     if isinstance(dataset, torch.utils.data.DataLoader):

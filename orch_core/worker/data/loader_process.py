@@ -22,7 +22,7 @@ import torch
 
 from orch_core.protocol.exit_phrases import how_it_ended
 from orch_core.worker import close_on_fork
-from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals import disable_split_by_rank
 
 _COUNT = struct.Struct("<I")
 _SIZE = struct.Struct("<Q")
@@ -127,7 +127,7 @@ def start(number: int, serve: Callable[[socket.socket], None]) -> Process:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles the terminal's Ctrl-C
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         torch.set_num_threads(1)
-        with rank_patches.as_zero():
+        with disable_split_by_rank.as_zero():
             serve(theirs)
     except BaseException:  # noqa: BLE001 - whatever it is, this process must not run the script's code
         traceback.print_exc()

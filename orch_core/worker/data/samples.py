@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from orch_core.contracts.ids import Shard
-from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import sample_seed, seed_of, seed_sample
 
 FEW = 2  # samples in an iteration that does not count: BatchNorm needs more than one
@@ -53,7 +53,7 @@ class Samples:
             self.dataset is other.dataset and self.num_workers == other.num_workers and self._collate is other._collate
         )
 
-    @rank_patches.as_zero()
+    @disable_split_by_rank.as_zero()
     def load(self, task: ShardSamples, *, seeded: bool = True) -> Any:
         """Return the collated samples, or a list with one collated value for each of the task's pieces."""
         items = self.read(task, seeded=seeded)
@@ -64,7 +64,7 @@ class Samples:
         first = task.pieces[0].start
         return [self._collate(items[piece.start - first : piece.stop - first]) for piece in task.pieces]
 
-    @rank_patches.as_zero()
+    @disable_split_by_rank.as_zero()
     def read(self, task: ShardSamples, *, seeded: bool = True) -> list[Any]:
         """Return the samples uncollated. An exception of the data set gets a note that names the sample."""
         items = []

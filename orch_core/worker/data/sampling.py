@@ -18,7 +18,7 @@ from torch.utils.data.distributed import DistributedSampler
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.protocol.sharding.sample_order import batch_from, batches_in, epoch_order
-from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import Generators, seed_of, seed_sample
 
 
@@ -149,7 +149,7 @@ def checksum(samples: Sequence[Any], before: int = 0) -> int:
         return zlib.crc32(repr(samples).encode(), before)
 
 
-@rank_patches.as_zero()
+@disable_split_by_rank.as_zero()
 def _drawn(sampler: Iterable[Any], seed: int, epoch: int) -> list[Any]:
     """Return everything that `sampler` yields when seeded for `epoch`, leaving the global generators unchanged."""
     before, value = Generators.now(), seed_of("sampler", seed, epoch)

@@ -13,7 +13,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 from orch_core import plugins
-from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals import disable_split_by_rank
 
 KIND = "integration"
 
@@ -85,6 +85,6 @@ def watch(seed: Act) -> Imports:
     seed()
     for name in dict.fromkeys(plugin.name for plugin in installed.available() if plugin.kind == KIND):
         imports.after(name, functools.partial(installed.integrate, name, imports.after))
-    rank_patches.install(imports.after)
+    disable_split_by_rank.install(imports.after)
     sys.meta_path.insert(0, imports)
     return imports

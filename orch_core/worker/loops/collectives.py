@@ -24,7 +24,7 @@ from orch_core.worker.seeds import Generators, seed_all, seed_of
 from orch_core.worker.state.recurrent_state import decode, encode
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import Loops
+    from orch_core.worker.loops.loop_setup import Loops
 
 Item = TypeVar("Item")
 T = TypeVar("T")

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from orch_core.contracts.ids import GlobalStep
 from orch_core.worker.loops.position import AnyLoader
-from orch_core.worker.loops.sticky_error_check import LoopGuard
+from orch_core.worker.loops.reraise_caught_error import LoopGuard
 from orch_core.worker.step.stopwatch import LOSS
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.local.step_timing_ring_buffer import DATA, FORWARD, SYNC
 from orch_core.worker.data.samples import FEW, NO_SHARD, ShardSamples
 from orch_core.worker.loops.position import AnyLoader, LoopPosition
-from orch_core.worker.loops.sticky_error_check import LoopGuard
+from orch_core.worker.loops.reraise_caught_error import LoopGuard
 from orch_core.worker.seeds import pass_seed, seed_all
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.step.driver import StepDriver

@@ -17,7 +17,7 @@ from orch_core.worker.diagnostics.reproducibility import is_watched
 from orch_core.worker.loops.passes import PassReport
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import Loops
+    from orch_core.worker.loops.loop_setup import Loops
 
 OF_LOSSES = {
     Flaw.SUMMED: (

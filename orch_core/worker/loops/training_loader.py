@@ -19,7 +19,7 @@ from orch_core.contracts.ids import Shard
 from orch_core.worker.data.loader import Loader
 
 if TYPE_CHECKING:
-    from orch_core.worker.loops.loops import Loops
+    from orch_core.worker.loops.loop_setup import Loops
     from orch_core.worker.loops.position import AnyLoader
 
 WHOLE = Shard(0)  # the only shard of a batch that is not divided

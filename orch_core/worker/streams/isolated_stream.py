@@ -20,7 +20,7 @@ import torch
 from torch.utils.data import ChainDataset
 
 from orch_core.dataplane.wire.tcp import bytes_of
-from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.internals.worker_info import LaneInfo, WorkerInfo, swap_worker_info
 from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.state.recurrent_state import decode, encode
@@ -75,7 +75,7 @@ class Source:
     @contextmanager
     def surroundings(self) -> Iterator[None]:
         """Install this lane's worker info and generator states for the duration of the context."""
-        with _SURROUNDINGS, rank_patches.as_zero():
+        with _SURROUNDINGS, disable_split_by_rank.as_zero():
             generators, info = Generators.now(), swap_worker_info(self._info)
             if self._generators is None:
                 seed_sample(seed_of("lane", self._seed))

@@ -24,7 +24,7 @@ from orch_core.protocol.sharding.stream_lanes import Batching, Draw, Progress, R
 from orch_core.worker.data.loader import Loader, check_processes, moved
 from orch_core.worker.data.samples import FEW, NO_SHARD, ShardSamples
 from orch_core.worker.diagnostics.reproducibility import OTHER_SAMPLES
-from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import seed_of
 from orch_core.worker.streams import lane_count_dependence, library_workarounds, repeatability_checks
 from orch_core.worker.streams.isolated_stream import Stream
@@ -109,14 +109,14 @@ class StreamLoader:
 
     def __len__(self) -> int:
         """Return the number of batches in an epoch. Raises TypeError if the data set has no length."""
-        with rank_patches.as_zero():
+        with disable_split_by_rank.as_zero():
             return batches_in(len(self.dataset), self._batching.size, drop_last=self._batching.drop_last)
 
     @property
     def length(self) -> int:
         """The number of samples in the data set, or 0 if it is unknown."""
         try:
-            with rank_patches.as_zero():
+            with disable_split_by_rank.as_zero():
                 return len(self.dataset)
         except (TypeError, NotImplementedError):
             return 0

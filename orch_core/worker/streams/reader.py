@@ -17,7 +17,7 @@ from torch.utils.data import default_collate
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.protocol.sharding.stream_lanes import Lane, Mark, Report
-from orch_core.worker.internals import rank_patches
+from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.streams.checksums import checksum
 from orch_core.worker.streams.isolated_stream import Source, Stream
@@ -191,7 +191,7 @@ def collate(stream: Stream, samples: list[Any], lane: int, start: int) -> Any:
     generators = Generators.now()
     try:
         seed_sample(seed_of("collate", stream.seed, lane, start))
-        with rank_patches.as_zero():
+        with disable_split_by_rank.as_zero():
             return stream.collate([_own(sample) for sample in samples])
     finally:
         generators.put_back()

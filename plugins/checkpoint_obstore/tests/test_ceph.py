@@ -19,7 +19,7 @@ import pytest
 from orch_checkpoint_obstore import clouds
 from orch_checkpoint_obstore.store import BucketStore
 from orch_core.testing.checkpoint import CheckpointSuite
-from orch_core.testing.parent import end_with_parent
+from orch_core.testing.die_with_parent import end_with_parent
 from orch_core.testing.power_cuts import FULL, survive_power_cuts
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"

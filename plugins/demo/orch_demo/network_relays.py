@@ -16,8 +16,8 @@ from typing import Any, Self
 
 from orch_core.contracts.address import split
 from orch_core.network import PROXY, links
+from orch_core.testing.die_with_parent import end_with_parent
 from orch_core.testing.live import MARKER, kill_marked
-from orch_core.testing.parent import end_with_parent
 
 CHUNK = 1 << 18
 DIAL_S = 5.0

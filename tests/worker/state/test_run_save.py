@@ -10,8 +10,8 @@ import torch
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local import atomic
-from orch_core.worker.checkpoint import run_save
-from orch_core.worker.checkpoint.run_save import FileSaver
+from orch_core.worker.checkpoint import save_file_once
+from orch_core.worker.checkpoint.save_file_once import FileSaver
 
 
 def test_a_job_of_one_writes_each_time(tmp_path):
@@ -24,7 +24,7 @@ def test_a_job_of_one_writes_each_time(tmp_path):
 
 def test_of_several_members_one_writes_each_save(tmp_path, monkeypatch):
     written = []
-    monkeypatch.setattr(run_save, "_write", lambda target, obj, mark: written.append(obj))
+    monkeypatch.setattr(save_file_once, "_write", lambda target, obj, mark: written.append(obj))
     (tmp_path / "job").mkdir()
     savers = [FileSaver(tmp_path / "job") for _ in range(3)]
     for step in (4, 9):

@@ -1,13 +1,13 @@
 """The entry point to a training script's loops: it builds their parts, and checks the script's calls.
 
-=======================  ===================================================================
-`epoch_loop.py`          the loop over ``run.epochs``, and the end of training
-`batch_loop.py`          the loop over ``run.batches``, and the inner loop over a batch
-`loader_loop.py`         the loop over ``run.loader``, built on the loop over batches
-`passes.py`              the passes of one step
-`position.py`            the current epoch and batch, which all of these share
-`sticky_error_check.py`  the first error, which is raised again if the script swallows it
-=======================  ===================================================================
+=========================  ===================================================================
+`epoch_loop.py`            the loop over ``run.epochs``, and the end of training
+`batch_loop.py`            the loop over ``run.batches``, and the inner loop over a batch
+`loader_loop.py`           the loop over ``run.loader``, built on the loop over batches
+`passes.py`                the passes of one step
+`position.py`              the current epoch and batch, which all of these share
+`reraise_caught_error.py`  the first error, which is raised again if the script swallows it
+=========================  ===================================================================
 
 Misuse of the loops raises a LoopError that explains what to do.
 """
@@ -30,7 +30,7 @@ from orch_core.worker.loops.loader_loop import Iterations
 from orch_core.worker.loops.passes import CurrentPass, PassContext
 from orch_core.worker.loops.per_shard_warnings import PartialValues
 from orch_core.worker.loops.position import AnyLoader, LoopPosition
-from orch_core.worker.loops.sticky_error_check import LoopGuard
+from orch_core.worker.loops.reraise_caught_error import LoopGuard
 from orch_core.worker.step.stopwatch import Stopwatch
 from orch_core.worker.streams.loader import StreamLoader
 

@@ -1,4 +1,4 @@
-"""A runner of the sync conformance suite without pytest: `python -m orch_core.testing.check NAME OPTIONS`.
+"""A runner of the sync conformance suite without pytest, as a program with the arguments `NAME OPTIONS`.
 
 `orch plugins check` starts it as a separate process, so that a strategy that hangs or crashes affects nothing else. It
 reports on standard output, one JSON object per line. The strategy's own output goes to standard error::

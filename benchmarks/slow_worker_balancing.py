@@ -1,6 +1,6 @@
 """Benchmark of fluid against equal shard assignment when one worker is slow.
 
-    python benchmarks/fluid.py [--rounds 3] [--workers 3] [--slower 4] [--json]
+    python benchmarks/slow_worker_balancing.py [--rounds 3] [--workers 3] [--slower 4] [--json]
 
 One worker's passes take `--slower` times as long as the others'. It busy-waits while they sleep, so two cores are
 enough. Jobs alternate between `--deal fluid` and `--deal equal`, and all must end with the same weights.
