@@ -299,6 +299,7 @@ _SEVERITIES = {
     "died": _logs.SeverityNumber.WARN,
     "partition": _logs.SeverityNumber.WARN,
     "recalled": _logs.SeverityNumber.WARN,
+    "incomplete": _logs.SeverityNumber.WARN,
     "revived": _logs.SeverityNumber.WARN,
     "refused": _logs.SeverityNumber.WARN,
     "restart": _logs.SeverityNumber.WARN,

@@ -617,6 +617,13 @@ def test_the_job_is_finished_when_every_process_has_ended():
     assert job.dies(B, code=0).decides().cluster_state.status is JobStatus.FINISHED
 
 
+@pytest.mark.parametrize(("code", "warnings"), [(0, 0), (-9, 1)])
+def test_a_job_that_finishes_without_its_main_worker_says_so(code, warnings):
+    job = finished(running(A, B), A, B).dies(A, code=code).decides().dies(B, code=0).decides()
+    assert job.cluster_state.status is JobStatus.FINISHED
+    assert [event.kind for event in job.cluster_state.events].count("incomplete") == warnings
+
+
 def test_nobody_is_admitted_after_the_end():
     job = finished(running(A, B), A, B).dies(A, code=0).dies(B).decides()
     cluster_state = finished(running(A, B), A, B).dies(A, code=0).ready(B2).decides().cluster_state

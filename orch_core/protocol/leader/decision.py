@@ -289,6 +289,13 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     how = {"interrupted": JobStatus.INTERRUPTED, "stopped": JobStatus.STOPPED}.get(
         cluster_state.stop, JobStatus.FINISHED
     )
+    has_main = any(slot_and_incarnation(worker)[0] == MAIN for worker in cluster_state.ended)
+    if how is JobStatus.FINISHED and MAIN in cluster_state.seats and not has_main:
+        text = (
+            f"the main worker, {MAIN}, has not completed the script, so files that only it writes may be missing: run "
+            "the job again with --resume"
+        )
+        cluster_state = cluster_state.told(wall, "incomplete", text)
     return replace(cluster_state, status=how).told(wall, "ended", f"the job is {how}")
 
 
