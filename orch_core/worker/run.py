@@ -393,7 +393,7 @@ class Run:
 
         In a pass, each value is averaged over the shards that log it, and appears in :attr:`means`. If a pass logs a
         name twice, the last value counts. In post-backward code and between epochs, a value must be equal on all
-        workers, as a learning rate is.
+        workers, as a learning rate is. Outside of :meth:`epochs`, only values logged in an evaluation are recorded.
 
         Args:
             **values: Numbers, or tensors with one element.
@@ -495,7 +495,7 @@ class Run:
         self._session.stop()
 
     def save(self, path: Any, obj: Any) -> None:
-        """Write an object to a file atomically with ``torch.save``. If several workers make the call, one writes.
+        """Write an object to a file atomically with ``torch.save``. Of the workers that call this, one per host writes.
 
         The call is skipped while a joining or resumed worker fast-forwards to the middle of an epoch.
 
@@ -504,6 +504,6 @@ class Run:
             obj: The object to save.
 
         Raises:
-            ConfigurationError: `path` is not a path, or its folder does not exist.
+            ConfigurationError: `path` is not a path, its folder does not exist, or the file cannot be written.
         """
         self._session.save(path, obj)

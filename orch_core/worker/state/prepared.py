@@ -130,7 +130,7 @@ class Prepared:
         yield from self.optimizers
         yield from self.others
 
-    # ---- from the first call of batches() on
+    # ---- from the start of the loop over epochs on
 
     def close(self) -> None:
         """Fix the lists of parameters and buffers and their names, in an order that is the same on every worker."""

@@ -1,7 +1,8 @@
 """The training state as a worker sends or stores it: everything needed to resume at a step and to serve joiners.
 
-Snapshots are taken only at the start of a batch (:mod:`orch_core.worker.step.training_state_manager`), and offered to
-each :class:`Sink`. A member that copies the state to another member within a view uses the same format.
+A snapshot is offered to each :class:`Sink` when a step or an evaluation opens, if a worker could resume there
+(:mod:`orch_core.worker.step.training_state_manager`). Checkpoints after a loop over batches or before an exit, and
+state transfers between the members of a view, use the same format.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -621,10 +621,11 @@ class StepDriver:
         self._bridge.clear_doing()
 
     def save_before_failing(self) -> None:
-        """Write a checkpoint if the script has raised an exception in a pass, so that the fixed script can resume
-        there.
+        """Write a checkpoint if the script has raised an exception in a pass, so that the fixed script can resume.
 
         The state from the start of the step is still available, because whatever passes change in it can be restored.
+        Nothing is written if an optimizer has stepped in this batch, optimizer state is sharded, or no worker could
+        resume from this position.
         """
         plan, applied = self._stepper.plan, self.applied
         if self._stepper.entered is None or plan is None or applied is None or applied < 0 or self.gradients.stepped:

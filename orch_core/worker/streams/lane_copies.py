@@ -23,7 +23,7 @@ def copy_of(dataset: Any) -> Any:
     Raises ConfigurationError if copying fails.
     """
     instead = {id(part): part for part in parts_of(dataset)[1:] if _is_shared(part)}
-    # may be shuffled
+    # Large containers get a shallow copy, because a lane may shuffle them in place.
     instead |= {key: copy.copy(part) for key, part in instead.items() if isinstance(part, CONTAINERS)}
     try:
         return copy.deepcopy(dataset, instead)

@@ -1,8 +1,9 @@
 """Compares the traces of runs. Steps are numbered from 1, and every difference is relative.
 
-Two jobs with the same shards should have the same bits, so any difference after a kill counts. Plain Python and two
-workers add in another order, so a difference counts only if rounding does not explain it, and if it is much larger
-than the difference between two runs of plain Python with other random numbers.
+Two jobs with the same shards should have the same bits. If they do before a kill, any difference after it counts;
+otherwise only one above the tolerance does. Plain Python and two workers add in another order, so a difference counts
+only if rounding does not explain it, and if it is much larger than the difference between two runs of plain Python
+with other random numbers.
 """
 
 import math

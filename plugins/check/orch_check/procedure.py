@@ -28,7 +28,7 @@ class Check:
     steps: int
     tolerance: float | None  # None: chosen by the script's precision
     accept_shards: bool
-    lossy: bool  # the user has chosen a sync strategy or its options
+    lossy: bool  # the chosen sync strategy or its options may compress gradients
 
     def perform(self) -> Report:
         """Run the script under plain Python, on two workers and with a kill, and return the comparison's report."""

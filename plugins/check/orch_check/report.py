@@ -55,7 +55,7 @@ class Report:
 
 
 def shard_finding(comparison: Comparison, job: Trace, *, lossy: bool, accepted: bool) -> Finding:
-    """Explain why plain Python and two workers differ. `lossy`: the user has chosen how gradients are exchanged."""
+    """Explain why plain Python and two workers differ. `lossy`: the sync strategy may compress gradients."""
     first = min(comparison.differences, key=lambda found: (found.step, found.quantity != GRADIENTS))
     begins_outside_the_loss = first.quantity != GRADIENTS and GRADIENTS not in comparison.inconclusive
     if begins_outside_the_loss and all(found.quantity not in (GRADIENTS, WEIGHTS) for found in comparison.differences):

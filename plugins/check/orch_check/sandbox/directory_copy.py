@@ -6,7 +6,7 @@ import shutil
 from collections import deque
 from pathlib import Path
 
-MOST_ENTRIES = 5000  # folders beyond these are links
+MOST_ENTRIES = 5000  # files and folders beyond this many are links
 LARGEST_COPY = 1 << 20
 CACHES = ("TMPDIR", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "MPLCONFIGDIR")
 

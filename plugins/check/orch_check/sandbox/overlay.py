@@ -1,4 +1,4 @@
-"""A copy-on-write view of the whole file system, in a mount namespace, and a network namespace with loopback only.
+"""A copy-on-write view of the whole file system, in a mount namespace, by default with loopback networking only.
 
 One overlay on / would hide all other mounts, and a user namespace may not do that. So the new root is put together:
 each folder without mounts below it gets an overlay, and each other folder is rebuilt from its entries. What cannot
