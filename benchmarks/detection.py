@@ -33,7 +33,7 @@ CALM_S = 0.3  # between a replacement's membership and its end
 class Noticed:
     """The delays after one kill, in milliseconds."""
 
-    evidence_ms: float  # to the leader's decision for a view without it
+    evidence_ms: float  # until the leader has recorded the worker's death
     next_step_ms: float  # until all survivors have ended their first step after the kill
     gone_ms: float
 

@@ -5,9 +5,9 @@ The adapters do not infer from a script's settings what its batches, losses and 
 * :mod:`.script_variables` and :mod:`.object_changes` find the script's state by comparing its variables and attributes.
   :mod:`.script_state` sends what has changed since training began to new workers and to checkpoints.
 * :mod:`.batch_split_trial` computes real samples whole and in parts. A batch is divided only if the parts give the
-  gradient of the whole, and if :mod:`.merging` has a rule for every other value that the passes produce.
+  gradient of the whole, and if :mod:`.batch_part_merge_rules` can merge every other value that the passes produce.
 * :mod:`.training` runs the steps, with the data of :mod:`.loaders`. :mod:`.evaluation` shares evaluations.
-* :mod:`.own_loop` does the same for a script that has a training loop of its own.
+* :mod:`.custom_training_loop` runs the steps of a script that has a training loop of its own.
 """
 
 from orch_core.adapters.custom_training_loop import OwnLoop

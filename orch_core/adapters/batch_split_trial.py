@@ -25,7 +25,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.worker.seeds import seed_all
 from orch_core.worker.session import Session
 
-SKETCHED = 256  # elements of each tensor that are compared
+SKETCHED = 256  # roughly how many elements of each tensor are compared
 LOSS_OBSTACLE = (
     "the loss of a batch is not the mean of the losses of its parts (in-batch negatives, class weights, a sum, or a "
     "mean over tokens)"
@@ -274,7 +274,7 @@ def _weights(count: str, parts: Sequence[_Run]) -> list[float] | None:
 
 
 def _sketch(tensors: Sequence[Tensor]) -> Tensor:
-    """Return up to SKETCHED evenly spaced elements of each tensor, in one tensor on the CPU."""
+    """Return evenly spaced elements of each tensor, fewer than twice SKETCHED of each, in one tensor on the CPU."""
     flat = (torch.view_as_real(one.detach()) if one.is_complex() else one.detach() for one in tensors)
     few = [one.reshape(-1)[:: (one.numel() // SKETCHED) | 1].to("cpu", torch.float64, copy=True) for one in flat]
     return torch.cat(few) if few else torch.zeros(0)

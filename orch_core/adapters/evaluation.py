@@ -31,9 +31,9 @@ def share(
         lists: Dictionaries of lists to which an evaluation step may append.
 
     Returns:
-        The outcomes, which :meth:`Training.apply` has yet to apply. None if a step has changed anything else than those
-        lists and the states of torchmetrics objects. All changes are undone then, and every worker has to evaluate
-        everything, now and in later evaluations.
+        The outcomes, which :meth:`Training.apply` has yet to apply. None if a step has changed anything but those
+        lists and the states of torchmetrics objects, or if its results cannot be sent. All changes are undone then, and
+        every worker has to evaluate everything, now and in later evaluations. Also None if `batches` is empty.
     """
     if not training.shares_evaluations or not batches:
         return None

@@ -179,7 +179,7 @@ class ScriptObjects:
         return has_state or all(isinstance(one, _PLAIN) for one in attributes.values())
 
     def is_watched(self, module: nn.Module) -> bool:
-        """Return whether the attributes of a module can hold state: it is the script's own, or a metric."""
+        """Return whether the attributes of a module can hold state: it is the script's own, an owner or a metric."""
         return id(module) in self._owners or is_own(type(module)) or package_of(type(module)) == "torchmetrics"
 
     def has_own_buffers(self, module: nn.Module) -> bool:

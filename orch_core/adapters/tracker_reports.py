@@ -32,7 +32,7 @@ class MissedReports:
         self._made = 0  # by this worker, if it is the main one
 
     def record(self, report: Any) -> None:
-        """Record a report that the framework is about to send to its trackers."""
+        """Record a report that the framework is about to send to its trackers, if it is plain data and small."""
         self.catch_up()
         if object_changes.can_send(report, REPORT_BYTES):
             self._made = self._count = self._count + 1
@@ -43,7 +43,10 @@ class MissedReports:
             self._reports.clear()
 
     def catch_up(self) -> None:
-        """Send the reports that the trackers may have missed, if this worker has replaced the main worker."""
+        """Send the reports that the trackers may have missed, if this worker has replaced the main worker.
+
+        A worker that has restored a checkpoint sends none.
+        """
         if self._made == self._count:
             return
         missed, self._made = [report for number, report in self._reports if number > self._made], self._count

@@ -15,6 +15,7 @@ Position = tuple[int, int]  # line and column
 def read_later(frame: FrameType, function: CodeType | None = None) -> frozenset[Access]:
     """Return the variables, attributes and items that `frame` may read after its current call, before assigning them.
 
+    Only the source after the call is analysed, so reads further up in the next iteration of a loop are not found.
     If `frame` runs a copy of a part of a function, pass the original as `function`: its source is analysed instead.
     """
     return _read_later(function or frame.f_code, frame.f_code, frame.f_lasti)

@@ -1,8 +1,8 @@
 """The agent's main loop, which reconciles the processes that should run on this host with those that do.
 
 Events such as a death, an update from the leader or a signal only wake the loop;
-:func:`orch_core.protocol.agent.children.reconcile` decides what it does. Nothing in the loop waits for a disk, a
-terminal or a plugin: logs, events, hooks and the display have their own threads.
+:func:`orch_core.protocol.agent.children.reconcile` decides what it does. Logs, events, hooks and the display have
+their own threads, so that a slow disk, terminal or plugin does not hold up the loop through them.
 
 `orch run` has one agent, which fills all slots and also runs the coordinators. `orch agent` runs a :class:`Part` of a
 job, and `orch worker` runs a part that is a single worker. The agent that `orch run --on` leaves on the submitting
@@ -272,8 +272,7 @@ class Agent:
         self.changed()
 
     async def _check_fit(self, addresses: Sequence[str], who: str) -> None:
-        """Check periodically, while no leader is reachable, whether the coordinators' settings still match this
-        agent's.
+        """Check periodically, while no leader is reachable, whether the coordinators and this agent agree on TLS.
 
         Remote coordinators can be restarted with different settings while the workers on this host keep training.
         """

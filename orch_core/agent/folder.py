@@ -353,8 +353,9 @@ def coordinators_at(addresses: Iterable[str]) -> tuple[CoordinatorAddress, ...]:
 def find(root: Path, name: str | None, *, living: bool = True) -> Path:
     """Return the folder of the job `name`, or of the newest job if `name` is None.
 
-    Without a name, `living` restricts the search to running jobs. If this host has only parts of the job, such as a
-    coordinator or single workers, one of their folders is returned. Raises ConfigurationError if there is no such job.
+    Without a name, `living` restricts the search to running jobs or, if none runs here, to unfinished jobs of
+    `orch run --on`. If this host has only parts of the job, such as a coordinator or single workers, one of their
+    folders is returned. Raises ConfigurationError if there is no such job.
     """
     if name is not None:
         if (root / name / DESCRIPTION).is_file():

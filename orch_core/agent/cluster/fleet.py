@@ -5,7 +5,7 @@ and :func:`orch_core.protocol.agent.fleet.reconcile` decides what to do. A backe
 other thread waits for it.
 
 Only the fleet manager starts and stops agents (:mod:`orch_core.protocol.leader.fleet_manager`). While another host has
-that role, the submitting host's fleet only collects the agents' output.
+that role, the submitting host's fleet collects the agents' output, and searches for the job if no leader answers.
 """
 
 import logging

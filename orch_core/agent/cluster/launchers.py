@@ -72,7 +72,10 @@ def dead_agents(launcher: Launcher) -> Callable[[str], bool]:
 
 
 def reaches(launcher: Launcher, hosts: Collection[str]) -> bool:
-    """Return whether the backend answers, and knows of any of `hosts`. If not, this host is probably cut off."""
+    """Return whether the backend lists any agent or knows one of `hosts` to be dead. True if `hosts` is empty.
+
+    If the result is False, this host is probably cut off.
+    """
     try:
         return not hosts or bool(launcher.agents()) or any(map(launcher.is_dead, hosts))
     except (OSError, OrchError):

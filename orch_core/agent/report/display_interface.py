@@ -28,7 +28,7 @@ class JobSnapshot:
 class JobDisplay(Protocol):
     """A receiver of a job's worker output, snapshots and messages, which shows them to the user.
 
-    No method may block. `output` is called from background threads.
+    No method may block. `output` and `announce` are called from background threads.
     """
 
     def output(self, worker: str, text: str) -> None: ...
