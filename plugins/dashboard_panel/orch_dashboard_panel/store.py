@@ -1,7 +1,8 @@
 """The dashboard's in-memory store of telemetry: metric series, step phases, spans and events.
 
 Memory is bounded, whatever senders do. New series beyond `series_limit` are rejected and counted, and all other data is
-in ring buffers. Methods may be called from any thread, and none does disk I/O.
+in ring buffers. Methods may be called from any thread, and none does disk I/O. Callers of `series_of` and `add` must
+hold `Store.lock`.
 """
 
 import threading

@@ -43,7 +43,8 @@ class TrainBatches:
     """A replacement for the script's training DataLoader, which yields a :class:`Placeholder` for each batch.
 
     Args:
-        devices: The number of devices that the script asks for, by which the batch is multiplied.
+        devices: The number of devices that the script asks for, by which the batch is multiplied. It is ignored with
+            per-worker batches.
         next_epoch: Begins the job's next epoch, and returns False if there is none.
     """
 

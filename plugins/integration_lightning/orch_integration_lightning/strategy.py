@@ -104,7 +104,7 @@ class OnOrch:
     def is_shared(self) -> bool:
         """Whether all workers are in the training loop, so that they can wait for each other in a collective call.
 
-        This is false before the first batch, after training, and while an exception is being handled.
+        This is false before an epoch's first batch, after training, and while an exception is being handled.
         """
         return self._is_training and self.batches is not None and self.batches.given > 0 and sys.exc_info()[1] is None
 

@@ -1,1 +1,1 @@
-"""Scripts with the Trainer of Hugging Face's transformers train on orch, unchanged."""
+"""An integration that trains scripts for Hugging Face's Trainer or Accelerate on orch, unchanged."""

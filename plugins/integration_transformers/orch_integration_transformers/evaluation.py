@@ -1,7 +1,8 @@
 """The Trainer's evaluations during training: the workers share the batches, and each gets all results.
 
 So `compute_metrics` sees all rows on every worker. The Trainer's own loop runs afterwards over row numbers, and finds
-the result of each batch ready. If `prediction_step` changes the script's objects, every worker evaluates everything.
+the result of each batch ready. Every worker evaluates everything if `prediction_step` changes the script's objects,
+if the loader does not read a map-style dataset completely and in order, or if `include_for_metrics` has "inputs".
 """
 
 from collections.abc import Sequence

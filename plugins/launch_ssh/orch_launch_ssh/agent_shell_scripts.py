@@ -1,7 +1,7 @@
 """Shell scripts that start, inspect and stop an agent on a remote host.
 
 The remote `sh` reads the scripts from standard input, so the token never appears in a command line. An agent outlives
-the connection. Its files are in ``.orch/JOB@HOST.agent`` on its host::
+the connection. Its files are on its host, in ``JOB@HOST.agent`` under ``$ORCH_HOME`` (default: ``.orch``)::
 
     lock          held by the agent for as long as it runs, so that a host never has two agents of a job
     run           the ID of the run that the latest agent belongs to

@@ -13,7 +13,7 @@ class OutputCopy:
     """The file ``HOST.out``, which joins a host's output files and the launcher's messages about that host.
 
     ``HOST.copied`` records the copy's size and how many bytes of each remote file it contains. Several processes may
-    copy at once, and any of them may be killed, without a byte being lost or repeated. All methods raise OSError.
+    copy at once, and any of them may be killed, without a byte being lost or repeated. Methods may raise OSError.
     """
 
     def __init__(self, folder: Path, host: str) -> None:

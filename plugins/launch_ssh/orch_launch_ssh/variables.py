@@ -1,7 +1,8 @@
 """Selection of the environment variables to forward to remote hosts, since ssh does not forward them by itself.
 
-Libraries should behave remotely as they do locally. Variables that select a GPU or name a system path are not
-forwarded. Like the token, the values travel on standard input and never appear in a command line.
+Libraries should behave remotely as they do locally. Host-specific variables, such as CUDA_VISIBLE_DEVICES and PATH, are
+forwarded only if `--on-opt env` names them. Like the token, the values travel on standard input and never appear in a
+command line.
 """
 
 import re
