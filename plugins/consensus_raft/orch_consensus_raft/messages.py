@@ -26,7 +26,7 @@ DiskId = NewType("DiskId", str)
 """The random id of a replica's persistent state, which is drawn when its log is created and lost with the log."""
 
 UNNAMED = DiskId("unnamed")  # the id of every disk whose log was written by a release without disk ids
-NO_DISK = DiskId("")  # marks a removed replica until a new disk replaces the old one
+NO_DISK = DiskId("")  # marks a voter whose lost disk was given up, until a new disk replaces it
 
 Disks = Mapping[CoordinatorId, DiskId]
 

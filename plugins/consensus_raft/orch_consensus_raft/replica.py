@@ -265,7 +265,7 @@ class RaftReplica(Consensus, ReplicaMembership):
     # ---- for its leadership, and for tests ---------------------------------------------------------------------------
 
     async def ask(self, event: Request) -> None:
-        """Submit a request and wait until it is committed.
+        """Submit a request and wait until it is committed or, for a `Transfer`, has begun.
 
         Raises LeadershipLost if it was not committed or the outcome is unknown, and ConfigurationError if the leader
         rejects a change. A replica that has failed raises its failure.

@@ -4,7 +4,8 @@ Both ends prove that they know the job's token without sending it. The acceptor 
 its own nonce and an HMAC over both nonces, its replica id, disk id and address, and the intended peer. The acceptor
 replies with another HMAC, unless another replica was meant: one that used to listen on the same address. After that,
 length-prefixed messages flow in one direction. Sending never blocks and may drop a message, because Raft retransmits.
-An incoming message waits until the receiver has room, which slows only that sender's stream.
+An incoming message waits until the receiver has room, which slows only that sender's stream. If the spec has a
+`tls_token`, connections to addresses other than loopback use TLS.
 
 A replica dials the members of its configuration. It also dials back any other replica for as long as that one is
 connected, at the address from its handshake, because it must be able to answer a peer that its log does not name yet.

@@ -4,7 +4,7 @@
   token.
 * On other addresses, and under any other host name, everything except ``/healthz`` needs a token. So a proxy needs no
   special permission, and a site that points its name at this host (DNS rebinding) gets nothing. The same holds on a
-  worker's host, where the user has not chosen to run a dashboard.
+  worker's host, where the user has not chosen to run a dashboard, and on loopback if a public URL is configured.
 * Cross-site WebSockets and writes are rejected by their Origin header. A proxy may pass on the original host name in
   X-Forwarded-Host. A site cannot forge that header, because browsers first send a CORS preflight request.
 

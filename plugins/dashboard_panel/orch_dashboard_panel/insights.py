@@ -2,7 +2,8 @@
 
 An insight has numeric evidence, the possible gain, and the exact option to change. A function yields nothing if the
 series it needs are missing, if their values are normal for this job, or if the remedy would cost about as much as it
-gains. A single outlier never triggers advice. `make judge` shows the advice for the recorded jobs.
+gains. Most functions use a time window or need several occurrences, so that a single outlier triggers no advice.
+`make judge` shows the advice for the recorded jobs.
 """
 
 import re
@@ -52,7 +53,7 @@ BUSY = 0.95
 @dataclass(frozen=True, slots=True)
 class Insight:
     kind: str
-    subject: str  # a worker, a host, or "job"
+    subject: str  # a worker, slot, host, process or part of a recovery, or "job"
     severity: str  # info, warning, critical
     title: str
     evidence: str  # a sentence with the key numbers

@@ -26,8 +26,8 @@ Attributes: TypeAlias = dict[str, Value]
 
 NS = 1e9
 FUTURE_S = 3600.0  # reject points further in the future: they would make all other data look old
-TEXT_LIMIT = 1024  # characters of an attribute
-BODY_LIMIT = 16 * 1024  # characters of a log record
+TEXT_LIMIT = 1024  # characters of a name, a key or an attribute value that is not a plain string
+BODY_LIMIT = 16 * 1024  # characters of a log record's body or of a string attribute
 ATTRIBUTES_LIMIT = 64
 KNOWN_LIMIT = 100_000  # cached resources, and cached series per resource
 RECENT_LIMIT = 10_000  # events and spans remembered to detect duplicates

@@ -1,6 +1,7 @@
 """The dashboard's two OTLP/gRPC ports: one for the job's local processes and one for those on other hosts.
 
-Unless the job is insecure, the second port accepts only connections with the job's certificates, as coordinators do.
+The second port accepts only connections with the job's certificates, as coordinators do. If the job is insecure or its
+address is on loopback, that port is not encrypted and requires the job's token instead.
 Telemetry does not go through the coordinators, because they must respond within milliseconds, however much a thousand
 workers send.
 """

@@ -1,7 +1,7 @@
 """The plugin entry point ``orch.dashboard:panel``. It imports little, because the dashboard is a separate process.
 
-The job does not depend on that process. It receives OTLP, reads ``orch status --json --watch``, sends commands through
-the command line, and exits with the agent.
+The job does not depend on that process. The process receives OTLP, reads ``orch status --json --watch``, sends commands
+through the command line, and exits with the agent.
 """
 
 from pathlib import Path

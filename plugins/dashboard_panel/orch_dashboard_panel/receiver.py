@@ -1,7 +1,8 @@
 """The OTLP receivers: a gRPC server, and HTTP routes on the dashboard's web server. Both accept standard exporters.
 
 Raw bytes go straight to the protobuf parser, because gRPC's deserializers would add a copy. A malformed, oversized or
-unauthorized request only causes an error response, which over HTTP is a `google.rpc.Status`.
+unauthorized request only causes an error response, which over HTTP is a `google.rpc.Status`. OTLP's JSON encoding is
+not supported.
 """
 
 import zlib

@@ -5,7 +5,7 @@
 Use it to test a new rule: real recordings reveal more mistakes than invented cases.
 
 All telemetry is loaded at the start, but a query at a given time sees no later data. So each rule can be evaluated for
-600 ticks at once, which is a hundred times faster.
+600 ticks at once, which is a hundred times faster. If there is a recording rule, all rules are evaluated tick by tick.
 """
 
 import argparse

@@ -35,7 +35,7 @@ from orch_dashboard_panel.sqlite_storage import FILE as HISTORY
 PORT = 8080
 PORTS_TRIED = 100
 LOCK, ADDRESSES = "dashboard.lock", "dashboard.json"
-NICENESS = 10  # training has priority; at 10 the dashboard still gets a tenth of a busy core
+NICENESS = 10  # a tenth of a busy core on kernels without autogroups; for the others, see `cpu_priority`
 ANY_ADDRESS = ("0.0.0.0", "::")
 NOT_ENCRYPTED = (
     "the page is not encrypted, so others on the network could read along: put a proxy with TLS in front of it, or use"

@@ -4,7 +4,7 @@ Supported: selectors with ``= != =~ !~``, ranges and ``offset``; arithmetic; com
 and ``unless``; ``on``, ``ignoring``, ``group_left`` and ``group_right``; aggregations with ``by`` and ``without``; and
 the functions in :mod:`.functions`. Unsupported features (subqueries, ``@``, native histograms) raise an error with
 their position. The semantics are those of Prometheus, except that a series becomes stale after three missed exports
-instead of five minutes.
+(5 to 300 seconds) instead of five minutes.
 """
 
 from orch_dashboard_panel.promql.evaluate import Matrix, Row, evaluate

@@ -43,7 +43,7 @@ class Windows:
         return result
 
 
-RangeFunction: TypeAlias = Callable[[Windows, Floats], Floats]  # the second: the scalar argument, or nothing
+RangeFunction: TypeAlias = Callable[[Windows, Floats], Floats]  # the second: the scalar argument; else unused
 
 
 def _rate(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
