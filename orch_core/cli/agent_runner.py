@@ -94,7 +94,10 @@ def supervise(
     display: "JobDisplay",
     run: "Run" = asyncio.run,
 ) -> "Outcome | None":
-    """Run an agent with telemetry under the name `name`, save the job's summary, and return the agent's outcome."""
+    """Run an agent with telemetry under the name `name`, save the job's summary, and return the agent's outcome.
+
+    Returns None, without saving a summary, if the submitting host's agent exits while the job continues.
+    """
     from orch_core.agent.report.status import write_summary
 
     exporter = plugins.make_exporter(job.spec, name, "agent")

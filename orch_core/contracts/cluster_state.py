@@ -1,6 +1,6 @@
 """The cluster state: all replicated state of a job, as one small versioned value that only the leader writes.
 
-The same JSON is stored by the consensus backend, streamed to agents and workers and shown by ``orch status --json``.
+The consensus backend stores it as JSON, and the leader streams that to agents and, without the history, to workers.
 Field names are part of that format, so some use older terms: "place" for slot, "life" for incarnation, "cut" for
 resharding and "made" for global step.
 """
@@ -140,7 +140,7 @@ class Failure:
     """An error that ends a job with exit code 1 or 2. Only a job's first failure is recorded."""
 
     worker: WorkerId
-    kind: str  # "script" | "configuration" | "strategy" | "exit" | "poison" | "drift"
+    kind: str  # "script" | "configuration" | "strategy" | "exit" | "poison" | "drift" | "device"
     message: str  # one sentence
     traceback: str = ""
     step: GlobalStep | None = None

@@ -52,4 +52,4 @@ class ViewBroken(OrchError):
 
 
 class StrategyError(OrchError):
-    """A violation of the gradient sync contract by a strategy. The message names the strategy, bucket and shard."""
+    """A violation of the gradient sync contract by a strategy."""

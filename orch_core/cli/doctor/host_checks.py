@@ -83,7 +83,7 @@ def _job_folders() -> Finding:
 
 
 def installed_plugins() -> Iterator[Finding]:
-    """Yield the installed plugins, and a problem for each that `orch run` needs by default and cannot load."""
+    """Yield the installed plugins, and a finding for each default plugin that is missing or fails to load."""
     installed = plugins.installed()
     found = installed.available()
     names = {kind: [one.name for one in found if one.kind == kind] for kind in sorted({one.kind for one in found})}

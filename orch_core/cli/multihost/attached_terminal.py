@@ -126,7 +126,7 @@ class _Client:
             await asyncio.wait([listener])
 
     def _await_coordinators(self) -> str:
-        """Wait until all coordinators have a vote, and return a sentence about what the job then survives."""
+        """Wait up to `SPREAD_S` for all coordinators to get a vote, and return a sentence on what the job survives."""
         from orch_core.rpc import client
 
         until, survives = time.monotonic() + SPREAD_S, 0

@@ -281,8 +281,8 @@ async def _claim(
 ) -> None:
     """Wait until the leader has assigned this agent the slots that it named, as far as the job needs them.
 
-    Raises ConfigurationError if another agent still holds one of them when the wait times out. A lost agent does not
-    keep its slots.
+    Raises ConfigurationError if another agent still holds one of them when the wait times out. A lost agent keeps a
+    slot only while a member may be alive in it.
     """
     from orch_core.protocol.leader.slot_assignment import CLAIM_S, conflict
 

@@ -1,7 +1,8 @@
 """The implementation of `--send-folder`: packing the script's folder, and installing a copy of it on each host.
 
 Workers always run and import the copy. Their working directory is the job's own if that is on their host, so that data
-is found and outputs appear where the user expects them. Otherwise it is the corresponding folder of the copy.
+is found and outputs appear where the user expects them. If it is missing there, or if the script's folder there differs
+from the copy and is not shared with the submitting host, they work in the corresponding folder of the copy.
 
 The copy is ``JOB+DIGEST`` beside the job's folder, not inside: a later run clears that folder, and the copy may hold
 outputs. `JobSpec.script` keeps the path that the user has typed, by which `--resume` recognizes the script.

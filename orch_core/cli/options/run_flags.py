@@ -1,6 +1,6 @@
 """The declarations of the options of `orch run`, with their help texts, defaults and validators.
 
-An option that is named after a field of :class:`JobSpec` takes its default from that field and is stored in it. A new
+An option that is declared with `_stored` takes its default from a field of :class:`JobSpec` and is stored in it. A new
 option therefore needs a field and an entry here. Values that depend on other options are computed in
 :mod:`orch_core.cli.options.run_options`.
 """

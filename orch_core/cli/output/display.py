@@ -217,7 +217,7 @@ class StatusFormatter:
     def _is_news(self, event: Event, job: JobSpec) -> bool:
         """Return whether an event should be printed.
 
-        Every epoch ends with a checkpoint, so short epochs produce many. With a time-based checkpoint interval, at most
+        The end of an epoch can trigger a checkpoint, so short epochs produce many. With a time-based interval, at most
         one checkpoint per half interval is printed.
         """
         if event.kind == "checkpoint" and not job.checkpoint_every_steps:

@@ -36,7 +36,8 @@ def listed(store: CheckpointStore, complain: Callable[[str], None]) -> list[dict
 def choose(store: CheckpointStore, wanted: str | None) -> str:
     """Return the name of the checkpoint that `wanted` selects: a name, a step or `best`.
 
-    None selects the newest checkpoint whose weights are finite. Raises ConfigurationError if nothing matches.
+    None selects the default run's newest checkpoint, preferring one whose weights are finite. Raises ConfigurationError
+    if nothing matches.
     """
     names, found = manifests.found(store), runs.read(store)
     if not names:
