@@ -10,7 +10,8 @@ def remaining_s(cluster_state: ClusterState, progress: Progress, wall: float) ->
     """Estimate the remaining training time in seconds, or return None if that is impossible.
 
     Speed depends on the membership, so the estimate uses the whole duration of the current view, including evaluations,
-    checkpoints and code between epochs, and nothing earlier. `wall` is the current Unix time.
+    checkpoints and code between epochs, and nothing earlier. Until the view has made ENOUGH steps, the recent speed is
+    used instead. `wall` is the current Unix time.
     """
     total = progress.training.steps if progress.training is not None else None
     view, step = cluster_state.view, progress.step

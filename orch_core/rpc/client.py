@@ -168,8 +168,9 @@ def command(
 ) -> CommandDone:
     """Send a command to the leader and wait until its effect on the cluster state is committed.
 
-    Redirects and elections cause retries for up to `timeout_s`, so a command may be executed twice; commands are
-    idempotent. Raises Unreachable if no leader is found, and ConfigurationError if the command or the token is refused.
+    Redirects and elections cause retries for up to `timeout_s`, so a command may be executed twice; all but
+    "checkpoint" are idempotent. Raises Unreachable if no leader is found, and ConfigurationError if the command or the
+    token is refused.
     """
     request = pb.CommandRequest(version=wire.VERSION, name=name, args=json.dumps(dict(args)).encode())
     with ThreadPoolExecutor(1, thread_name_prefix="orch-command") as thread:  # see Inspector for the reason

@@ -373,7 +373,7 @@ def kill_marked(marker: str, grace_s: float = 10.0) -> None:
 
 
 def members(status: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the rows in `status` of the live workers that are members of the current view."""
+    """Return the rows in `status` of the live workers that are members of the current view and are not leaving."""
     present = {m["worker"] if isinstance(m, dict) else m for m in (status.get("view") or {}).get("members", ())}
     return [w for w in status["workers"] if w["id"] in present and w["state"] == "member" and w["pid"]]
 

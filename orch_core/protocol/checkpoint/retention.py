@@ -6,7 +6,7 @@
   only while the free space is at least the size of the kept checkpoints.
 * The best one is kept, if the user has chosen a metric.
 * A checkpoint with non-finite weights never displaces another. It is kept only while it is the newest, because it
-  represents the job's current state if all workers die.
+  represents the job's current state if all workers die. If no checkpoint is finite, the first two rules apply to all.
 
 If there is no room for the next checkpoint, the oldest are deleted first, but never the one from which the job would
 resume.

@@ -6,7 +6,8 @@ A request (*order*) is a number in the cluster state. The members fulfil it at o
 Only one request is open at a time, so a store that is slower than the interval gets fewer checkpoints. If a member
 leaves while a request is open, its part may be missing, so the next request follows at once; that also shows the other
 members that the old checkpoint is abandoned. If a member fails to write its part, the next request comes at its regular
-time.
+time. A user's command makes a request even while another is open. With an interval in steps, the members schedule
+checkpoints themselves.
 """
 
 from dataclasses import replace

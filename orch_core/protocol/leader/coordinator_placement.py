@@ -8,9 +8,9 @@ vote. The leader reconciles both with the agents that report, one change at a ti
   a voter.
 * A new coordinator is listed first, so that its agent starts it. It then becomes a learner, and a voter once it has
   caught up. It gets a new id, and a machine that has no other coordinator.
-* The group has the largest odd size that the job's machines allow. Two voters would stop with the loss of either one,
-  whereas a single voter survives the loss of the other machine. So learners get their votes in pairs, and a number of
-  voters that cannot be made odd by adding one is reduced.
+* The group has the largest odd size that the job's machines allow, up to the wanted size. Two voters would stop with
+  the loss of either one, whereas a single voter survives the loss of the other machine. So learners get their votes in
+  pairs, and a number of voters that cannot be made odd by adding one is reduced.
 * The leader never removes itself. If its agent is leaving, it transfers leadership as soon as another voter can take
   it, so the last coordinator of a job whose hosts all leave is the leader.
 

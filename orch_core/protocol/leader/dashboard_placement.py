@@ -1,7 +1,8 @@
 """The choice of the agent that runs the dashboard, and therefore sends the alerts, in a job whose coordinators move.
 
-That is the submitting host whenever it reports a running dashboard. Otherwise it is a *stand-in*: any other agent that
-has not declined. Only agents of a job with `--dashboard` report a `DashboardStatus`, so other jobs get no placement.
+That is the submitting host whenever it reports a running dashboard and is not leaving. Otherwise it is a *stand-in*:
+any agent that has not declined, preferably one that is not leaving. Only agents of a job with `--dashboard` report a
+`DashboardStatus`, so other jobs get no placement.
 """
 
 from dataclasses import replace

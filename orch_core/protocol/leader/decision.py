@@ -9,10 +9,14 @@
 5. otherwise keep the current view or replace it with the next one (``views.next_view``);
 6. mark the view as formed once all its members hold the state (``views.form``);
 7. add events for network partitions that begin or heal (``partitions.watch``);
-8. find members that hang in user code while others wait for them (``hang_detector.find``);
-9. with several agents, assign each slot to one of them (``slot_assignment.assign``);
-10. choose the agent that starts and replaces hosts (``fleet_manager.choose``);
-11. choose the agent that runs the dashboard (``dashboard_placement.choose``).
+8. handle scripts that have diverged (``_disagreement``) or have called ``run.stop()`` (``_stop``);
+9. find workers that hang in user code or on their device (``hang_detector.find``);
+10. request a checkpoint if one is due (``checkpoint_schedule.order``);
+11. with several agents, assign each slot to one of them (``slot_assignment.assign``);
+12. choose the agent that starts and replaces hosts (``fleet_manager.choose``);
+13. choose the agent that runs the dashboard (``dashboard_placement.choose``).
+
+Rules 5 to 10 are skipped if one of rules 2 to 4 applies.
 
 Safety rests on one invariant: *each view keeps a member of the formed view, or is a counted restart after all of them
 are certainly dead.* Worker ids are never reused, so that member has been in every view since. A step is applied only

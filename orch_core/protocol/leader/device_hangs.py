@@ -11,14 +11,15 @@ change of the leader does not reset it. A device *hangs* when the time exceeds t
 
 Its worker is then replaced, whether or not others wait for it and whether or not the view is formed. If that would lose
 training state, the worker is replaced only if there is a checkpoint or no step has been applied. Otherwise the hang is
-only reported.
+only reported, as it always is with ``--step-timeout off``.
 
 A member that waits in a collective is never blamed, because the cause may be any other member. If no member is to blame
 either, the view is replaced by one with the same members. That aborts the collective, and the step is repeated over the
 links, where a hung device holds up only its own worker.
 
 A script can hang a good device. So the job fails as *poison* if the same shard hangs the devices of three slots, or
-hangs three times although the job has gone back to a checkpoint.
+hangs three times although the job has gone back to a checkpoint. Two slots are enough if the second worker cannot be
+replaced without losing training state.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,8 +1,9 @@
 """The choice of the *fleet manager*: the one agent that uses the launcher backend to start and stop the others.
 
-The submitting host has the user's keys and environment, so it is the manager whenever it reports. Otherwise the leader
-tries the other agents, until one does not report that it cannot use the backend. The same happens if the submitting
-host reports that, for example because its credentials have expired, but it keeps trying if no other agent is able to.
+The submitting host has the user's keys and environment, so it is the manager whenever it reports and is not leaving.
+Otherwise the leader tries the other agents, until one does not report that it cannot use the backend. The same happens
+if the submitting host reports that, for example because its credentials have expired, but it keeps trying if no other
+agent is able to.
 
 Backends know nothing of terms, so they cannot reject a former manager. Instead a manager acts only while it hears a
 leader that names it. Two managers can therefore overlap for one request at most, and the new one finds the surplus

@@ -53,7 +53,10 @@ def report_stuck(cluster_state: ClusterState, observed: Observed, wall: float) -
 
 
 def find(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> tuple[ClusterState, float | None]:
-    """Update the list of stuck workers. Return the cluster state and the time at which to check again."""
+    """Update the list of stuck workers. Return the cluster state and the time at which to check again.
+
+    This also replaces the view if a collective hangs, and fails the job if a shard hangs one worker after another.
+    """
     view, known = cluster_state.view, cluster_state.stuck
     cluster_state = _record_device_kills(cluster_state)
     entries = {e.worker: e for e in known if _is_still_stuck(e, cluster_state, observed, now)}

@@ -1,8 +1,9 @@
 """The leader's bookkeeping of worker starts and deaths, based on the statuses of workers and agents.
 
-Each slot is filled by one incarnation after another. A worker is known to be dead when a later incarnation of its slot
-reports, or when its agent has reaped the process. The cluster state records which shard a dead worker was computing; a
-shard in which three workers have died fails the job as *poison*.
+Each slot is filled by one incarnation after another. A worker is known to be dead when its agent has reaped the
+process, or when a later incarnation of its slot reports. With several agents, the latter proves nothing about a worker
+that was already removed, which may only be partitioned. The cluster state records which shard a worker was computing
+when a signal killed it; a shard in which three workers have died that way fails the job as *poison*.
 """
 
 from collections.abc import Iterable

@@ -14,7 +14,8 @@ network. Results are unaffected, because they depend only on the shards.
 
 The main worker's script may do more than the others', so its slot should not stay empty. But a worker that makes room
 for it has to restart. So the slot waits for another host, as long as one is expected and for at least MAIN_S. After
-that, or as soon as training is over, the worker in the highest slot makes room.
+that, or as soon as training is over, the worker in the highest slot makes room. MAIN_S does not apply if only the main
+worker's device has failed.
 
 `incarnations` and `views` decide whether a member is gone. The last holder of the state is never gone merely because it
 is silent: it may be training behind a partition, and a new incarnation elsewhere would wrongly prove it dead. So its

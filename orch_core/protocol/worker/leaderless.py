@@ -13,7 +13,8 @@ member that finds a leader again withdraws its vote by not repeating it. Members
 after the same step agree on that in the same way, before they leave their loops.
 
 A worker that can neither train nor complete its script for GIVE_UP_S saves its state and exits. That is not a failure
-of the job, which may be healthy on the other side of a partition.
+of the job, which may be healthy on the other side of a partition. See :class:`Leaderless` for the jobs whose workers
+wait without limit until they have finished training.
 """
 
 from dataclasses import dataclass, field

@@ -297,7 +297,7 @@ Effect: TypeAlias = CloseGroup | Greet | OpenGroup | SendStatus | Rest | Exit
 class Member:
     """One worker's membership state machine, which turns events into effects for its driver to perform.
 
-    Its public attributes are reported in the worker's status.
+    `status_report` builds the worker's status from its public attributes.
     """
 
     me: WorkerId
