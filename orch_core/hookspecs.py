@@ -17,7 +17,7 @@ is cheap to import::
 
 Only the plugins that a job selects by kind and name are loaded, but that may happen in a process that must stay small.
 An implementation may accept any subset of a hook's arguments, by name. Each kind has one factory hook, which the plugin
-must implement. ``orch_add_options``, ``orch_count_servers`` and the notification hooks are optional.
+must implement. All other hooks are optional.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -52,8 +52,8 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 def orch_make_consensus(spec: ReplicaSpec) -> Consensus | None:
     """Create one replica of a consensus backend (group ``orch.consensus``, `--consensus NAME`).
 
-    Called once per coordinator process, before its event loop runs anything else. Open connections and files in
-    ``start()``, not here.
+    Called once per coordinator process, and by `orch run --on` to inspect a replica that it never starts. Open
+    connections and files in ``start()``, not here.
 
     Args:
         spec: The replica's id, peers, folder and options.
@@ -67,7 +67,8 @@ def orch_make_consensus(spec: ReplicaSpec) -> Consensus | None:
 def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync[Any] | None:
     """Create a gradient sync strategy (group ``orch.sync``, `--sync NAME`).
 
-    Called once per worker process, after the bucket layout is known and before step 0.
+    Called once per worker process, before its first step. It is also called in the fork server, which only needs the
+    plugin's imports and discards the result.
 
     Args:
         options: The validated and converted value of every option that ``orch_add_options`` declares.
@@ -81,7 +82,7 @@ def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync[Any] | No
 def orch_make_checkpoint_store(url: str) -> CheckpointStore | None:
     """Open a checkpoint store (group ``orch.checkpoint``).
 
-    Called once per process that writes or reads checkpoints.
+    Called in each process that writes or reads checkpoints, possibly several times.
 
     Args:
         url: The location of the checkpoints. Its scheme selects the plugin of that name.
@@ -110,8 +111,8 @@ def orch_make_exporter(resource: ProcessResource) -> Exporter | None:
 def orch_make_dashboard(job: JobSpec, folder: Path, port: int, host: str, url: str) -> Dashboard | None:
     """Create the live web page of a job (group ``orch.dashboard``).
 
-    Called once, by the agent or by `orch dashboard`. The page must require a token unless it listens on loopback
-    without a proxy.
+    Called by the agent or by `orch dashboard`, and again whenever a multi-host job restarts or moves its dashboard. The
+    page must require a token unless it listens on loopback without a proxy.
 
     Args:
         job: The job's settings.
@@ -129,7 +130,8 @@ def orch_make_dashboard(job: JobSpec, folder: Path, port: int, host: str, url: s
 def orch_make_launcher(target: str, options: Mapping[str, str], agent: AgentCommand) -> Launcher | None:
     """Create the launcher that starts a job's agents on other hosts (group ``orch.launch``, `--on NAME:TARGET`).
 
-    Called by the command that starts or resumes the job. Do not start any agent yet.
+    Called several times for one job: by `orch run`, by commands that look for the job, and by an agent that takes over
+    from a lost submitting host. Do not start any agent yet.
 
     Args:
         target: The TARGET part of `--on`.
@@ -189,7 +191,7 @@ def orch_check_alerts(path: Path) -> str | None:
 
 @hookspec(firstresult=True)
 def orch_add_options() -> Sequence[Option] | None:
-    """Declare the options that flags such as `--sync-opt KEY=VALUE` accept for this plugin.
+    """Declare the options that `--sync-opt KEY=VALUE` accepts for this sync plugin.
 
     Called when the command line is parsed, and again in each process that calls the plugin's factory hook.
 

@@ -168,7 +168,7 @@ class Plugins:
         return str(said)
 
     def broadcast(self, hook: str, **arguments: Any) -> list[str]:
-        """Call a hook in every loaded plugin, and return the names of the plugins that raised an exception.
+        """Call a hook in every loaded plugin, and return a label such as "sync plugin 'topk'" for each that raised.
 
         A plugin that raises is logged and not called again. pluggy would stop at the first exception and skip the
         remaining plugins.

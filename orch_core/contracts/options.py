@@ -17,7 +17,7 @@ _WANTED = {str: "text", int: "an integer", float: "a number", bool: "true or fal
 class Option:
     """An option that a plugin declares in the hook ``orch_add_options``.
 
-    The plugin's factory hook receives the converted value as ``options[name]``. For example::
+    The hook ``orch_make_sync`` receives the converted value as ``options[name]``. For example::
 
         Option("ratio", float, 0.01, "the fraction of each gradient to send")
     """

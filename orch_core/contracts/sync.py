@@ -114,7 +114,8 @@ class Comm(ABC, Generic[T]):
 
         Args:
             name: The name under which the state was staged.
-            like: A template: if nothing was staged yet, the result is zeros shaped like this tensor.
+            like: A template: if nothing was staged yet, the result is zeros shaped like this tensor. Without a
+                template, reading state that no shard has ever staged raises StrategyError.
             scope: "shard" for state that belongs to this shard and moves with it between workers, or "job" for state
                 that is the same for all shards.
 
@@ -151,9 +152,9 @@ class GradientSync(ABC, Generic[T]):
 
     lossy: ClassVar[bool] = False  # a worker's death may reset shard state; the summary then has bit_exact: false
     deterministic: ClassVar[bool] = True  # same inputs, same bits
-    # reduce() reads bucket.grad after its first await. False saves a copy per shard,
+    # reduce() reads bucket.grad after its first await. False saves a copy per shard, unless there is shard state, whose
+    # loss makes the step's coroutines run again.
     reads_grad_later: ClassVar[bool] = True
-    # unless there is shard state, whose loss makes the step's coroutines run again
     is_mean: ClassVar[bool] = False  # reduce() only returns comm.mean(bucket.grad), so orch may skip calling it
     adds_bfloat16: bool = False  # with `is_mean`: each shard's gradient, and each sum of two, is rounded to bfloat16
 

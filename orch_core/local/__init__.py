@@ -1,4 +1,4 @@
 """Facilities for the processes of one host: shared memory, locks, files and priorities.
 
-This package uses no third-party library and no network.
+This package uses neither torch nor the network.
 """

@@ -206,7 +206,7 @@ class Sender:
         self._queue.extend(filter(len, buffers))
 
     def pump(self) -> None:
-        """Pass as much as possible to the kernel. Raises OSError for a broken link."""
+        """Send queued data until the socket is full or BYTES_PER_TURN is reached. Raises OSError for a broken link."""
         queue, budget, self.blocked = self._queue, BYTES_PER_TURN, False
         while queue and budget > 0:
             views = [*islice(queue, VIEWS_PER_CALL)]
@@ -258,7 +258,7 @@ class Receiver:
             self.blocked = False
 
     def pump(self) -> None:
-        """Read the available data.
+        """Read the available data of expected frames, until BYTES_PER_TURN is reached.
 
         Raises OSError or EOFError for a broken link, MalformedMessage for an invalid frame.
         """

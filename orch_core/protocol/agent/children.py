@@ -14,6 +14,7 @@ a failure record        the script or its configuration is wrong: no restart, th
 0 otherwise             an error that names the worker, unless a leader explains it within a few seconds
 ======================  ================================================================================
 
+An exit is not counted if the agent had sent the process SIGTERM, or if the cluster state already showed it as gone.
 The count resets once an incarnation has been a member for 100 steps. A process that the cluster state shows as gone
 should exit by itself, and is killed after a second. A frozen process cannot read the cluster state, so it gets 10 s,
 within which most resume. A member learns from the cluster state that it must leave; a worker that is not a member yet
@@ -22,8 +23,8 @@ gets SIGTERM, and is killed if it does not exit.
 After training has finished, a worker that dies in the rest of the script is not restarted while another still runs it.
 If all of them die there, the leader makes the job train again up to the same step (`ClusterState.end_at`).
 
-Without a leader, workers may agree on the end of training or give up (``worker.leaderless``). After such an end no
-member is replaced. A worker that has given up is replaced only when there is a leader again.
+Without a leader, workers may agree on the end of training or give up (``protocol.worker.leaderless``). After such an
+end no member is replaced. A worker that has given up is replaced only when there is a leader again.
 
 With several agents, each starts only the incarnations that the cluster state assigns to it. An agent's id belongs to
 its job folder, which it locks, so only one agent has an id at a time. Workers of an earlier agent with that id died
@@ -50,7 +51,7 @@ FAST_S = 5.0  # repeated exits within this time of starting delay the next start
 FIRST_DELAY_S, LONGEST_DELAY_S = 0.5, 10.0
 DOOMED_S = 1.0  # from "gone" in the cluster state to SIGKILL; the process should exit by itself
 FROZEN_S = 10.0  # like DOOMED_S, for a stopped process
-TERM_S = 3.0  # from SIGTERM to SIGKILL, when the job is over
+TERM_S = 3.0  # from SIGTERM to SIGKILL, when the job is over or a worker that is not a member must leave
 EXPLAIN_S = 5.0  # an exit with code 0 may be seen before the cluster state that explains it
 
 
