@@ -32,7 +32,7 @@ def watch_ports(ports: Iterable[int]) -> None:
 
 
 def follow_parent(parent: int) -> None:
-    """Make this child process exit when its parent, the process `parent`, ends for any reason."""
+    """Make the kernel kill this child of the process `parent` when the thread that forked it ends for any reason."""
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:  # the parent has already exited
         os._exit(0)

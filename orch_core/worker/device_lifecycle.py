@@ -5,7 +5,7 @@ agent also enforces the deadline of a check, because a driver that hangs may hol
 
 The check runs in ``orch.init()`` and not earlier, so that the script can still set the variables that CUDA reads when
 it starts. If it fails, the worker exits as soon as it needs the device. A script that keeps its model on the CPU never
-does.
+does. A device that is missing altogether ends the worker at once, unless the job is known to train on the CPU.
 """
 
 import contextlib
@@ -45,7 +45,10 @@ class DeviceGuard:
         self._steps: set[int] = set()  # the first ones that this worker has computed
 
     def select(self, *, forks: bool = True) -> None:
-        """Hide the other devices, if the backend is known by now. `forks` keeps the driver from starting before."""
+        """Select this worker's device and hide the others, if the backend is known by now.
+
+        With `forks`, devices are listed in a child process, so that the driver does not start before they are hidden.
+        """
         if (kind := accelerator.kind()) is None or kind == self._kind:
             return
         self._kind, self._is_hidden = kind, False
@@ -62,7 +65,7 @@ class DeviceGuard:
             accelerator.own(self._slot)
 
     def check(self) -> None:
-        """Check the device, unless that has been done."""
+        """Check the device once. Exit if it is missing, unless the job is known to train on the CPU."""
         self.select(forks=False)  # the script has imported its backend by now
         if self._is_checked or not self._report.devices:
             return

@@ -1,7 +1,7 @@
 """Listing a host's accelerators, and hiding all but one from a worker.
 
-Each worker sees only one GPU, so that ``.cuda()`` and libraries that take the first GPU use the right one. Indices
-shift when a GPU disappears, so a GPU is recognized by its UUID.
+With CUDA and ROCm each worker sees only one GPU, so that ``.cuda()`` and libraries that take the first GPU use the
+right one. Indices shift when a GPU disappears, so a GPU is recognized by its UUID.
 
 An out-of-tree backend whose devices can be hidden names the variable in its module's attribute `VISIBLE_DEVICES`.
 """

@@ -1,7 +1,8 @@
 """A worker's entry point: ``python -m orch_core.worker.main SCRIPT [ARGS...]`` or ``-m MODULE [ARGS...]``.
 
 The script runs in the main thread as Python itself would run it, beside the control thread. Its outcome becomes a
-report and an exit code: 0, 1 (an error in the script), 2 (a configuration error) or 75 (left out of a view).
+report and an exit code: 0, 1 (an error in the script), 2 (a configuration error), 75 (left out of a view) or 130
+(KeyboardInterrupt). If the device has failed, the process aborts instead.
 """
 
 import atexit

@@ -1,8 +1,9 @@
 """Tracking of the logged values by which ``--keep-best`` chooses the best checkpoint.
 
 A value from an evaluation or from post-backward code measures the current weights, so it triggers a checkpoint that
-records it. A value logged in a pass is different: the loss of one batch is mostly noise. Its mean over recent steps
-goes into the next checkpoint, and is used only if there is no better measurement.
+records it, unless the previous step's post-backward code logged it, too. A value logged in a pass is different: the
+loss of one batch is mostly noise. Its mean over recent steps goes into the next checkpoint, and is used only if there
+is no better measurement.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Deletion of a job's old checkpoints according to :mod:`orch_core.protocol.checkpoint.retention`.
 
-The first of the members that write to a store does the deleting. Checkpoints of unrelated runs with the same job name
-are kept: those runs may have trained something else, or may still be writing from elsewhere.
+The first of the members that write to a store does the deleting. Complete checkpoints of unrelated runs with the same
+job name are kept: those runs may have trained something else, or may still be writing from elsewhere.
 """
 
 import errno

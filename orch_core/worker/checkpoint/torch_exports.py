@@ -1,8 +1,8 @@
 """Export of a checkpoint to PyTorch's formats: a `torch.save` file, or a distributed checkpoint folder.
 
 Both contain `{"step": ..., "model": ..., "optimizer": ..., "others": ...}`, with the lists `models` and `optimizers`
-instead if there are several. The tensors are mapped from an unnamed temporary file next to the export, so the state may
-be larger than the memory.
+instead unless there is exactly one. `others` omits values that `torch.load(weights_only=True)` would refuse. The
+tensors are mapped from an unnamed temporary file next to the export, so the state may be larger than the memory.
 """
 
 import mmap

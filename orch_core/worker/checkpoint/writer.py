@@ -94,7 +94,7 @@ class Checkpoints:
         self._stopped = False
 
     def open(self) -> int:
-        """Start the writer thread, and return an id that is equal for members with the same store, or 0 for none."""
+        """Start the writer thread. Return an id that is equal for members with the same store, or 0 if none works."""
         if not self._connection.is_configured:
             return 0
         if self._thread is None:

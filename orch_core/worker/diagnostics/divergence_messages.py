@@ -1,4 +1,4 @@
-"""Error messages for members whose scripts or states have diverged. The cause is always in the script."""
+"""Error messages for members whose scripts or states have diverged. The cause is usually in the script."""
 
 from collections.abc import Sequence
 

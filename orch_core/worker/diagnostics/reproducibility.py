@@ -4,9 +4,10 @@ This happens if a pass uses something that is not part of the training state, wh
 are two checks:
 
 * **Tensors left behind by an earlier pass**, such as a hidden state in a variable. Pairs of steps are watched, ever
-  more rarely and the same on every worker: 1 and 2, 10 and 11, 100 and 101, and so on.
+  more rarely and the same on every worker: 1 and 2, 10 and 11, 100 and 101, and so on. A process's first pass is not
+  watched, and neither is any pass once `torch.compile` has been used.
 * **Anything else**: a joiner computes a shard that a member also computes. If their gradients differ, the joiner lacks
-  something.
+  something. On an accelerator this check needs deterministic algorithms.
 
 A member sends its finding in the step's barrier, so all members learn of it.
 """

@@ -80,6 +80,8 @@ def watch(seed: Act) -> Imports:
 
     `seed` is called now, before the script starts. A framework script does not call ``orch.init()``, and its workers
     must build the same model even if it sets no seed. A seed that it does set comes later, and wins.
+
+    This also installs the patches of `disable_split_by_rank.py`.
     """
     imports, installed = Imports(), plugins.installed()
     seed()

@@ -6,7 +6,7 @@ samples, and run with the values that the iteration began with. The replay ends 
 effects are undone (`object_snapshots.py`). The rest of the body runs in the real iteration, which continues once all
 shards are computed.
 
-The loop is checked before the first step: if it cannot be replayed, a LoopError explains why.
+A loop that may need a replay is checked before its first step: if it cannot be replayed, a LoopError explains why.
 """
 
 import __future__

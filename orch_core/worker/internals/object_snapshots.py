@@ -5,7 +5,7 @@ A replay needs two snapshots:
 * The first is taken when an iteration begins and restored before the replay, so that the replay sees the counters that
   the iteration saw. Every iteration pays for it, so it reuses unchanged parts and omits large values.
 * The second is taken just before the replay and restored after it. It alone determines what the script finds in its
-  objects afterwards, and only a replay pays for it, so it is thorough.
+  objects afterwards, and only a replay pays for it, so its size limits are much higher.
 
 Contents are restored in place, which keeps aliases intact. A snapshot follows attributes, containers and submodules. It
 omits parameters and the buffers of prepared models, which orch restores elsewhere, and everything that cannot be

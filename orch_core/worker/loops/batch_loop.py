@@ -3,8 +3,9 @@
 The script decides what comes next: it may change data sets, leave a loop, or iterate over a batch again. So its
 position does not follow from the step number. It is tracked in a cursor, which the members compare in every step.
 
-Epochs are *irregular* once one was left by `break`, one batch had more steps than another, or the data were new in each
-epoch. A worker that joined in the middle of such an epoch would read other data than the members, or count wrongly.
+Epochs are *irregular* once one was left by `break`, one batch had more steps than another, the data were new in each
+epoch, or a custom sampler has no `set_epoch`. A worker that joined in the middle of such an epoch would read other data
+than the members, or count wrongly.
 """
 
 from collections.abc import Iterator

@@ -67,7 +67,7 @@ class Gathering:
         return [found[index] for index in range(len(given))]
 
     def once(self, act: Callable[[], T]) -> T | None:
-        """Call `act` on one member, and return its result on all of them.
+        """Call `act` on one member, and return its result on all of them. If that member dies, another calls `act`.
 
         Before the first step and after the last one, the main worker calls `act`, and the other workers get None.
         """

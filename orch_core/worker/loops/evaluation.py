@@ -6,7 +6,8 @@ means are exact. Buffers and RNG state are restored afterwards. Because an evalu
 failures and views need no special rules for it.
 
 Before the first step, after the last one, and on a worker that has just joined there is no exchange: each worker then
-evaluates the whole data set, unless it has received the members' result with their state.
+evaluates the whole data set, unless it has received the members' result with their state. Such an evaluation restores
+the RNG state, but not the buffers.
 """
 
 from collections.abc import Callable, Iterator, Mapping

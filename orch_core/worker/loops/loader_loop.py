@@ -9,8 +9,9 @@
         optimizer.step()                post-backward code: `.grad` holds the mean gradient
 
 So every worker runs one iteration per step. A worker without a shard to compute (a joiner, or one of more workers than
-shards) runs the iteration with two samples, whose gradient is ignored. If the script leaves an iteration before its
-backward pass while other shards had a gradient, it gets such an extra iteration too, to run its post-backward code.
+shards) runs the iteration with two samples, or a whole shard if values are carried, and the gradient is ignored. If the
+script leaves an iteration before its backward pass while other shards had a gradient, it gets such an extra iteration
+too, to run its post-backward code.
 """
 
 import sys

@@ -96,7 +96,7 @@ class TrainingLoader:
 
     @property
     def batch_size(self) -> int:
-        """The size of the global batch, which all workers share."""
+        """The size of the global batch, which all workers share. A `batch_sampler` is not reflected here."""
         return int(self._options["batch_size"])
 
     @property
