@@ -45,7 +45,9 @@ class MemoryStore(CheckpointStore):
 
     def put_if_absent(self, key: str, data: bytes) -> bool:
         with self._lock:
-            return self.objects.setdefault(key, data) is data
+            is_absent = key not in self.objects
+            self.objects.setdefault(key, data)
+            return is_absent
 
     def get(self, key: str, start: int = 0, stop: int | None = None) -> bytes:
         with self._lock:

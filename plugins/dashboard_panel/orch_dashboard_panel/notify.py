@@ -14,6 +14,7 @@ import urllib.request
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from http.client import HTTPException
 from typing import Any
 from urllib.parse import quote, urlsplit
 
@@ -163,7 +164,7 @@ class Sender:
                 body = json.dumps(notification.to_json(self.page)).encode()
                 await (_post(receiver.webhook, body) if receiver.webhook else _execute(receiver.command, body))
                 self.failures.pop(receiver.name, None)
-            except (OSError, TimeoutError, RuntimeError, ValueError) as error:
+            except (OSError, TimeoutError, RuntimeError, ValueError, HTTPException) as error:
                 self.failures[receiver.name] = str(error) or type(error).__name__
                 logger.warning("event=notify-failed receiver=%s error=%r", receiver.name, error)
             finally:

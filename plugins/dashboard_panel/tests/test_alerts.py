@@ -341,6 +341,9 @@ def test_a_webhook_is_posted_to_and_its_failure_is_known(
     class Hook(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             got.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
+            if len(got) == 2:
+                self.wfile.write(b"not HTTP\r\n")
+                return
             self.send_response(200 if len(got) == 1 else 500)
             self.end_headers()
 
@@ -354,7 +357,7 @@ def test_a_webhook_is_posted_to_and_its_failure_is_known(
 
     async def main() -> list[dict[str, str]]:
         sender, seen = Sender(), []
-        for _ in range(2):
+        for _ in range(3):
             sender.send(one_notification(rules))
             await sender.drained()
             seen.append(dict(sender.failures))
@@ -362,10 +365,11 @@ def test_a_webhook_is_posted_to_and_its_failure_is_known(
         return seen
 
     try:
-        first, second = run(main())
+        first, second, third = run(main())
     finally:
         server.shutdown()
         thread.join()
         server.server_close()
-    assert (first, len(got)) == ({}, 2)
-    assert "500" in second["ops"]
+    assert (first, len(got)) == ({}, 3)
+    assert "not HTTP" in second["ops"]
+    assert "500" in third["ops"]

@@ -116,7 +116,7 @@ class Job:
             say(
                 self.run,
                 "training ends after the steps that len() of the stream has promised, before its last samples, because "
-                "some batches were smaller: see Ends in docs/streams.md",
+                "some batches were smaller: see docs/streams.md#the-end-of-an-epoch",
             )
 
     def end(self) -> None:
