@@ -14,7 +14,7 @@ HANG_S = 30.0
 HOLDS = """
 import ctypes, os, sys, threading, time
 from orch_core.local import death_detection_lock
-lifeline.hold(os.environ[lifeline.VARIABLE])
+death_detection_lock.hold(os.environ[death_detection_lock.VARIABLE])
 def ready(): print("ready", flush=True)
 """
 WAITS = "ready(); time.sleep(600)"

@@ -14,7 +14,7 @@ def names(address):
         found.add(entry.partition(b"=")[0])
     return found
 
-environ.make_safe()
+setenv_race_workaround.make_safe()
 """
 
 

@@ -1,7 +1,9 @@
 """A run can read the user's files, and changes nothing of theirs. These scripts do not import torch."""
 
+import contextlib
 import socket
 import textwrap
+import time
 
 import pytest
 
@@ -109,7 +111,8 @@ def test_what_the_script_leaves_running_is_ended(run):
     import psutil
 
     pid = int(run("import subprocess; print(subprocess.Popen(['sleep', '600'], start_new_session=True).pid)").output)
-    try:
-        assert psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        pass
+    deadline = time.monotonic() + 60  # SIGKILL takes effect when the process next gets a core
+    with contextlib.suppress(psutil.NoSuchProcess):
+        while psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+            assert time.monotonic() < deadline
+            time.sleep(0.01)

@@ -119,7 +119,7 @@ def test_loops_of_other_sizes_are_refused(monkeypatch):
 class DyingDonor:
     """A link that brings a whole state. Behind its last byte the donor is dead, and the keeper is the first to know."""
 
-    me, peers = 1, (0,)
+    me, peers, members = 1, (0,), 2
 
     def __init__(self, halves, died):
         self._halves, self._died = list(halves), died

@@ -173,6 +173,8 @@ HOSTS = [
          minutes=8, workers=4, per_host=2, skew_s={"b": 0.2}),
     made("broken-device", "a GPU reports an error", {"DeviceErrors": "it should not report any"}, minutes=8,
          others=[(Metric("hw.errors", Kind.COUNTER), {"hw_id": "0"}, after(300, 0, 1))]),
+    made("lost-device", "a GPU is out of service", {"DeviceOutOfService": "for good"}, minutes=8,
+         others=[(Metric("orch.devices.out_of_service", Kind.GAUGE), {}, after(300, 0, 1))]),
     made("full-disk", "from the 5th minute on no checkpoint is complete",
          {"CheckpointFailed": "a full disk stays full", "CheckpointOverdue": "after three minutes"}, minutes=12,
          checkpoint_age=lambda t: np.where(t > 300, t - 300, t % 60), failures={"disk-full": counts(300, 1 / 60)}),
