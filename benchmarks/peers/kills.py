@@ -40,7 +40,7 @@ START_S = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """One line of a worker's step log."""
+    """A line of a worker's step log."""
 
     step: int
     at: float

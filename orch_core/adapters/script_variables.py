@@ -51,7 +51,7 @@ _DICTIONARIES: dict[str, Any] = {
 
 
 class Kind(StrEnum):
-    """What an entry of the table holds."""
+    """The kind of value that an entry of the table holds."""
 
     VALUE = "value"  # plain data
     DICTIONARY = "dictionary"  # its items have entries of their own

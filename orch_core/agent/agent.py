@@ -61,7 +61,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One host's share of a multi-host job: some of the workers."""
+    """The share of a multi-host job's workers that runs on one host."""
 
     agent: AgentId  # unique
     host: str  # the host's display name

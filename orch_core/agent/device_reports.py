@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 
 
 class DeviceReports:
-    """One file for each live worker."""
+    """The files in which workers report the state of their devices, one for each live worker."""
 
     def __init__(self) -> None:
         self._files: dict[WorkerId, ExitReport] = {}

@@ -10,7 +10,7 @@ VARIABLE = "ORCH_DEVICE_BRIEF"  # a worker's `DeviceBrief`, as JSON
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """One accelerator of a host, as the job's first worker there found it."""
+    """An accelerator of a host, as the job's first worker there found it."""
 
     name: str  # its entry in CUDA_VISIBLE_DEVICES, or its index
     uuid: str = ""  # empty if the backend does not report one

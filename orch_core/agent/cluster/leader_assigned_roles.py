@@ -43,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ClusterHost:
-    """What an agent needs for the duties of an `orch run --on` job."""
+    """The identity, ports and launcher with which an agent serves an `orch run --on` job."""
 
     agent: AgentId
     name: str

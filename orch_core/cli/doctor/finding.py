@@ -13,7 +13,7 @@ class Level(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What a check has found. Every finding that is not OK has a remedy. `facts` are the same values for programs."""
+    """The result of a check, with a remedy unless it is OK. `facts` has the same values for programs."""
 
     topic: str
     text: str

@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class History:
-    """What a worker remembers about its collectives from one view to the next."""
+    """A worker's record of its collectives, which it keeps from one view to the next."""
 
     last: Collective | None = None
     failed: frozenset[str] = frozenset()  # the addresses of the last island that could not form

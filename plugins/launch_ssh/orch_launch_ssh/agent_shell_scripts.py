@@ -57,7 +57,7 @@ DELETE = """\
 
 
 class HostState(StrEnum):
-    """What a launcher knows about a host."""
+    """The state of a host, as far as a launcher knows it."""
 
     UNKNOWN = "unknown"  # the first connection is being made
     DOWN = "down"  # the last connection failed
