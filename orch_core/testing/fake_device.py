@@ -136,11 +136,17 @@ class Module:
         return ("", "") if self._devices is None else self._devices.fault(self.number())
 
     def hang_point(self) -> str:
-        """Return where the device hangs, or an empty string. Raises the device's error if it has failed."""
+        """Return where the device hangs, or an empty string. Raises the device's error if it has failed.
+
+        A failure during a backward pass is raised by the first operation after it, as a GPU may do. PyTorch aborts the
+        process if the backward pass of a backend written in Python raises an exception.
+        """
         kind, text = self.fault()
-        if kind.endswith("Error"):
-            raise getattr(torch, kind, RuntimeError)(text)
-        return kind
+        if not kind.endswith("Error"):
+            return kind
+        if torch._C._current_graph_task_id() >= 0:
+            return ""
+        raise getattr(torch, kind, RuntimeError)(text)
 
     def show_fault(self, *, waits: bool) -> None:
         """Raise the device's error, or block while it hangs. `waits` is set if the host waits for the device."""
