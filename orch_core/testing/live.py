@@ -117,6 +117,7 @@ class LiveJob:
         self.process: subprocess.Popen[bytes] | None = None
         self.inspector: client.Inspector | None = None
         self.began = 0.0
+        self._killed: set[int] = set()  # on a busy machine, a process looks alive for a while after SIGKILL
 
     def __enter__(self) -> Self:
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -248,7 +249,7 @@ class LiveJob:
                 return False
             found = {*self.workers()}
             own = {pid for pid in found if _parent(pid) not in found}  # data loaders are forks of workers
-            return own == {w["pid"] for w in members(status)}  # false just after a kill
+            return own == {w["pid"] for w in members(status)} and not own & self._killed
 
         status = self.wait(f"{count} workers, and nobody else", is_settled, timeout_s)
         return {str(w["id"]) for w in members(status)}
@@ -290,6 +291,8 @@ class LiveJob:
 
     def kill(self, pid: int, sig: int = signal.SIGKILL) -> None:
         """Send signal `sig` to process `pid`, unless the process is gone."""
+        if sig == signal.SIGKILL:
+            self._killed.add(pid)
         _signal(pid, sig)
 
     def kill_worker(self, worker: str | None = None, sig: int = signal.SIGKILL) -> str:
@@ -304,7 +307,7 @@ class LiveJob:
         """
         status = self.wait_members(1)
         row = next(w for w in reversed(members(status)) if worker in (None, w["id"]))
-        _signal(row["pid"], sig)
+        self.kill(row["pid"], sig)
         return str(row["id"])
 
     def leader_pid(self) -> int:

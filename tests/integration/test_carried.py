@@ -15,9 +15,10 @@ def test_deaths_joins_a_new_number_of_shards_and_a_resume_cost_no_bit(tmp_path: 
     options, slow = ["--coordinators", "1"], {"EPOCHS": "1000", "PAUSE": "0.01"}
     with LiveJob(tmp_path, RECURRENT, workers=2, shards=None, options=options, env=slow) as job:
         job.wait_step(5)
-        for worker in ("w0.1", "w1.1"):
+        for count, worker in enumerate(("w0.1", "w1.1"), 1):
             job.kill_worker(worker)
             job.wait_settled(2)
+            job.until("the survivor's report", lambda count=count: job.output().count("recovered in") == count)
         job.orch("scale", "3")
         job.wait_settled(3)
         job.orch("stop")
