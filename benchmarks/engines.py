@@ -1,14 +1,15 @@
 """Benchmark of how fast `orch run --on ENGINE` starts on two hosts and recovers from losing one.
 
-    python benchmarks/engines.py [--only ssh slurm kubernetes ray] [--rounds 3] [--json]
+    python benchmarks/engines.py [--only ssh slurm kubernetes ray] [--rounds 3] [--baseline PYTHON] [--json]
 
 Needs root and `make engines`. Reports median seconds from issuing the command:
 
     engine_s   until the backend alone has started an empty program on both hosts
     plain_s    until a plain PyTorch script has made a step on both, which is mostly importing torch
     orch_s     until the first step of the same model under `orch run --on ENGINE`
+    baseline_s the same with the version of orch that is installed for the interpreter given with --baseline
 
-The three take turns. In the last round a host is isolated: `pause_s` is the other worker's longest pause between steps,
+They take turns. In the last round a host is isolated: `pause_s` is the other worker's longest pause between steps,
 and `replaced_s` is the time until a new worker trains. The hosts share their cores.
 """
 
@@ -85,6 +86,14 @@ def with_orch(job: Launched, engine: Engine, hosts: Hosts, *, loses: bool) -> di
     return found
 
 
+def with_baseline(job: Launched, engine: Engine, python: str) -> float:
+    notes = Notes(job.folder)
+    job.start_script(*engine.options, "--workers", "2", str(SCRIPT), "orch", str(notes.folder), python=python)
+    start_s = notes.first_step(2) - notes.began
+    job.signal(signal.SIGINT)
+    return start_s
+
+
 def lose_a_host(job: Launched, hosts: Hosts, notes: Notes) -> dict[str, float]:
     _, *others = hosts
     notes.until(lambda: min(map(len, notes.read())) > 50)
@@ -100,7 +109,7 @@ def lose_a_host(job: Launched, hosts: Hosts, notes: Notes) -> dict[str, float]:
     return {"pause_s": pause_s, "replaced_s": replaced_s, "lost_steps": status["lost_steps"]}
 
 
-def measure(name: str, rounds: int) -> dict[str, Any]:
+def measure(name: str, rounds: int, baseline: str | None) -> dict[str, Any]:
     found: dict[str, list[float]] = {}
     with (
         tempfile.TemporaryDirectory(prefix=f"{name}-") as own,
@@ -115,6 +124,8 @@ def measure(name: str, rounds: int) -> dict[str, Any]:
                 "engine_s": without_orch(job, engine, trains=False),
                 "plain_s": without_orch(job, engine, trains=True),
             }
+            if baseline:
+                times["baseline_s"] = with_baseline(job, engine, baseline)
             times |= with_orch(job, engine, hosts, loses=number == rounds)
             print(name, *(f"{what} {value:.2f}" for what, value in times.items()), file=sys.stderr)
             for what, value in times.items():
@@ -126,9 +137,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", nargs="+", choices=[*ENGINES], default=[*ENGINES], metavar="ENGINE")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--baseline", metavar="PYTHON", type=os.path.abspath)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that what was started is ended
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # with it, every process would compile its imports again
     os.environ["PATH"] = f"{KUBERNETES}{os.pathsep}{os.environ['PATH']}"
     names = [name for name in options.only if is_installed(name)]
     if missing := [name for name in options.only if name not in names]:
@@ -136,7 +149,7 @@ def main() -> int:
     if (why := why_not()) or not names:
         print(why or "no engine is installed", file=sys.stderr)
         return NOT_HERE
-    rows = [measure(name, options.rounds) for name in names]
+    rows = [measure(name, options.rounds, options.baseline) for name in names]
     result = {"version": 1, "cores": os.cpu_count(), "rounds": options.rounds, "engines": rows}
     print(json.dumps(result) if options.json else "\n".join(map(str, rows)))
     return 0

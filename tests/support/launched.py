@@ -82,9 +82,12 @@ class Launched:
         """Start `orch run` with `options` and the built-in training script."""
         self.start_script(*options, "train.py", str(steps))
 
-    def start_script(self, *words: str) -> None:
-        """Start `orch run` with the caller's script. `words` are the options, the script's path and its arguments."""
-        self._launch("run", "--job", JOB, *words)
+    def start_script(self, *words: str, python: str = sys.executable) -> None:
+        """Start `orch run` with the caller's script. `words` are the options, the script's path and its arguments.
+
+        `python` may belong to an environment with another version of orch.
+        """
+        self._launch("run", "--job", JOB, *words, python=python)
 
     def move_to(self, host: Host) -> None:
         """Run later commands on another host."""
@@ -97,11 +100,11 @@ class Launched:
         """Start `orch attach` in place of `orch run`."""
         self._launch("attach", "--job", JOB)
 
-    def _launch(self, *words: str) -> None:
+    def _launch(self, *words: str, python: str = sys.executable) -> None:
         self._launched_at = time.time()
         with (self.folder / "out").open("ab") as out:
             self._command = self._host.popen(
-                [*ORCH, *words], cwd=self.folder, env=self._env, stdout=out, stderr=subprocess.STDOUT
+                [python, *ORCH[1:], *words], cwd=self.folder, env=self._env, stdout=out, stderr=subprocess.STDOUT
             )
 
     def agent_pid(self) -> int:
