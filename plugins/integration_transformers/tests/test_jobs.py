@@ -80,7 +80,8 @@ def test_an_unchanged_script_survives_the_death_of_all_its_workers_and_a_stop(tm
         for victim in ("w1.1", "w0.1"):
             first.kill_worker(victim)
             first.wait_out(victim)
-            after = first.wait_members(2, 300)["step"]
+            first.wait_members(2, 300)
+            after = first.wait("a formed view", lambda status: status["formed"] == status["view"]["number"])["step"]
             assert victim not in {row["id"] for row in members(first.wait_step(after + 5))}
         first.orch("stop")
         stopped = finished(first)
