@@ -46,6 +46,7 @@ def test_a_job_on_hosts_with_ssh(hosts: Hosts, on: list[str], tmp_path: Path) ->
     with Launched(hosts["a"], tmp_path) as job:
         job.start("--workers", "2", *on)
         begun = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
+        job.until(lambda: "w1.1 | hello" in job.orch("logs"))  # its host is about to be cut off for good
 
         lost = next(host for host in hosts if host.address == begun["workers"][1]["host"])
         hosts.isolate({lost.name})
