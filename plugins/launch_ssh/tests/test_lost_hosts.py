@@ -85,6 +85,7 @@ def test_a_partition_leaves_no_surplus_agents_and_attach_continues_after_a_power
         hosts.heal()
         back = job.wait_for(lambda status: status["manager"] == "submitter" and status["survives"] == 1)
         job.wait_for(lambda status: status["step"] > back["step"] + 30)  # several rounds of the fleet
+        job.wait_for(lambda status: status["checkpoint"] and status["checkpoint"]["step"] > back["step"])
         assert (agents_on(hosts, "bcde"), back["views"]) == (used, 1)
 
         for host in hosts:
