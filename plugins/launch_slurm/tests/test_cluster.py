@@ -44,7 +44,8 @@ def test_a_job_on_a_cluster(job: Launched) -> None:
     job.orch("scale", "1")
     job.wait_for(lambda status: len(members(status)) == 1)
     assert job.signal(signal.SIGINT) == 130
-    assert not job.run("squeue", "--noheader").strip()
+    assert not job.run("squeue", "--noheader", "--states=PD,CF,R,S").strip()
+    job.until(lambda: not job.run("squeue", "--noheader").strip())  # Slurm lists a job until it has cleaned up
 
     job.start("--on", "slurm", "--workers", "1", "--resume")
     assert job.wait_for(lambda status: status["status"] == "running" and status["step"])["step"] >= both["step"]
