@@ -16,6 +16,12 @@ SHARDS = 6
 pytestmark = [pytest.mark.live, pytest.mark.timeout(180)]
 
 
+def wait_saved(job: LiveJob, *, past: int, saved: int) -> int:
+    """Wait until the job is past one step and has a checkpoint of at least another, and return its step."""
+    job.wait("a checkpoint", lambda status: status["checkpoint"] and status["checkpoint"]["step"] >= saved)
+    return int(job.wait_step(past + 1)["step"])
+
+
 def test_the_same_command_after_each_power_cut_loses_no_progress(tmp_path: Path) -> None:
     """Also if later runs of the job finish, which makes room for the next ones."""
     options = ["--checkpoint-every", "5", "--coordinators", "1"]
@@ -27,7 +33,7 @@ def test_the_same_command_after_each_power_cut_loses_no_progress(tmp_path: Path)
 
     for step in (30, 8):
         with LiveJob(tmp_path, SMALL, workers=2, shards=SHARDS, options=options, env=SLOW) as job:
-            job.wait("progress", lambda status, step=step: status["step"] > step and status["checkpoints"])  # type: ignore[misc]
+            wait_saved(job, past=step, saved=step - 5)
             cut_off(job, random.Random(1))
     interrupted = runs()
     assert sorted(interrupted.values())[-1] >= 25
@@ -49,8 +55,7 @@ def test_one_command_begins_a_job_goes_on_with_it_and_ends_once_it_has_finished(
     reached = 0
     for machine in ("one", "two"):
         with LiveJob(tmp_path / machine, SMALL, workers=2, shards=SHARDS, options=options, env=SLOW) as job:
-            status = job.wait("progress", lambda status, reached=reached: status["step"] > reached + 12)  # type: ignore[misc]
-            reached = status["step"]
+            reached = wait_saved(job, past=reached + 12, saved=reached + 7)
             cut_off(job, random.Random(1))
     for steps in (0, 60):
         ended = run_job(tmp_path / "three", SMALL, workers=1, shards=SHARDS, options=options, env={"EPOCHS": "12"})
