@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(180)]
 def test_a_job_goes_on_where_it_was_when_all_workers_die_and_when_the_whole_job_does(tmp_path: Path) -> None:
     options = ["--checkpoint-every", "0.5s", "--max-restarts", "9"]
     with LiveJob(tmp_path, SMALL, workers=2, shards=SHARDS, options=options, env=SLOW) as job:
-        job.wait("a checkpoint", lambda status: status["checkpoints"] and status["step"] > 12)
+        job.wait("a checkpoint", lambda status: status["checkpoint"] and status["checkpoint"]["step"] > 12)
         for pid in job.workers():
             job.kill(pid)
         status = job.wait("the next lives", lambda status: status["views"] > 1 and status["step"] > 25)
