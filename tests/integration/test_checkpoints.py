@@ -121,9 +121,9 @@ def test_every_sample_is_read_once_when_an_epoch_goes_on_in_other_batches_and_al
         job.orch("scale", "3")
         job.wait_members(3)
         job.wait("a checkpoint", lambda status: status["checkpoints"])
-        gate.touch()
         for pid in job.workers():
             job.kill(pid)
+        gate.touch()
         ended = job.finish()
     assert ended.code == 0, ended.output[-3000:]
     steps: dict[tuple[int, int], set[int]] = {}
