@@ -64,7 +64,7 @@ def test_a_job_goes_on_where_it_was_when_all_workers_die_and_when_the_whole_job_
 )
 def test_a_job_goes_on_with_any_number_of_workers(tmp_path, script, epochs, steps, sizes):
     options = ["--checkpoint-every", "5", "--coordinators", "1"]
-    env = {"EPOCHS": epochs, "PAUSE": "0.01"}
+    env = {"EPOCHS": epochs, "PAUSE": "0.01", "CRAWL_AT": str(steps - 10), "GATE": "never-opened"}
     with LiveJob(tmp_path / "3", script, workers=3, shards=SHARDS, options=options, env=env) as job:
         status = job.wait("two checkpoints", lambda status: len(status["checkpoints"]) > 1)
         cut_off(job, random.Random(1))

@@ -14,6 +14,7 @@ model = torch.nn.Sequential(torch.nn.Linear(3, 8), torch.nn.Tanh(), torch.nn.Lin
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 run.prepare(model, optimizer)
 pause = float(os.environ.get("PAUSE", "0"))
+crawl_at = float(os.environ.get("CRAWL_AT", "inf"))  # from this step on, a pass takes a second
 
 for epoch in run.epochs(int(os.environ.get("EPOCHS", "3"))):
     with torch.no_grad():
@@ -22,6 +23,6 @@ for epoch in run.epochs(int(os.environ.get("EPOCHS", "3"))):
     for batch in run.batches(data, batch_size=8):
         for x, y in batch:
             F.mse_loss(model(x), y).backward()
-            time.sleep(pause)
+            time.sleep(pause if run.step < crawl_at else 1.0)
         optimizer.step()
         optimizer.zero_grad()
