@@ -68,7 +68,8 @@ def test_the_summary_says_what_happened(of_two: Ended) -> None:
 
 
 def test_status_names_the_leader_the_view_and_every_process(tmp_path: Path) -> None:
-    with LiveJob(tmp_path, SMALL, workers=2, env={"PAUSE": "0.02", "EPOCHS": "10"}) as job:
+    options = ["--deal", "equal"]  # the rows of two workers may be of different steps
+    with LiveJob(tmp_path, SMALL, workers=2, options=options, env={"PAUSE": "0.02", "EPOCHS": "10"}) as job:
         status = job.wait_step(3)
         assert status["version"] == 1
         assert status["status"] == "running"
