@@ -89,14 +89,18 @@ def ports(host: Host) -> set[tuple[str, int]]:
     return {(host.address, port) for port in host.call(lambda: set(reached()))}
 
 
-def is_let_in(address: tuple[str, int], known: Identity) -> bool:
-    """Whether somebody with this certificate is, who does not care whom he talks to."""
+def is_let_in(address: tuple[str, int], known: Identity, silence_s: float) -> bool:
+    """Whether somebody with this certificate is, who does not care whom he talks to.
+
+    A connection that stays open and silent for `silence_s` counts as accepted.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     tls._load(context, known)
-    with socket.create_connection(address, ANSWER_S) as plain:
+    with socket.create_connection(address, HANG_S) as plain:
         with context.wrap_socket(plain, suppress_ragged_eofs=False) as sealed:
+            sealed.settimeout(silence_s)
             try:
                 return sealed.recv(1) != b""
             except TimeoutError:  # a worker waits for what its caller has to say
@@ -106,7 +110,7 @@ def is_let_in(address: tuple[str, int], known: Identity) -> bool:
 
 
 def heard_without_tls(address: tuple[str, int]) -> bytes:
-    with socket.create_connection(address, ANSWER_S) as sock:
+    with socket.create_connection(address, HANG_S) as sock:
         try:
             sock.sendall(PREFACE)
             return sock.recv(100)
@@ -134,7 +138,10 @@ def test_strangers_hear_nothing_on_any_port_of_a_job(site: Site) -> None:
     for address in found:
         visitor = site.hosts["b" if address[0].endswith(".1") else "a"]
         known = {"member": identity(TOKEN), "another job": identity(ANOTHER), "expired": expired()}
-        let_in = {who: visitor.call(partial(is_let_in, address, certificate)) for who, certificate in known.items()}
+        let_in = {
+            who: visitor.call(partial(is_let_in, address, certificate, ANSWER_S if who == "member" else HANG_S))
+            for who, certificate in known.items()
+        }
         assert let_in == {"member": True, "another job": False, "expired": False}, address
         heard = visitor.call(partial(heard_without_tls, address))
         assert heard[:1] in (b"", ALERT), f"{address}: an alert and nothing else"
