@@ -1,10 +1,11 @@
 """Mixed precision, dropout and BatchNorm on the machine's accelerator, or else on one without hardware.
 
 PRECISION: float16 (with a GradScaler, the default), bfloat16 or float32. FAILS=w1.1:5: the device of that worker
-reports an error in that step.
+reports an error in that step. GATE=FILE: step 15 waits until that file exists.
 """
 
 import os
+import time
 
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # under plain Python; `orch run` sets it
 
@@ -23,6 +24,7 @@ torch.utils.deterministic.fill_uninitialized_memory = False
 run = orch.init()
 precision = os.environ.get("PRECISION", "float16")
 failing, _, step = os.environ.get("FAILS", ":").partition(":")
+gate = os.environ.get("GATE", "")
 g = torch.Generator().manual_seed(5)
 data = TensorDataset(torch.randn(96, 6, generator=g), torch.randint(0, 3, (96,), generator=g))
 model = torch.nn.Sequential(
@@ -41,6 +43,8 @@ for _ in run.epochs(int(os.environ.get("EPOCHS", "5"))):
             run.log(loss=loss)
             if failing == os.environ.get("ORCH_WORKER", "nobody") and run.step == int(step):
                 raise torch.AcceleratorError("CUDA error: unspecified launch failure")
+            while gate and run.step == 15 and not os.path.exists(gate):
+                time.sleep(0.02)
         scaler.unscale_(optimizer)
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         scaler.step(optimizer)
