@@ -48,7 +48,7 @@ test-system: $(STAMP) daemons ## Run the other tests: long jobs, a browser, sshd
 	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
 	$(PY) -m pytest -m "slow and not live and not clock" -n 3 --dist worksteal $(ARGS) || [ $$? = 5 ]
 	$(PY) -m pytest -m "live and not clock and not smoke" -n 3 --dist worksteal --durations 25 $(ARGS) || [ $$? = 5 ]
-	$(PY) -m pytest -m clock -n 2 --dist worksteal --durations 5 $(ARGS) || [ $$? = 5 ]
+	$(PY) -m pytest -m clock --durations 5 $(ARGS) || [ $$? = 5 ]
 
 # deptry: a plugin may name torch and pluggy although it sees them through orch_core's face only.
 # uvicorn speaks WebSocket if websockets is there. Lightning is imported by either of its names. A demo's scripts import the one beside them, train.py.

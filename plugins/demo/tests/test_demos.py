@@ -10,9 +10,11 @@ from orch_demo.command import NAMES, load, play
 from orch_demo.scenario_context import Stage
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
+TIMED = ("faults", "scaling", "storm")  # they claim that pauses are short
+TESTED = [name for name in NAMES if name != "night"]  # the dashboard's tests look at that one
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if name != "night"])  # the dashboard's tests look at that one
+@pytest.mark.parametrize("name", [pytest.param(n, marks=[pytest.mark.clock] if n in TIMED else []) for n in TESTED])
 def test_a_demo_keeps_its_claims(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     code = play(load()[name], Stage(tmp_path, short=True))
     said = capsys.readouterr().out
