@@ -110,6 +110,8 @@ class Bench:
             await ended
         self.spawner.forget(child)
         self.pump.ended(child.name)
+        log = str(self.folder / f"{child.name}.out")
+        await self.until(lambda: not self.pump._ended and log not in open_files(os.getpid()))  # the pump is done
         return child.exit_code
 
     def ended(self, worker, code, *, warm=True):
