@@ -11,6 +11,7 @@ import socket
 import textwrap
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -21,7 +22,7 @@ from orch_core.agent.spawn.environment import (
     worker_environment,
     worker_program,
 )
-from orch_core.agent.spawn.fork_client import ForkServer
+from orch_core.agent.spawn.fork_client import SLOW_S, ForkServer
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Spawner
 from orch_core.contracts import codec
@@ -140,9 +141,10 @@ exec(compile(code, "<code>", "exec"))
 
 @pytest.fixture(scope="module", autouse=True)
 def patience():
-    """Raise the warm-up timeout, because these tests are about forked workers and not about import speed."""
+    """Raise the timeouts for warming up and forking, because these tests are about forked workers, not speed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fork_client, "WARMING_S", HANG_S)
+        patch.setattr(fork_client, "SLOW_S", HANG_S)
         yield
 
 
@@ -338,9 +340,10 @@ def test_a_frozen_fork_server_costs_half_a_second_and_leaves_no_process(bench):
         await bench.decided()
         os.kill(bench.fork_server._child.pid, signal.SIGSTOP)
         began = time.monotonic()
-        child, _ = await bench.begin("w0.1", True)
+        with mock.patch.object(fork_client, "SLOW_S", SLOW_S):
+            child, _ = await bench.begin("w0.1", True)
         assert child is None
-        assert time.monotonic() - began < 5 * fork_client.SLOW_S
+        assert time.monotonic() - began < 5 * SLOW_S
         os.kill(bench.fork_server._child.pid, signal.SIGCONT)
         child, path = await bench.begin("w1.1", True, "print('later')")
         assert await bench.end(child) == 0
@@ -368,9 +371,10 @@ os._exit(21)
             first = bench.fork_server._child.pid
             os.kill(first, signal.SIGKILL)
             began = time.monotonic()
-            nothing, _ = await bench.begin("w1.1", True)
+            with mock.patch.object(fork_client, "SLOW_S", SLOW_S):
+                nothing, _ = await bench.begin("w1.1", True)
             assert nothing is None
-            assert time.monotonic() - began < 2 * fork_client.SLOW_S
+            assert time.monotonic() - began < 2 * SLOW_S
             await bench.until(lambda: bench.fork_server._child is None)
             bench.fork_server._due_at = 0.0
             bench.fork_server.reconcile(time.monotonic())
