@@ -177,6 +177,7 @@ def test_a_second_ctrl_c_kills_at_once(run):
     job = run(worker="signal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + WAITS)
     job.wait_for_files("up-w0.1", "up-w1.1")
     job.process.send_signal(signal.SIGINT)
+    job.wait_until(lambda: "press Ctrl-C again" in job.output.read_text(), "the first one was not noticed")
     time.sleep(0.7)  # one Ctrl-C may arrive twice within half a second
     job.process.send_signal(signal.SIGINT)
     began = time.monotonic()
