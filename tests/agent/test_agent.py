@@ -221,6 +221,7 @@ def test_kill_9_of_the_agent_leaves_nothing_at_any_moment(run, delay_s):
 def test_helpers_of_a_killed_worker_go_with_it(run):
     job = run(worker=HELPERS + WAITS, leader="starts")
     job.wait_for_files("up-w0.1", "up-w1.1")
+    job.wait_until(lambda: sum(worker_of(pid) == "w0.1" for pid in job.living()) >= 3, "some never came")
     mine = {pid for pid in job.living() if worker_of(pid) == "w0.1"}
     assert len(mine) == 3
     os.kill(min(mine), signal.SIGKILL)

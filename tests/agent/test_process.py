@@ -58,10 +58,14 @@ def test_a_childs_end_is_noticed_with_its_exit_code(spawner):
 
 @pytest.mark.usefixtures("kernel")
 def test_a_sweep_ends_the_jobs_processes_and_no_others(tmp_path, spawner):
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
     with (
-        subprocess.Popen(["sleep", "600"], env={guardian.MARKER: str(tmp_path)}) as its_own,
-        subprocess.Popen(["sleep", "600"], env={guardian.MARKER: "/elsewhere"}) as another,
+        subprocess.Popen(["cat"], env={guardian.MARKER: str(tmp_path)}, **pipes) as its_own,
+        subprocess.Popen(["cat"], env={guardian.MARKER: "/elsewhere"}, **pipes) as another,
     ):
+        for process in (its_own, another):  # Popen can return before /proc shows the environment
+            process.stdin.write(b"x")
+            assert process.stdout.read(1) == b"x"
         assert guardian.sweep(str(tmp_path)) == 1
         assert its_own.wait() == -signal.SIGKILL
         assert another.poll() is None
