@@ -161,7 +161,7 @@ def test_a_job_fails_if_no_agent_ever_starts_and_says_why(job: Job) -> None:
     job.until(lambda: len(job.fleet._agents) == 2)
     for name in [*job.hosts.running]:
         (job.folder / f"{name}.out").write_text("orch: there is no script 'train.py'\n")
-        del job.hosts.running[name]
+    job.hosts.running.clear()
     job.until(lambda: job.failures)
     assert (job.failures[0].message, job.failures[0].exit_code) == ("there is no script 'train.py'", 2)
 
