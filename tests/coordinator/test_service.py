@@ -17,7 +17,7 @@ from orch_core.network.calls import aio_channel
 from orch_core.rpc import wire
 from orch_core.rpc.v1 import control_pb2 as pb
 from orch_core.rpc.v1 import control_pb2_grpc
-from tests.support.control import ControlPlane, until, worker_status
+from tests.support.control import HANG_S, ControlPlane, until, worker_status
 
 
 def channel(plane: ControlPlane, name: str = "c0") -> grpc.aio.Channel:
@@ -104,12 +104,17 @@ def test_a_follower_names_the_leader_and_ends_the_stream() -> None:
     asyncio.run(scenario())
 
 
-def test_who_asks_during_an_election_is_served_by_its_winner_without_asking_again() -> None:
+def test_who_asks_during_an_election_is_served_by_its_winner_without_asking_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    election_s = service.ELECTION_S / 4
+    monkeypatch.setattr(service, "ELECTION_S", HANG_S)
+
     async def scenario() -> None:
         async with ControlPlane() as plane, channel(plane, "c1") as opened:
             call = stub(opened).Report(metadata=wire.metadata(plane.token, "w0.1"))
             answer = asyncio.ensure_future(call.read())
-            await asyncio.sleep(service.ELECTION_S / 4)
+            await asyncio.sleep(election_s)
             await plane.elect("c1")
             update = wire.unpack_update(await answer)
             assert isinstance(update, wire.Update)
