@@ -117,10 +117,15 @@ def led(status: client.StatusJson) -> bool:
     return status["quorum"] and not status["stale"]
 
 
+def is_whole(status: client.StatusJson) -> bool:
+    """Return whether all coordinators answer and have a vote. A leader needs only two of them."""
+    return led(status) and {*roles(status).values()} == {"leader", "follower"}
+
+
 @pytest.mark.cold  # it looks at their memory
 def test_three_coordinators_elect_a_leader_and_end_on_sigterm(job: Job) -> None:
     job.start()
-    status = job.status(lambda s: led(s) and all(row["pid"] for row in s["coordinators"]))
+    status = job.status(is_whole)
     assert {row["pid"] for row in status["coordinators"]} == {p.pid for p in job.processes.values()}
     assert sorted(row["role"] for row in status["coordinators"]) == ["follower", "follower", "leader"]
     for process in job.processes.values():
@@ -180,7 +185,7 @@ def newest_event(status: client.StatusJson) -> str:
 
 def lose(job: Job) -> str:
     """Kill a follower, delete its folder, restart it, and return its id."""
-    lost = next(name for name, role in roles(job.status(led)).items() if role != "leader")
+    lost = next(name for name, role in roles(job.status(is_whole)).items() if role != "leader")
     job.kill(lost)
     shutil.rmtree(job.folder / f"coordinator-{lost}")
     job.start(lost)
