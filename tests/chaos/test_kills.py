@@ -296,7 +296,7 @@ def test_every_worker_dies_at_once_and_the_summary_counts_the_lost_steps(tmp_pat
 
 def test_lost_steps_are_counted_although_the_leader_dies_with_the_workers(tmp_path: Path) -> None:
     with disturbed(tmp_path, LONG, workers=2, options=["--checkpoint", "off"]) as job:
-        job.wait_step(25)
+        job.wait_step(28)  # the committed step lags by up to 1.25 s, which is 7 steps
         leading = job.leader_pid()
         for row in members(job.wait_members(2)):
             job.kill(row["pid"])
