@@ -201,13 +201,14 @@ class LogPump:
         lower_priority()
         sources: dict[int, _Source] = {}
         while not self._closing or sources or self._coming:
+            closing = self._closing  # read before the pipes, or output that arrives just before close() would be lost
             self._admit(sources)
             busy = self._turn(sources)
             now = time.monotonic()
             for source in list(sources.values()):
                 self._display(source, source.lines.overdue(now))
                 drained = source.ended_at is not None and (source.pipe not in busy or now - source.ended_at > DRAIN_S)
-                if drained or (self._closing and source.pipe not in busy):
+                if drained or (closing and source.pipe not in busy):
                     self._finish(source, sources)
         self._selector.close()
         os.close(self._wake_read)
