@@ -62,6 +62,7 @@ def line_is_waited_for(watch):
     watch._thread.join(0.3)
 
 
+@pytest.mark.clock
 def test_a_kill_is_known_while_the_memory_is_being_freed(tmp_path):
     assert asyncio.run(watched(tmp_path, "time.sleep(600)", lambda child: child.kill())) == [(9, True), -9]
 

@@ -92,7 +92,8 @@ def test_two_workers_train_what_one_process_does_also_when_each_of_them_is_kille
     if FULL or name == "mnist":  # the other run shows as much
         with LiveJob(tmp_path / "undisturbed", script, **jobs) as job:
             check(job.finish(), alone, recoveries=0)
-    slowly = ",".join(f"applied:{step}:sleep:50@w1.1" for step in range(FIRST, FIRST + 60))  # until w0.2 is there
+    pauses_ms = enumerate([50] * 40 + [1000] * 20, FIRST)  # until w0.2 is there
+    slowly = ",".join(f"applied:{step}:sleep:{pause}@w1.1" for step, pause in pauses_ms)
     env = {"ORCH_FAILPOINTS": f"applied:{FIRST}:kill@w0.1,{slowly}"}
     with LiveJob(tmp_path / "killed", script, env=env, **jobs) as job:
         job.wait("w0.2 to hold the state", lambda status: has_trained("w0.2", status))
