@@ -25,8 +25,8 @@ from typing import Any, NoReturn
 from orch_core.local import proc
 from orch_core.testing import netns
 from orch_core.testing.die_with_parent import end_with_parent
-from orch_core.worker import fork_server
-from orch_core.worker import main as worker_main
+from orch_core.worker import fork_server, forking, script_loader
+from orch_core.worker.internals.clone_parent import clone
 from tests.support import warm
 
 #: What orch's processes and most scripts import, if it is there.
@@ -51,7 +51,7 @@ def enter() -> NoReturn:
         import_module(name)
     gc.collect()
     gc.freeze()
-    control.send(fork_server.unfit().encode() or b"ready")
+    control.send(forking.unfit().encode() or b"ready")
     run(serve(control))
 
 
@@ -61,7 +61,7 @@ def serve(control: socket.socket) -> Sequence[str]:
         data, fds, _, _ = socket.recv_fds(control, 16, 64, socket.MSG_CMSG_CLOEXEC)
         if not data:
             os._exit(0)
-        if fork_server.clone() == 0:
+        if clone() == 0:
             control.close()
             return _become(fds)
         for fd in fds:
@@ -75,7 +75,7 @@ def run(command: Sequence[str]) -> NoReturn:
     sys.orig_argv = list(command)
     code = 0
     try:
-        program = worker_main.program(command[1 + safe :])
+        program = script_loader.program(command[1 + safe :])
         sys.modules["__main__"].__annotations__ = {}
         if safe:
             del sys.path[0]
@@ -146,10 +146,10 @@ def _become(fds: Sequence[int]) -> Sequence[str]:
             return _serve_parent(theirs, order)
         theirs.close()
         warm.install(warm.Template(ours))
-    fork_server.adapt(order.environment)
+    forking.adapt(order.environment)
     _show(order)
     _open_streams(order.environment)
-    fork_server.renew()
+    forking.renew()
     multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # type: ignore[attr-defined]
     os.write(told, str(os.getpid()).encode())
     os.close(told)
@@ -184,8 +184,8 @@ def _show(order: warm.Order) -> None:
         os.putenv(name, value)
     numbers = proc.fields(Path("/proc/self/stat").read_bytes())[proc.ARGUMENTS]
     arguments, arguments_end, environment, environment_end = map(int, numbers)
-    fork_server.write_words(arguments, arguments_end, order.command)
-    fork_server.write_words(environment, environment_end, [f"{k}={v}" for k, v in order.environment.items()])
+    forking.write_words(arguments, arguments_end, order.command)
+    forking.write_words(environment, environment_end, [f"{k}={v}" for k, v in order.environment.items()])
 
 
 def _open_streams(environment: Mapping[str, str]) -> None:
