@@ -186,6 +186,34 @@ def orch_check_alerts(path: Path) -> str | None:
     """
 
 
+# ---- modes: a command plugin whose jobs do not use orch's training protocol ------------------------------------------
+
+
+@hookspec(firstresult=True)
+def orch_make_leader_rules() -> object | None:
+    """Create the rules by which the leader runs a job whose `JobSpec.mode` names this plugin (group ``orch.command``).
+
+    Called once in each coordinator of such a job. The types involved are internal, and may change in any release.
+
+    Returns:
+        An ``orch_core.protocol.leader.rules.Rules``. None is an error.
+    """
+
+
+@hookspec(firstresult=True)
+def orch_make_workers(host: Any) -> object | None:
+    """Create the supervisor of one host's workers, for a job whose `JobSpec.mode` names this plugin.
+
+    Called once in each agent that runs workers. The types involved are internal, and may change in any release.
+
+    Args:
+        host: An ``orch_core.agent.worker_interface.Host``, with the agent's means to start processes.
+
+    Returns:
+        An ``orch_core.agent.worker_interface.LocalWorkers``. None is an error.
+    """
+
+
 # ---- options ---------------------------------------------------------------------------------------------------------
 
 

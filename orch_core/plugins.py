@@ -156,6 +156,12 @@ class Plugins:
         """Return the command that a plugin adds as `orch NAME`. Raises PluginError."""
         return cast("click.Command", self._make("command", name, name=name))
 
+    def call_mode(self, mode: str, hook: str, **arguments: Any) -> Any:
+        """Return what a hook of the command plugin `mode` creates for its jobs. Raises PluginError."""
+        if (made := self._call("command", mode, hook, **arguments)) is None:
+            raise PluginError(f"{self.find('command', mode)} cannot run jobs: its {hook} returned None")
+        return made
+
     def integrate(self, name: str, after_import: Callable[[str, Callable[[], object]], None]) -> None:
         """Let the adapter for the framework `name` install itself, because the script has imported that framework."""
         self._call("integration", name, "orch_integrate", after_import=after_import)

@@ -44,6 +44,8 @@ def test_the_loader_knows_every_hook() -> None:
         "orch_add_options",
         "orch_check_alerts",
         "orch_count_servers",
+        "orch_make_leader_rules",
+        "orch_make_workers",
         *BROADCASTS,
     }
 

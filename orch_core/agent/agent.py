@@ -17,12 +17,12 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from orch_core import telemetry
+from orch_core import plugins, telemetry
 from orch_core.agent.cluster.fleet import Fleet
 from orch_core.agent.cluster.leader_assigned_roles import ClusterDuties, ClusterHost
 from orch_core.agent.coordinators import Coordinators, coordinator_program
 from orch_core.agent.coordinators import Program as CoordinatorProgram
-from orch_core.agent.folder import JobFolder
+from orch_core.agent.folder import HOST, JobFolder
 from orch_core.agent.leader_connection import Connect, LeaderConnection
 from orch_core.agent.report.display_interface import JobDisplay, JobSnapshot
 from orch_core.agent.report.event_reporter import EventReporter
@@ -37,6 +37,7 @@ from orch_core.agent.spawn.environment import (
 from orch_core.agent.spawn.fork_client import ForkServer
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Spawner
+from orch_core.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_core.agent.workers import WorkerProgram, Workers
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.errors import ConfigurationError
@@ -45,7 +46,7 @@ from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.status import Offer, Progress
 from orch_core.contracts.summary import Summary
 from orch_core.local.priority import raise_priority
-from orch_core.protocol.agent.children import Intent, inherited, reconcile
+from orch_core.protocol.agent.children import Intent, inherited
 from orch_core.protocol.agent.shutdown import Closing
 from orch_core.protocol.job_summary import exit_code, summarize
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
@@ -123,7 +124,7 @@ class Agent:
         self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, shared, self.changed)
         self._fork_server: ForkServer | None = None
         # The fork server can start only orch's own worker program.
-        if not self._submits and worker is worker_program and COLD_START not in shared:
+        if not (self._submits or job.spec.mode) and worker is worker_program and COLD_START not in shared:
             self._fork_server = ForkServer(
                 self._spawner,
                 self._pump,
@@ -135,18 +136,24 @@ class Agent:
         self._leader_connection = LeaderConnection(
             self._reporter, leaders, None if part is None else part.cluster_state
         )
-        self._workers = Workers(
-            folder,
-            job,
-            worker,
-            shared,
-            self._spawner,
-            self._pump,
-            self._fork_server,
-            self._reporter,
-            self,
-            () if part is None else inherited(part.cluster_state, self._reporter.agent, time.monotonic()),
-        )
+        self._workers: LocalWorkers
+        if job.spec.mode and not self._submits:
+            address = HOST if part is None else part.address
+            host = Host(folder, job, address, self._spawner, self._pump, self._reporter, self)
+            self._workers = plugins.installed().call_mode(job.spec.mode, "orch_make_workers", host=host)
+        else:  # in a job with a mode, the submitting host's `Workers` are never assigned a slot
+            self._workers = Workers(
+                folder,
+                job,
+                worker,
+                shared,
+                self._spawner,
+                self._pump,
+                self._fork_server,
+                self._reporter,
+                self,
+                () if part is None else inherited(part.cluster_state, self._reporter.agent, time.monotonic()),
+            )
         self._closing = Closing(job.spec.grace_s, leaders.values(), part is not None, time.monotonic())
         events = EventLog(folder.path / "events.jsonl", display.announce)
         is_watched = (part is not None and part.is_watched) or (cluster is not None and cluster.is_watched)
@@ -264,7 +271,7 @@ class Agent:
 
     def _interrupt(self) -> None:
         if self._closing.interrupt(time.monotonic(), time.time()):
-            how = "the job ends after this step"
+            how = "the script receives SIGTERM" if self._job.spec.mode else "the job ends after this step"
             if self._part is not None:
                 self._reporter.withdraw()
                 how = "the workers of this host leave, and the job continues (orch stop ends it)"
@@ -346,22 +353,11 @@ class Agent:
         intent = closing.intent(cluster_state, now)
         if self._submits and self._fleet is not None and intent in (Intent.END, Intent.KILL):
             self._fleet.stop_agents()
-        verdict = reconcile(
-            cluster_state,
-            self._job.spec,
-            workers.processes,
-            now,
-            intent,
-            self._leader_connection.heard_at,
-            self._id,
-            closing.until,
-        )
-        if verdict.failure is not None and closing.own is None:
-            self.failed(verdict.failure, own=True)
-        workers.carry_out(verdict.actions, now)
+        situation = Situation(cluster_state, intent, self._leader_connection.heard_at, self._id, closing.until)
+        dues.append(workers.reconcile(situation, now))
         self._report(now)
         self._display.show(self._snapshot())
-        return [due for due in (*dues, verdict.next_look) if due is not None]
+        return [due for due in dues if due is not None]
 
     def _judge_coordinators(self, now: float) -> None:
         cluster_state = self._leader_connection.cluster_state

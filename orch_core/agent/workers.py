@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Protocol, assert_never
+from typing import Any, assert_never
 
 from orch_core.agent.device_reports import DeviceReports, check_timeout_s
 from orch_core.agent.folder import JobFolder
@@ -23,6 +23,7 @@ from orch_core.agent.spawn.fork_client import ForkServer, PendingFork
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Child, Spawner
 from orch_core.agent.stack_dumps import StackCollector
+from orch_core.agent.worker_interface import Situation, Supervisor
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck
 from orch_core.contracts.device_messages import VARIABLE as DEVICE_BRIEF
@@ -37,7 +38,7 @@ from orch_core.local.death_detection_lock import Lifeline
 from orch_core.local.exit_report import VARIABLE as EXIT_REPORT
 from orch_core.local.exit_report import ExitReport
 from orch_core.local.step_timing_ring_buffer import VARIABLE as JOURNAL
-from orch_core.protocol.agent.children import Action, Kill, Process, Signal, Start, observe, prune
+from orch_core.protocol.agent.children import Action, Kill, Process, Signal, Start, observe, prune, reconcile
 from orch_core.protocol.agent.devices import free_device_for_main
 from orch_core.protocol.worker.leaderless import LeaderlessEnd
 
@@ -46,22 +47,6 @@ UNKILLABLE_S = 60.0  # a worker that SIGKILL has not ended by then is blocked in
 WorkerProgram = Callable[[JobSpec], Sequence[str]]
 
 logger = logging.getLogger(__name__)
-
-
-class Supervisor(Protocol):
-    """The callbacks through which `Workers` reports to the agent that owns it."""
-
-    def changed(self) -> None:
-        """Handle the start or exit of a worker."""
-
-    def failed(self, failure: Failure, *, own: bool) -> None:
-        """Record a failure of the job. `own` is true if only the agent can report it, because no worker can."""
-
-    def announce(self, sentence: str) -> None:
-        """Show a message to the user."""
-
-    def in_background(self, task: Callable[..., object], *arguments: object) -> None:
-        """Queue a call on a background thread that is allowed to block on the disk."""
 
 
 class Workers:
@@ -91,6 +76,7 @@ class Workers:
         self._devices, self._device_reports = reporter.devices, DeviceReports()
         self._devices.check_s = check_timeout_s(environment)
         self._cluster_state: ClusterState | None = None
+        self._has_failed = False
         self._stack_collector = StackCollector(folder.path, self._captured)
         self.journals = Journals(job.job, job.started_at)
 
@@ -150,6 +136,24 @@ class Workers:
         self.processes = tuple(replace(p, **changes) if p.worker == worker else p for p in self.processes)
 
     # ---------------------------------------------------------------- actions
+
+    def reconcile(self, situation: Situation, now: float) -> float | None:
+        """Start, signal and kill workers as the situation requires, and return when to call this again, if at all."""
+        verdict = reconcile(
+            situation.cluster_state,
+            self._job.spec,
+            self.processes,
+            now,
+            situation.intent,
+            situation.heard_at,
+            situation.agent,
+            situation.until,
+        )
+        if verdict.failure is not None and not self._has_failed:
+            self._has_failed = True
+            self._supervisor.failed(verdict.failure, own=True)
+        self.carry_out(verdict.actions, now)
+        return verdict.next_look
 
     def carry_out(self, actions: Iterable[Action], now: float) -> None:
         for action in actions:

@@ -72,7 +72,8 @@ def run_agent(
         display.announce(f"job {job.job}: {job.spec.script}, {what}, folder {folder.path}")
         if folder.previous is not None:
             display.announce(f"the files of the previous run are now in {folder.previous}")
-        if (job.spec.workers if part is None else part.offer.workers) > 1 and peer_memory.is_forbidden():
+        here = job.spec.workers if part is None else part.offer.workers
+        if here > 1 and not job.spec.mode and peer_memory.is_forbidden():
             display.announce(SLOWER)
         for word in words:
             display.announce(word)

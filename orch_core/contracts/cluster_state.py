@@ -204,6 +204,7 @@ class Recovery:
     reform_ms: float
     redo_ms: float
     total_ms: float
+    repeated_steps: int | None = None  # in a job with a `JobSpec.mode`, if it is known
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,6 +342,7 @@ class ClusterState:
     out_of_service: tuple[OutOfService, ...] = ()  # as the agents report them
     rejected: tuple[Rejection, ...] = ()  # joiners that do not fit, which their agents end
     device_hangs: tuple[Stuck, ...] = ()  # the newest workers that were killed because their device hung
+    mode_state: str = ""  # the replicated state of the plugin that `JobSpec.mode` names, as JSON
 
     @property
     def is_ending(self) -> bool:

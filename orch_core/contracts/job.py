@@ -56,7 +56,7 @@ class JobStatus(StrEnum):
 class ClusterSpec:
     """The settings of a job that `orch run --on` has submitted, from which any of its hosts can create its launcher."""
 
-    backend: str  # the name of the launcher plugin
+    backend: str  # the name of the launcher plugin; "": the user starts a command on each host
     target: str = ""  # the text after the colon: `h1,h2` in `ssh:h1,h2`
     options: Mapping[str, str] = field(default_factory=dict)
     per_host: int = 1  # workers per agent
@@ -114,6 +114,8 @@ class JobSpec:
     per_worker_batches: int = 0  # this many shards each get a whole batch of a framework; 0: shards split one batch
     cluster: ClusterSpec | None = None  # None unless `orch run --on` has submitted the job
     device_patience_s: float = 600.0  # the least time without progress after which a device counts as hanging
+    mode: str = ""  # the command plugin that runs the workers, such as "torchrun"; "": orch's own protocol
+    mode_settings: str = ""  # that plugin's settings, as JSON
 
     @property
     def coordinators_move(self) -> bool:

@@ -171,6 +171,7 @@ class AgentStatus:
     out_of_service: tuple[OutOfService, ...] = ()
     room: int | None = None  # the number of workers that its other devices can hold; None: none is out of service
     lost_room: int = 0  # by how many workers that has reduced its offer
+    mode_report: str = ""  # the report of the plugin that `JobSpec.mode` names, as JSON
 
 
 Status: TypeAlias = WorkerStatus | AgentStatus

@@ -49,3 +49,4 @@ class Summary:
     failure: Failure | None = None  # why it has failed
     left: bool = False  # this host left a multi-host job, which may still run on the other hosts
     version: Literal[1] = 1
+    mode: str = ""  # see `JobSpec.mode`

@@ -31,7 +31,8 @@ from orch_core.coordinator.membership import Membership
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.status_document import saved_at
 from orch_core.protocol.leader import decision
-from orch_core.protocol.leader.leader_state import HEARD_LIMIT, Clock, Decide, Judge
+from orch_core.protocol.leader.leader_state import HEARD_LIMIT, Clock, Judge
+from orch_core.protocol.leader.rules import Rules
 
 PROGRESS_S = 0.1  # progress is published at most this often
 HEARTBEAT_INTERVAL_S = 0.5  # ... and this often even if nothing has changed
@@ -68,7 +69,7 @@ class Leader:
         alone: bool = False,
         wall: Clock = time.time,
         clock: Clock = time.monotonic,
-        decide: Decide = decision.decide,
+        rules: Rules | None = None,
         first: ClusterState | None = None,
     ) -> None:
         """Set up the role. `first` is the cluster state to begin with if the log has none, instead of a new job's."""
@@ -82,7 +83,7 @@ class Leader:
         self._alone = alone
         self._wall = wall
         self._clock = clock
-        self._decide = decide
+        self._rules = rules or Rules()
         self._leader_term: _LeaderTerm | None = None
         self._resigned = 0  # consecutive terms that ended with a resignation
 
@@ -93,9 +94,9 @@ class Leader:
             began_ns = self._elections.began_ns
             logger.info("event=leading term=%d", leadership.term)
             is_alone = self._alone and len(self._consensus.status().voters) <= 1
-            judge = Judge(self._clock, self._decide, alone=is_alone)
+            judge = Judge(self._clock, self._rules.decide, alone=is_alone)
             leader_term = _LeaderTerm(leadership, self._consensus, self._board, judge, self._clock, self._wall)
-            leader_term.replaces_lost_replicas = self._replaces
+            leader_term.rules, leader_term.replaces_lost_replicas = self._rules, self._replaces
             if (cluster := self._spec.cluster) is not None and cluster.coordinators:
                 leader_term.membership = Membership(self._consensus, cluster.coordinators)
             leader_term.patience_s = min(RESIGN_AFTER_S * 2.0**self._resigned, RESIGN_AFTER_LIMIT_S)
@@ -159,6 +160,7 @@ class _LeaderTerm:
         self._wall = wall
         self.patience_s = RESIGN_AFTER_S
         self.resigned = False
+        self.rules = Rules()
         self.replaces_lost_replicas = False
         self.membership: Membership | None = None  # if the coordinators move
         self._commands: deque[_Command] = deque()
@@ -267,7 +269,7 @@ class _LeaderTerm:
     async def _execute(self, name: str, args: Mapping[str, str]) -> int:
         """Execute one command and return the revision that includes it. Raises ConfigurationError if it is invalid."""
         assert self._judge.cluster_state is not None
-        cluster_state = decision.command(self._judge.cluster_state, name, args, self._wall())
+        cluster_state = self.rules.command(self._judge.cluster_state, name, args, self._wall())
         if name == "evict" and "coordinator" in args:
             await self._leadership.replace(CoordinatorId(args["coordinator"]))
         if cluster_state.revision != self._judge.cluster_state.revision:
@@ -328,7 +330,7 @@ class _LeaderTerm:
         to_workers = now - self._showed_workers_at >= HEARTBEAT_INTERVAL_S
         if to_workers:
             self._showed_workers_at = now
-        progress = decision.progress(self._judge.cluster_state, self._judge.observed, self._judge.now)
+        progress = self.rules.progress(self._judge.cluster_state, self._judge.observed, self._judge.now)
         self._board.show(progress, to_workers=to_workers)
         self._measure(self._judge.cluster_state, now)
 
@@ -345,6 +347,9 @@ class _LeaderTerm:
         gone = {slot.worker for slot in cluster_state.places if slot.state is IncarnationState.GONE}
         for worker in self._judge.workers.keys() - gone:  # departed workers have no heartbeat age
             telemetry.HEARTBEAT_AGE.set(self._judge.now - self._judge.workers[worker].at, {"orch.worker": worker})
+        for report, agent in self._judge.observed.reports() if cluster_state.job.mode else ():
+            if report.worker in cluster_state.living_members:  # only its agent reports for such a worker
+                telemetry.HEARTBEAT_AGE.set(self._judge.now - agent.at, {"orch.worker": report.worker})
         if cluster_state.job.checkpoint and cluster_state.first_step_at is not None and cluster_state.finished is None:
             # Before the first checkpoint, the age counts from the first step: that much training would be lost.
             telemetry.CHECKPOINT_AGE.set(

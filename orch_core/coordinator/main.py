@@ -106,6 +106,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
         board = Board()
         elections = Elections(consensus, Obstacles(folder))
         moves = job.spec.coordinators_move
+        rules = plugins.installed().call_mode(job.spec.mode, "orch_make_leader_rules") if job.spec.mode else None
         leader = Leader(
             consensus,
             job.spec,
@@ -114,6 +115,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             started_at=job.started_at,
             replaces_lost_replicas=job.agent_pid != 0 and not moves,
             alone=me == job.founder if moves else len(job.coordinators) == 1,
+            rules=rules,
             first=_saved_state(folder.parent / SAVED_STATE) if me == job.founder else None,
         )
         service = Service(job, consensus, board, leader, folder.parent / ARCHIVE)

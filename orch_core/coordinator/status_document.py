@@ -70,8 +70,11 @@ def _hosts_to_lose(cluster_state: ClusterState, consensus: ConsensusStatus) -> i
 
 
 def _manager(cluster_state: ClusterState) -> str | None:
-    """Return the id of the agent that starts and replaces hosts, or None if no agent does."""
-    return None if cluster_state.job.cluster is None else cluster_state.manager
+    """Return the agent that starts and replaces hosts, "user" without a launcher, or None if nobody does."""
+    cluster = cluster_state.job.cluster
+    if cluster is not None and not cluster.backend:
+        return "user"
+    return None if cluster is None else cluster_state.manager
 
 
 def _coordinator(row: CoordinatorAddress | Replica, pid: int, consensus: ConsensusStatus) -> dict[str, Any]:

@@ -168,6 +168,22 @@ def reserve(address: str) -> socket.socket:
         raise ConfigurationError(f"cannot listen on {address}: {error.strerror or error}") from error
 
 
+def claim(address: str) -> socket.socket | None:
+    """Return a socket if `address` belongs to this host and no other process holds such a socket, otherwise None.
+
+    This elects one of several processes that were given the same address. The socket is bound to the UDP port and
+    never used, so the TCP port stays free. Raises ConfigurationError if the name is unknown.
+    """
+    endpoint = endpoints(*split(address))[0]
+    lock = _tracked(socket.socket(endpoint.family, socket.SOCK_DGRAM))
+    try:
+        lock.bind(endpoint.address)
+    except OSError:
+        lock.close()
+        return None
+    return lock
+
+
 def listen(host: str, port: int = 0) -> socket.socket:
     """Return a TCP socket that listens on `host`.
 

@@ -43,9 +43,9 @@ def summarize(
         shards=spec.shards,
         cuts=shown(finished.cuts) if finished and finished.cuts else str(spec.shards),
         seed=spec.seed,
-        bit_exact=finished.bit_exact if finished else True,
+        bit_exact=finished.bit_exact if finished else not spec.mode,
         inexact=finished.inexact if finished else "",
-        weights_sha256=finished.weights_sha256 if finished else None,
+        weights_sha256=(finished.weights_sha256 or None) if finished else None,
         final=finished.final if finished else progress.means,
         wall_s=round(ended_at - started_at, 3),
         first_step_s=round(first_at - started_at, 3) if first_at is not None else None,
@@ -62,6 +62,7 @@ def summarize(
         evaluated_at=progress.evaluated_at,
         failure=failure,
         left=left,
+        mode=spec.mode,
     )
 
 

@@ -24,6 +24,7 @@ from orch_core.coordinator.publish import Board
 from orch_core.protocol.leader import decision as cluster
 from orch_core.protocol.leader import leader_state
 from orch_core.protocol.leader.decision import NextClusterState, Observed
+from orch_core.protocol.leader.rules import Rules
 from orch_core.testing.consensus_fake import FakeCluster
 from tests.support.control import until, worker_status
 
@@ -57,7 +58,7 @@ class Stage:
             alone=self.alone,
             wall=lambda: 1000.0 + self.now,
             clock=lambda: self.now,
-            decide=self._decide,
+            rules=Rules(decide=self._decide),
         )
 
     def _decide(self, cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextClusterState:

@@ -51,6 +51,7 @@ class Reporter:
         self.coming, self.leaving, self.cannot_launch = 0, False, ""  # these and `ports`: see `AgentStatus`
         self.ports: tuple[str, str] | None = None
         self.dashboard: DashboardStatus | None = None
+        self.mode_report = ""
         self.agent = agent or AgentId(f"agent-{self._host}")
         self.devices = DevicePool(self.agent, self._host, wanted=0 if offer is None else offer.room)
         self._sequence = first_sequence()
@@ -93,6 +94,7 @@ class Reporter:
             out_of_service=self.devices.out_of_service,
             room=room,
             lost_room=0 if self.offer is None or offer is None else self.offer.room - offer.room,
+            mode_report=self.mode_report,
         )
 
     def _report(self, process: Process) -> ProcessReport:

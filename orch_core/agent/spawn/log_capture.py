@@ -124,7 +124,7 @@ def _line(line: bytes, skipped: int = 0) -> str:
 class _Source:
     worker: str
     pipe: int
-    file: int
+    files: tuple[int, ...]
     shown: bool = True  # whether the output is also displayed
     lines: Lines = field(default_factory=Lines)
     ended_at: float | None = None  # when the worker exited
@@ -152,16 +152,19 @@ class LogPump:
     def start(self) -> None:
         self._thread.start()
 
-    def open(self, worker: str, path: Path, *, shown: bool = True) -> int:
+    def open(self, worker: str, path: Path, *, shown: bool = True, copy: Path | None = None) -> int:
         """Start capturing a new worker's output to `path`, and return the write end of its pipe.
 
-        The caller closes the descriptor after spawning the worker. Raises OSError.
+        `copy` is a second file to write. The caller closes the descriptor after spawning the worker. Raises OSError.
         """
-        file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        files: list[int] = []
         try:
+            for one in (path,) if copy is None else (path, copy):
+                files.append(os.open(one, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600))  # noqa: PERF401 - closed below
             read, write = os.pipe2(os.O_CLOEXEC)
         except OSError:
-            os.close(file)
+            for file in files:
+                os.close(file)
             raise
         os.set_blocking(read, False)
         try:
@@ -169,7 +172,7 @@ class LogPump:
         except OSError:
             pass  # the user's limit on pipe memory is reached; the default size works too
         with self._lock:
-            self._coming.append(_Source(worker, read, file, shown))
+            self._coming.append(_Source(worker, read, tuple(files), shown))
         self._poke()
         return write
 
@@ -249,18 +252,19 @@ class LogPump:
             return
         self._selector.unregister(source.pipe)
         self._display(source, source.lines.end())
-        os.close(source.pipe)
-        os.close(source.file)
+        for descriptor in (source.pipe, *source.files):
+            os.close(descriptor)
 
     def _display(self, source: _Source, text: str) -> None:
         if text and source.shown:
             self._show(source.worker, text)
 
     def _write(self, source: _Source, data: bytes) -> None:
-        view = memoryview(data)
         try:
-            while view:
-                view = view[os.write(source.file, view) :]
+            for file in source.files:
+                view = memoryview(data)
+                while view:
+                    view = view[os.write(file, view) :]
         except OSError as error:
             if not self._warned:
                 self._warned = True

@@ -62,6 +62,14 @@ class Child:
             except OSError:
                 pass
 
+    def signal_group(self, number: int) -> None:
+        """Send a signal to the child and its whole process group, which reaches a program behind a shell script."""
+        if self.alive:
+            try:
+                os.killpg(self.pid, number)
+            except OSError:
+                self.signal(number)
+
     def kill(self) -> None:
         """Send SIGKILL to the child and its whole process group."""
         if self.alive:

@@ -23,7 +23,10 @@ def command(job: str | None) -> None:
             raise
         click.echo("the job has no leader, so its agents are stopped; hosts that cannot be reached may train on")
     else:
-        click.echo(f"job {name} ends after its current step")
+        from orch_core.agent import folder
+
+        how = ": its script receives SIGTERM" if folder.read_description(path).spec.mode else " after its current step"
+        click.echo(f"job {name} ends{how}")
 
 
 def _stop_agents(path: Path) -> bool:

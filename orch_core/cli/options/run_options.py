@@ -206,7 +206,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
         given.get("coordinators", COORDINATORS),
         given["job"],
         given.get("summary"),
-        _dashboard_port(given),
+        dashboard_port(given),
         given.get("dashboard_host") or DASHBOARD_HOST,
         given.get("dashboard_url") or "",
         resumed,
@@ -318,7 +318,8 @@ def _location(given: str | None) -> str:
     return "" if given == "off" else location_of(given)
 
 
-def _dashboard_port(given: Mapping[str, Any]) -> int | None:
+def dashboard_port(given: Mapping[str, Any]) -> int | None:
+    """Return the port of the dashboard, or None without `--dashboard`, which its other options require."""
     if given.get("dashboard"):
         return DASHBOARD_PORT if given["dashboard_port"] is None else int(given["dashboard_port"])
     for what in ("port", "host", "url"):

@@ -210,7 +210,8 @@ class StatusFormatter:
         self._events = max(self._events, cluster_state.events_total)
         events = cluster_state.events[-new:] if new > 0 else ()
         news = [_one_line(event.text) for event in events if self._is_news(event, cluster_state.job)]
-        news += [recovery_text(r) for r in cluster_state.recoveries[self._recoveries :]]
+        if not cluster_state.job.mode:  # a mode describes its recoveries in events
+            news += [recovery_text(r) for r in cluster_state.recoveries[self._recoveries :]]
         self._recoveries = max(self._recoveries, len(cluster_state.recoveries))
         return news
 
@@ -280,6 +281,8 @@ def _numbers(snapshot: JobSnapshot, still_s: float, wall: float) -> list[Part]:
             left_s = None if cluster_state is None else remaining_s(cluster_state, progress, wall)
             if left_s is not None:
                 parts.append((Weight.LEFT, f"{lasted(left_s)} left"))
+        elif snapshot.spec.mode and progress.steps_per_s:
+            parts.append((Weight.SPEED, f"{progress.steps_per_s:,.3g} steps/s"))
     if cluster_state is not None and cluster_state.view is not None:
         parts.append((Weight.WORKERS, _who(cluster_state.view.workers)))
         parts.append((Weight.VIEW, f"view {cluster_state.view.number}"))
@@ -332,7 +335,8 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     rows = [("job", f"{summary.job} {how} after {summary.wall_s:.1f} s")]
     resumed = f", from step {summary.resumed_at} on" if summary.resumed_at else ""
     rows.append(("steps", f"{summary.steps}{resumed}{first}, {summary.steps_per_s:.1f} steps/s"))
-    rows.append(("samples", f"{summary.samples} in {_count(summary.epochs, 'epoch')}"))
+    if not summary.mode:
+        rows.append(("samples", f"{summary.samples} in {_count(summary.epochs, 'epoch')}"))
     if summary.final:
         rows.append(("last step", ", ".join(f"{clean(k)} {_number(v)}" for k, v in summary.final.items())))
     if summary.evaluated:
@@ -340,7 +344,11 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
         rows.append(("evaluated", f"{found} after step {summary.evaluated_at}"))
     rows.append(("views", _views(summary)))
     rows.append(("recoveries", _recoveries(summary)))
-    if summary.lost_steps:
+    if summary.mode and (summary.recoveries or summary.lost_steps):
+        unknown = sum(recovery.repeated_steps is None for recovery in summary.recoveries)
+        more = f", and an unknown number after {_count(unknown, 'restart')}" if unknown else ""
+        rows.append(("repeated", f"{_count(summary.lost_steps, 'step')}{more}"))
+    elif summary.lost_steps:
         rows.append(
             (
                 "LOST STEPS",

@@ -52,6 +52,7 @@ class End:
     checkpoint: Saved | None
     command: str  # the command that resumes the job, or "" if it finished
     part: str = ""  # in a multi-host job, the folder's owner: "agent", "coordinator" or "launcher"
+    mode: str = ""  # see `JobSpec.mode`
 
     def json(self) -> dict[str, Any]:
         return asdict(self)
@@ -64,6 +65,8 @@ class End:
             return [f"to continue: {self.command}"]
         if self.how == LEFT or (self.how == KILLED and self.part):
             return [f"to take part again: {self.command}"]
+        if self.mode:
+            return [f"to start the script again, which resumes if it loads its own checkpoint: {self.command}"]
         saved, way = "nothing is saved", "to begin anew"
         if self.checkpoint is not None:
             whose = ", by an earlier run of this job" if self.checkpoint.earlier else ""
@@ -80,7 +83,8 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     """
     described = folder.read_description(path)
     ended = outcome(path, summary)
-    saved = None if ended.how == LEFT else _saved(path, described, has_failed=ended.how == JobStatus.FAILED)
+    has_failed = ended.how == JobStatus.FAILED
+    saved = None if ended.how == LEFT or ended.mode else _saved(path, described, has_failed=has_failed)
     resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
     command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(described, resumes=resumes)
     if ended.how == KILLED and described.on:
@@ -102,7 +106,7 @@ def outcome(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     if described.on and step != 0:
         part = LAUNCHER
     written = [file.stat().st_mtime for pattern in TRACES for file in path.glob(pattern)]
-    return End(how, why, step, max(written, default=described.started_at), None, "", part)
+    return End(how, why, step, max(written, default=described.started_at), None, "", part, described.spec.mode)
 
 
 def describe(path: Path) -> list[str]:

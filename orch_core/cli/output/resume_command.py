@@ -21,6 +21,8 @@ def resumed(subcommand: str, options: RunOptions, job: str) -> tuple[str, ...]:
 
     They include `--job`, because the same script may have a newer job by the time they are used.
     """
+    if options.asked.mode:
+        return as_typed()  # the script finds its own checkpoint
     script = script_words(options.asked.script, options.asked.args, module=options.asked.module)
     return (subcommand, RESUME, "--job", job, *_kept(options.typed), *script)
 

@@ -112,7 +112,7 @@ class Closing:
         elif leaderless_s >= GIVE_UP_S and not any(p.alive for p in processes):
             gave_up = self._end.gave_up
             if gave_up or not self.leaves or spec.cluster is not None:
-                self._ends_alone, self._last_failure = True, _no_leader(gave_up or "it has no live worker")
+                self._ends_alone, self._last_failure = True, _no_leader(gave_up or "it has no live worker", spec.mode)
 
     def _end_after(self, members: Sequence[Process]) -> None:
         """End a job that has finished training, once this host's `members` have exited.
@@ -166,7 +166,7 @@ class Closing:
         if self._is_leaderless(asked_at, now):
             return Intent.END
         # The current step may outlast the grace period. Workers then save the state from before that step.
-        trains = cluster_state is None or cluster_state.finished is None
+        trains = cluster_state is None or (cluster_state.finished is None and not cluster_state.job.mode)
         return Intent.END if trains and now - asked_at >= self.grace_s / 2 else Intent.DRAIN
 
     def is_over(self, cluster_state: ClusterState | None, now: float, *, busy: bool) -> bool:
@@ -225,9 +225,9 @@ class Closing:
         return failure.worker not in self.coordinators  # not the failure of the coordinators themselves
 
 
-def _no_leader(detail: str) -> Failure:
+def _no_leader(detail: str, mode: str = "") -> Failure:
     message = (
         f"no leading coordinator can be reached, so this host gives up: {detail}; unless the job has continued on "
-        "other hosts, start it again with --resume"
+        f"other hosts, start it again{'' if mode else ' with --resume'}"
     )
     return Failure(WorkerId("agent"), "exit", message)

@@ -19,7 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from orch_core import telemetry
+from orch_core import recovery_spans, telemetry
 from orch_core.contracts import codec
 from orch_core.contracts.address import split
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Recovery, View, ViewMember
@@ -228,34 +228,10 @@ class ControlThread:
 
     def _trace(self, recovery: Recovery) -> None:
         """Export a finished recovery to telemetry, with its phases as spans of a trace that all members write to."""
-        telemetry.RECOVERY_DURATION.record(recovery.total_ms / 1000)
         job = self._setting
-        trace = telemetry.trace_of(telemetry.RECOVERY, job.spec.name, job.started_at, recovery.view)
         leads = self._view is not None and self._view.workers[:1] == (job.worker,)
-        end = time.time_ns() - int((time.monotonic() - self._clock.done_at) * 1e9)
-        facts: dict[str, telemetry.Attribute] = {
-            "view": int(recovery.view),
-            "step": int(recovery.step),
-            "cause": recovery.cause.value,
-        }
-        mine = telemetry.past_span(
-            telemetry.RECOVERY,
-            end - int(recovery.total_ms * 1e6),
-            end,
-            trace=trace,
-            span_id=trace.root if leads else 0,
-            parent=0 if leads else trace.root,
-            attributes=facts,
-        )
-        for name, lasted_ms in (
-            (telemetry.REDO, recovery.redo_ms),
-            (telemetry.REFORM, recovery.reform_ms),
-            (telemetry.AGREE, recovery.agree_ms),
-            (telemetry.DETECT, recovery.detect_ms),
-        ):
-            begin = end - int(lasted_ms * 1e6)
-            telemetry.past_span(name, begin, end, trace=trace, parent=mine, attributes=facts)
-            end = begin
+        end_ns = time.time_ns() - int((time.monotonic() - self._clock.done_at) * 1e9)
+        recovery_spans.export(recovery, job.spec.name, job.started_at, end_ns, leads=leads)
 
     def _wait_s(self) -> float:
         due = [POLL_S]
