@@ -38,6 +38,7 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     ("integration", "transformers"): "transformers",
     ("command", "check"): "check",
     ("command", "demo"): "demo",
+    ("command", "torchrun"): "torchrun",
 }
 
 

@@ -1,0 +1,1 @@
+"""The `orch torchrun` command, which runs scripts that were written for torchrun."""

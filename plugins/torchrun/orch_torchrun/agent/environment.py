@@ -1,0 +1,105 @@
+"""The command lines and environments of the processes, which are those of torchrun as far as possible."""
+
+import os
+import re
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn.environment import COLD_START
+from orch_core.agent.spawn.process_group import World
+from orch_core.contracts import codec
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobSpec
+from orch_core.local import script_location
+from orch_torchrun.process.order import VARIABLE, Order
+from orch_torchrun.settings import settings_of
+from orch_torchrun.state import Generation, Member
+
+PYTHON = (sys.executable, "-P", "-u", "-m")
+PROCESS, FORK_SERVER = (*PYTHON, "orch_torchrun.process.main"), (*PYTHON, "orch_torchrun.process.fork_server")
+IMPORTS_TORCH = re.compile(r"^(import|from) +torch\b", re.MULTILINE)
+SETS_VARIABLE = re.compile(r"environ *\[[^\]]*\] *=[^=]|environ\.(setdefault|update)\(|putenv\(|load_dotenv\(")
+
+
+def shared(base: Mapping[str, str], spec: JobSpec) -> dict[str, str]:
+    """Return the environment that all of a host's processes have in common, derived from the user's `base`."""
+    settings = settings_of(spec)
+    defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"} | ({"OMP_NUM_THREADS": "1"} if settings.processes > 1 else {})
+    limit = spec.max_restarts if settings.restart_limit is None else settings.restart_limit
+    return {
+        **defaults,
+        **base,
+        "ROLE_NAME": settings.role,
+        "TORCHELASTIC_MAX_RESTARTS": str(limit),
+        "TORCHELASTIC_RUN_ID": settings.run_id,
+        "TORCHELASTIC_SIGNALS_TO_HANDLE": settings.signals,
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+    }
+
+
+def of_rank(
+    common: Mapping[str, str], spec: JobSpec, generation: Generation, member: Member, local_rank: int
+) -> dict[str, str]:
+    """Return the environment of one rank, without its error file. Raises ConfigurationError."""
+    store_host = generation.members[0].address
+    world = World(generation.size, member.first_rank, member.processes, store_host, generation.store_port)
+    variables = {**common, **world.variables(local_rank)}
+    variables |= {
+        "GROUP_RANK": str(generation.members.index(member)),
+        "GROUP_WORLD_SIZE": str(len(generation.members)),
+        "ROLE_RANK": variables["RANK"],
+        "ROLE_WORLD_SIZE": variables["WORLD_SIZE"],
+        "TORCHELASTIC_RESTART_COUNT": str(generation.number - 1),
+    }
+    if settings_of(spec).virtual_local_rank:
+        variables |= {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": _device(common, local_rank)}
+    return variables
+
+
+def with_order(variables: Mapping[str, str], name: str, order: Order) -> dict[str, str]:
+    """Return an environment that gives a process its instructions, and by which its descendants are found."""
+    return {**variables, guardian.WORKER_MARKER: name, VARIABLE: codec.encode(order).decode()}
+
+
+def arguments(spec: JobSpec, base: Mapping[str, str], local_rank: int) -> tuple[tuple[str, ...], bool]:
+    """Return the `arguments` and `executes` of a `RankOrder`."""
+    rest = [word.replace("${local_rank}", str(local_rank)) for word in spec.args]
+    if settings_of(spec).no_python:
+        return (spec.script, *rest), True
+    if python := base.get("PYTHON_EXEC"):
+        script = ("-m", spec.script) if spec.module else (script_location.script_path(spec.script),)
+        return (python, "-u", *script, *rest), True
+    return (*(["-m"] if spec.module else []), spec.script, *rest), False
+
+
+def why_cold(spec: JobSpec, base: Mapping[str, str]) -> str:
+    """Return the reason why the script must import torch itself, or "" if it can be forked with torch imported."""
+    if COLD_START in base:
+        return f"{COLD_START} is set"
+    if settings_of(spec).no_python:
+        return ""
+    path = script_location.script_path(spec.script)
+    if spec.module:
+        stem = os.path.join(script_location.module_folder(), *spec.script.split("."))
+        path = f"{stem}/__main__.py" if os.path.isdir(stem) else f"{stem}.py"
+    try:
+        source = Path(path).read_text(errors="replace")
+    except OSError:
+        return ""
+    found = IMPORTS_TORCH.search(source)
+    if SETS_VARIABLE.search(source if found is None else source[: found.start()]):
+        return f"{spec.script} sets environment variables before it imports torch"
+    return ""
+
+
+def _device(base: Mapping[str, str], local_rank: int) -> str:
+    if (visible := base.get("CUDA_VISIBLE_DEVICES")) is None:
+        return str(local_rank)
+    devices = visible.split(",")
+    if local_rank >= len(devices):
+        raise ConfigurationError(
+            f"--virtual-local-rank needs a device for each process, but CUDA_VISIBLE_DEVICES is {visible!r}"
+        )
+    return devices[local_rank].strip()

@@ -1,0 +1,135 @@
+"""This host's processes of one generation, from their start to the reports on their exits."""
+
+import os
+import time
+from collections.abc import Mapping
+
+from orch_core.agent.report.step_telemetry_export import Journals
+from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn.fork_client import ForkServer
+from orch_core.agent.spawn.process import Child
+from orch_core.agent.spawn.process_group import ProcessGroup
+from orch_core.agent.worker_interface import Host
+from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import WorkerId
+from orch_core.protocol.agent.children import Process
+from orch_torchrun.agent import environment
+from orch_torchrun.agent.log_files import ERROR_FILE, LogFolder
+from orch_torchrun.agent.rank import Rank
+from orch_torchrun.agent.weight_history import WeightHistory
+from orch_torchrun.process.order import Order, RankOrder
+from orch_torchrun.reports import RankReport, StartEvidence
+from orch_torchrun.state import Generation, Member
+
+
+class LocalGeneration:
+    """The ranks that one member runs in one generation."""
+
+    def __init__(
+        self,
+        host: Host,
+        generation: Generation,
+        member: Member,
+        fork_server: ForkServer | None,
+        journals: Journals,
+        history: WeightHistory,
+    ) -> None:
+        self._host, self._generation, self._member = host, generation, member
+        self._journals, self._history = journals, history
+        self.group = ProcessGroup(
+            host.spawner, fork_server, started=self._started, exited=self._exited, failed=self._not_started
+        )
+        ranks = [Rank(host, generation.worker(rank), rank, rank - member.first_rank) for rank in member.ranks]
+        self.ranks: Mapping[str, Rank] = {rank.worker: rank for rank in ranks}
+        self.evidence: StartEvidence | None = None
+        self._asked_at: float | None = None  # Unix time
+        self._exited_at: dict[str, float] = {}  # monotonic time
+
+    @property
+    def reports(self) -> tuple[RankReport, ...]:
+        """The reports on the processes that have started."""
+        return tuple(rank.report for rank in self.ranks.values() if rank.report is not None)
+
+    @property
+    def processes(self) -> tuple[Process, ...]:
+        """The core's records of the processes that have started."""
+        return tuple(
+            Process(rank.worker, child.pid, child.started_at, self._exited_at.get(rank.worker), child.exit_code)
+            for rank in self.ranks.values()
+            if (child := rank.child) is not None
+        )
+
+    def start(self, common: Mapping[str, str], logs: LogFolder) -> None:
+        """Start all ranks. `common` is the environment that they share."""
+        generation, spec = self._generation, self._host.job.spec
+        for rank in self.ranks.values():
+            try:
+                variables = environment.of_rank(common, spec, generation, self._member, rank.local_rank)
+            except ConfigurationError as error:
+                self._not_started(rank.worker, error)
+                return
+            output = rank.open(logs, generation.number)
+            variables["TORCHELASTIC_ERROR_FILE"] = "" if rank.folder is None else str(rank.folder / ERROR_FILE)
+            order = RankOrder(
+                *environment.arguments(spec, common, rank.local_rank),
+                generation=generation.number,
+                rank=rank.rank,
+                world_size=generation.size,
+                is_first_local=rank.local_rank == 0,
+                counters=rank.counters_path,
+                journal=self._journals.open(rank.worker) or "",
+                outputs={stream: f"/proc/{os.getpid()}/fd/{pipe}" for stream, pipe in rank.pipes.items()},
+            )
+            variables = environment.with_order(variables, rank.worker, Order(rank=order))
+            self.group.start(rank.worker, environment.PROCESS, variables, output)
+
+    def refresh(self, passed_s: float) -> None:
+        """Update the reports on the live processes, `passed_s` seconds after the previous update."""
+        for rank in self.ranks.values():
+            rank.refresh(passed_s)
+            self._look_for_evidence(rank)
+
+    def end(self, now: float, grace_s: float, number: int) -> float | None:
+        """End the processes like :meth:`ProcessGroup.end`. From now on their exit codes mean nothing."""
+        self._asked_at = self._asked_at or time.time()
+        return self.group.end(now, grace_s, number)
+
+    def kill(self) -> None:
+        """Kill the processes at once."""
+        self._asked_at = self._asked_at or time.time()
+        self.group.kill()
+
+    def close(self) -> None:
+        """Kill the processes and release their files. Idempotent."""
+        self.kill()
+        for rank in self.ranks.values():
+            self._journals.ended(rank.worker)
+            rank.close()
+
+    def _look_for_evidence(self, rank: Rank) -> None:
+        if self.evidence is None and rank.local_rank == 0 and rank.report is not None and rank.report.steps:
+            self.evidence = self._history.evidence(self._generation.number, rank.counters())
+
+    def _started(self, child: Child) -> None:
+        self.ranks[child.name].started(child)
+        self._journals.began(WorkerId(child.name), child.pid)
+        self._host.supervisor.changed()
+
+    def _not_started(self, name: str, error: ConfigurationError) -> None:
+        self._host.supervisor.failed(Failure(WorkerId(name), "configuration", str(error), exit_code=2), own=True)
+        self._host.supervisor.changed()
+
+    def _exited(self, child: Child) -> None:
+        host, rank = self._host, self.ranks[child.name]
+        assert child.exit_code is not None
+        self._exited_at[child.name] = time.monotonic()
+        rank.exited(child.exit_code, self._asked_at)
+        self._look_for_evidence(rank)
+        if rank.local_rank == 0:
+            self._history.add(self._generation.number, rank.counters())
+        rank.close()
+        self._journals.ended(rank.worker)
+        host.pump.ended(rank.worker)
+        host.supervisor.in_background(guardian.sweep, str(host.folder.path), rank.worker)
+        host.supervisor.changed()

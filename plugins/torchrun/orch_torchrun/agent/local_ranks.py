@@ -1,0 +1,185 @@
+"""The component that an agent runs in place of orch's `Workers`: it follows the leader's generations on one host.
+
+It decides nothing about restarts. It starts its processes of a generation at most once, and ends them when the leader
+orders it, when a later generation exists, or when the agent itself has received a signal.
+"""
+
+import asyncio
+import os
+import secrets
+import signal
+import time
+
+from orch_core import recovery_spans
+from orch_core.agent.report.step_telemetry_export import Journals
+from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn.environment import FORK_SERVER
+from orch_core.agent.spawn.fork_client import NAME, ForkServer
+from orch_core.agent.worker_interface import Host, Situation
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.ids import GlobalStep
+from orch_core.protocol.agent.children import Intent, Process
+from orch_core.protocol.leader.failure_detector import STALE_S
+from orch_torchrun.agent import environment
+from orch_torchrun.agent.generation import LocalGeneration
+from orch_torchrun.agent.log_files import LogFolder
+from orch_torchrun.agent.stores import Stores
+from orch_torchrun.agent.weight_history import WeightHistory
+from orch_torchrun.reports import HostReport
+from orch_torchrun.settings import settings_of
+from orch_torchrun.state import Generation, Member, state_of
+
+AGENT_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP")  # the agent handles these itself
+
+
+class LocalRanks:
+    """The :class:`orch_core.agent.worker_interface.LocalWorkers` of an `orch torchrun` job."""
+
+    def __init__(self, host: Host) -> None:
+        self._host, self._settings = host, settings_of(host.job.spec)
+        self._boot, self._address = secrets.token_hex(4), self._settings.store_host or host.address
+        self._variables = environment.shared(os.environ, host.job.spec)
+        self._fork_server = self._make_fork_server()
+        self._stores = Stores(host, self._fork_server, self._variables, self._address, self._settings.store_port)
+        self._logs, self._history = LogFolder(self._settings, host.folder.path), WeightHistory()
+        self.journals = Journals(host.job.job, host.job.started_at)
+        self._local: LocalGeneration | None = None  # of the generation `_seen`, if this host has started it
+        self._seen = 0
+        self._ends_at: float | None = None  # when the leader's order to end `_seen` takes effect
+        self._signal: int = signal.SIGTERM
+        self._is_warm = self._handles_signals = False
+        self._refreshed_at = time.monotonic()
+        self._exported = 0  # the newest generation whose recovery has been exported
+
+    @property
+    def processes(self) -> tuple[Process, ...]:
+        return () if self._local is None else self._local.processes
+
+    @property
+    def busy(self) -> bool:
+        return self._local is not None and self._local.group.busy
+
+    def refresh(self, now: float) -> None:
+        passed_s, self._refreshed_at = min(now - self._refreshed_at, STALE_S), now  # this agent may have been stopped
+        if self._local is not None:
+            self._local.refresh(passed_s)
+
+    def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
+        generation = None if cluster_state is None else state_of(cluster_state).generation
+        if cluster_state is None or generation is None or self._local is None or generation.number != self._seen:
+            return None
+        if generation.first_step is not None and self._exported < generation.number:
+            self._exported = generation.number
+            for rank in self._local.ranks.values():
+                rank.set_first_step(generation.first_step)
+            self._export_recovery(cluster_state, self._local)
+        return None
+
+    def reconcile(self, situation: Situation, now: float) -> float | None:
+        self._handle_signals()
+        cluster_state, dues = situation.cluster_state, []
+        continues = situation.intent is Intent.RUN and not (cluster_state is not None and cluster_state.is_ending)
+        generation = None if cluster_state is None else state_of(cluster_state).generation
+        if generation is not None and generation.number > self._seen and not self.busy:
+            self._enter(generation, starts=continues)
+        dues.append(self._end_if_due(generation, situation.intent, now, continues=continues))
+        if continues and self._fork_server is not None:
+            dues.append(self._fork_server.reconcile(now))
+        if continues and not (self._fork_server is not None and self._fork_server.is_warming(now)):
+            dues.append(self._stores.reconcile(now))
+            self._is_warm |= bool(self._stores.port)
+        self._host.reporter.mode_report = self._report().encode()
+        return min((due for due in dues if due is not None), default=None)
+
+    def close(self) -> None:
+        if self._local is not None:
+            self._local.close()
+        self._stores.close()
+        if self._fork_server is not None:
+            self._fork_server.close()
+        self.journals.close()
+
+    def _make_fork_server(self) -> ForkServer | None:
+        host = self._host
+        if why := environment.why_cold(host.job.spec, self._variables):
+            host.supervisor.announce(f"each restart imports torch again, which takes seconds, because {why}")
+            return None
+        return ForkServer(
+            host.spawner,
+            host.pump,
+            host.folder.log_of(NAME),
+            lambda agent, control: (*environment.FORK_SERVER, str(agent), str(control)),
+            {**self._variables, guardian.WORKER_MARKER: FORK_SERVER},
+            host.supervisor.changed,
+        )
+
+    def _enter(self, generation: Generation, *, starts: bool) -> None:
+        """Leave the previous generation, whose processes have exited, and start this host's part of a new one."""
+        if self._local is not None:
+            self._local.close()
+        self._stores.end_used()
+        member = next((one for one in generation.members if self._is_me(one)), None)
+        if member == generation.members[0] or generation.number > self._seen + 1:  # a missed one may have used it
+            self._stores.use_spare()
+        self._local, self._seen, self._ends_at = None, generation.number, None
+        if member is not None and starts and generation.ending is None:
+            self._local = LocalGeneration(
+                self._host, generation, member, self._fork_server, self.journals, self._history
+            )
+            self._local.start(self._variables, self._logs)
+
+    def _is_me(self, member: Member) -> bool:
+        return (member.agent, member.boot) == (self._host.reporter.agent, self._boot)
+
+    def _end_if_due(
+        self, generation: Generation | None, intent: Intent, now: float, *, continues: bool
+    ) -> float | None:
+        """End the processes if that is due, and return when to look again, if at all."""
+        if generation is None:
+            return None
+        if generation.is_over:
+            self._stores.end_used()
+        if self._local is None or not self.busy:
+            return None
+        if intent is Intent.KILL or generation.number > self._seen or generation.is_over:
+            self._local.kill()  # after a partition, the job may have continued without this host
+            return None
+        if generation.ending is not None and self._ends_at is None:
+            self._ends_at = now + generation.ending.delay_s
+        if continues and (self._ends_at is None or now < self._ends_at):
+            return self._ends_at
+        return self._local.end(now, self._host.job.spec.grace_s, self._signal)
+
+    def _handle_signals(self) -> None:
+        """Make the further signals of `--signals-to-handle` end the job. The script receives the same signal."""
+
+        def forward(number: int) -> None:
+            self._signal = number
+            signal.raise_signal(signal.SIGTERM)
+
+        if not self._handles_signals:
+            self._handles_signals = True
+            for name in {*self._settings.signals.split(",")} - {*AGENT_SIGNALS, ""}:
+                asyncio.get_running_loop().add_signal_handler(signal.Signals[name], forward, signal.Signals[name])
+
+    def _export_recovery(self, cluster_state: ClusterState, local: LocalGeneration) -> None:
+        job = self._host.job
+        for recovery in [one for one in cluster_state.recoveries if one.view == self._seen]:
+            for report in local.reports:
+                end_ns = int((report.first_step_at or time.time()) * 1e9)
+                recovery_spans.export(recovery, job.job, job.started_at, end_ns, leads=report.rank == 0)
+
+    def _report(self) -> HostReport:
+        local = self._local
+        return HostReport(
+            boot=self._boot,
+            address=self._address,
+            processes=self._settings.processes,
+            node_rank=self._settings.node_rank,
+            is_warm=self._is_warm,
+            store_port=self._stores.port,
+            generation=self._seen,
+            is_busy=self.busy,
+            ranks=() if local is None else local.reports,
+            evidence=None if local is None else local.evidence,
+        )

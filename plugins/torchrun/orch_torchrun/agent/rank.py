@@ -1,0 +1,120 @@
+"""One process of a generation as its agent sees it: its files, its step counters, and the report on it."""
+
+import logging
+import os
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from orch_core.agent.spawn.process import Child
+from orch_core.agent.worker_interface import Host
+from orch_core.contracts.ids import WorkerId
+from orch_core.local import stacks
+from orch_core.local.shared_memory import Shared
+from orch_torchrun import step_counters as counters
+from orch_torchrun.agent import log_files
+from orch_torchrun.agent.stall_probe import StallProbe
+from orch_torchrun.reports import RankReport
+from orch_torchrun.settings import settings_of
+
+RATE_SAMPLES = 10  # the step rate is measured over so many heartbeats with a step
+
+logger = logging.getLogger(__name__)
+
+
+class Rank:
+    """The agent's record of one process. Call `open` before the process is started, and `close` in the end."""
+
+    def __init__(self, host: Host, worker: WorkerId, rank: int, local_rank: int) -> None:
+        self._host, self.worker, self.rank, self.local_rank = host, worker, rank, local_rank
+        self.report: RankReport | None = None  # None until the process has started
+        self.folder: Path | None = None  # in torchrun's log folder
+        self.pipes: dict[int, int] = {}  # redirected descriptor of the process -> the agent's end of its pipe
+        self.child: Child | None = None
+        self._shared: Shared | None = None
+        self._probe: StallProbe | None = None
+        self._recent: deque[tuple[int, float]] = deque(maxlen=RATE_SAMPLES)  # steps, and the time of the last one
+
+    @property
+    def counters_path(self) -> str:
+        """The path at which the process opens its step counters, or "" if it has none."""
+        return "" if self._shared is None else self._shared.path
+
+    def open(self, logs: log_files.LogFolder, generation: int) -> int:
+        """Create the process's files, and return the descriptor for its output. A full disk does not prevent that."""
+        host, log = self._host, self._host.folder.log_of(self.worker)
+        try:
+            self._shared = Shared("orch-steps", counters.SIZE)
+        except OSError as error:
+            logger.warning("event=no-step-counters why=%r", str(error))
+        try:
+            self.folder = logs.create(generation, self.local_rank)
+            for stream, is_shown in logs.redirected(self.local_rank).items():
+                copy = self.folder / log_files.STREAMS[stream]
+                self.pipes[stream] = host.pump.open(self.worker, log, shown=is_shown, copy=copy)
+        except OSError as error:
+            host.supervisor.announce(f"the log folder of {self.worker} cannot be written: {error}")
+        try:
+            return host.pump.open(self.worker, log, shown=logs.is_shown(self.local_rank))
+        except OSError as error:
+            host.supervisor.announce(
+                f"the output of {self.worker} is lost: its log cannot be opened ({error.strerror})"
+            )
+            return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+
+    def started(self, child: Child) -> None:
+        spec, dump = self._host.job.spec, stacks.path_of(self._host.folder.path, self.worker)
+        self.child, self.report = child, RankReport(self.rank, child.pid, time.time())
+        self._probe = StallProbe(child, dump, settings_of(spec).patience_s, spec.step_timeout_s)
+
+    def counters(self) -> Sequence[float]:
+        """Return a copy of the step counters with the fingerprints that have been written."""
+        if self._shared is None:
+            return [0.0] * counters.RING
+        return memoryview(self._shared.memory[:]).cast("d")
+
+    def set_first_step(self, step: int) -> None:
+        """Tell the process at which of the job's steps it has begun, for the step numbers in its telemetry."""
+        if self._shared is not None:
+            with memoryview(self._shared.memory) as memory, memory.cast("d") as values:
+                values[counters.FIRST_STEP] = step + 1
+
+    def refresh(self, passed_s: float) -> None:
+        """Update the report on a live process, `passed_s` seconds after the previous update."""
+        if self.report is None or self._probe is None or self.report.exit is not None:
+            return
+        steps, probe = self.report.steps, self._probe
+        report = self._counted(self.report)
+        probe.advance(passed_s, has_stepped=report.steps != steps)
+        self.report = replace(
+            report, stalled_s=probe.stalled_s, quiet_s=probe.quiet_s, stopped_s=probe.stopped_s, stack=probe.stack
+        )
+
+    def exited(self, code: int, asked_at: float | None) -> None:
+        """Complete the report. `asked_at` is the Unix time at which the agent signaled the process, if it did."""
+        assert self.report is not None
+        ended = log_files.read_exit(self.folder, code, time.time(), asked_at)
+        self.report = replace(self._counted(self.report), stack=None, exit=ended)
+
+    def close(self) -> None:
+        """Release the pipes and the shared memory. Idempotent."""
+        while self.pipes:
+            os.close(self.pipes.popitem()[1])
+        if self._shared is not None:
+            self._shared.close()
+            self._shared = None
+
+    def _counted(self, report: RankReport) -> RankReport:
+        if self._shared is None:
+            return report
+        header = memoryview(self._shared.memory[: 8 * counters.RING]).cast("d")
+        if (steps := int(header[counters.STEPS])) == report.steps:
+            return report
+        first_at, last_at = header[counters.FIRST_STEP_AT], header[counters.LAST_STEP_AT]
+        earlier_steps, earlier_at = self._recent[0] if self._recent else (1, first_at)
+        self._recent.append((steps, last_at))
+        rate = (steps - earlier_steps) / (last_at - earlier_at) if last_at > earlier_at else 0.0
+        times = replace(report, first_step_at=first_at, last_step_at=last_at, pass_s=header[counters.PASS_S])
+        return replace(times, steps=steps, steps_per_s=rate)

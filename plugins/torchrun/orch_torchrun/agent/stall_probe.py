@@ -1,0 +1,98 @@
+"""Observation of a rank that has stopped making steps: whether it still works, and where it waits.
+
+Activity is read from /proc, which does not disturb the process. Only an idle process is signaled to dump its stack,
+because a dump reads the frames of running threads without a lock.
+"""
+
+import contextlib
+import linecache
+import os
+import re
+from pathlib import Path
+
+from orch_core.agent.spawn.process import Child
+from orch_core.local import proc, stacks
+from orch_torchrun.reports import Stack
+
+BUSY_CPU = 0.05  # of one core; gloo's threads and the telemetry exporter use less while they wait
+BUSY_BYTES_PER_S = 256 * 1024
+TICK_S = 1 / os.sysconf("SC_CLK_TCK")
+PROBES = 5  # within the shortest limit
+STACK_LIMIT = 2048  # characters
+INNERMOST = re.compile(r'File "(.*)", line (\d+) in (.*)')
+COLLECTIVES = re.compile(
+    r"torch/(distributed/(distributed_c10d|_functional_collectives|utils|fsdp/.*)|nn/parallel/distributed)\.py$"
+)
+
+
+class StallProbe:
+    """The watch on one process. Its durations advance only while the agent itself is running."""
+
+    def __init__(self, child: Child, dump: Path, patience_s: float, timeout_s: float | None) -> None:
+        self._child, self._dump, self._timeout_s = child, dump, timeout_s
+        self._interval_s = min(patience_s, timeout_s or patience_s) / PROBES
+        self.stalled_s = self.quiet_s = self.stopped_s = 0.0
+        self.stack: Stack | None = None
+        self._since_probe_s = 0.0
+        self._used: tuple[float, int] | None = None  # CPU seconds and bytes at the previous probe
+        self._is_asked = False
+
+    def advance(self, passed_s: float, *, has_stepped: bool) -> None:
+        """Let `passed_s` seconds pass, and examine the process if it has made no step for a while."""
+        self.stopped_s = self.stopped_s + passed_s if self._child.stopped else 0.0
+        if has_stepped:
+            self.stalled_s = self.quiet_s = self._since_probe_s = 0.0
+            self.stack, self._used, self._is_asked = None, None, False
+            return
+        self.stalled_s += passed_s
+        self._since_probe_s += passed_s
+        if self._since_probe_s >= self._interval_s:
+            self._probe(self._since_probe_s)
+            self._since_probe_s = 0.0
+
+    def _probe(self, passed_s: float) -> None:
+        before, self._used = self._used, _used_by(self._child.pid)
+        is_idle = before is not None and proc.state(self._child.pid) != "R" and _is_idle(before, self._used, passed_s)
+        is_wanted = is_idle or (bool(self._timeout_s) and self.stalled_s >= (self._timeout_s or 0.0))
+        stack = read_stack(self._dump) if self._is_asked and is_wanted else None
+        self.quiet_s = self.quiet_s + passed_s if is_idle and stack == self.stack else 0.0
+        self.stack = stack
+        self._is_asked = is_wanted and not self.stopped_s and stacks.answers(self._child.pid)
+        if self._is_asked:
+            with contextlib.suppress(OSError):
+                os.truncate(self._dump, 0)
+            self._child.signal(stacks.SIGNAL)
+
+
+def read_stack(dump: Path) -> Stack | None:
+    """Return the main thread's stack in a dump, or None if the process has not written one."""
+    frame, text = stacks.read(dump, 0)
+    main = text.partition("\n\n")[0].partition("\n")[2]  # without the line that names the thread
+    if (innermost := INNERMOST.search(main)) is None:
+        return None
+    file, line, function = innermost.groups()
+    in_collective = (
+        COLLECTIVES.search(file) is not None
+        or function == "_engine_run_backward"  # DistributedDataParallel waits for the other ranks' gradients there
+        or re.search(r"\.wait\(\)", linecache.getline(file, int(line))) is not None  # for an asynchronous collective
+    )
+    return Stack(frame, in_collective and not file.endswith("subprocess.py"), main[:STACK_LIMIT])
+
+
+def _is_idle(before: tuple[float, int], after: tuple[float, int], passed_s: float) -> bool:
+    cpu_s, moved = (abs(new - old) for old, new in zip(before, after, strict=True))
+    return cpu_s <= max(BUSY_CPU * passed_s, 2.5 * TICK_S) and moved <= BUSY_BYTES_PER_S * passed_s
+
+
+def _used_by(pid: int) -> tuple[float, int]:
+    """Return the CPU seconds, and the bytes read and written, of a process and all its descendants."""
+    cpu_s, moved = 0.0, 0
+    with contextlib.suppress(OSError, ValueError):  # it has exited, or this kernel lacks a file
+        cpu_s = sum(map(int, proc.fields(Path(f"/proc/{pid}/stat").read_bytes())[proc.CPU_TIMES])) * TICK_S
+        moved = sum(int(line.split()[1]) for line in Path(f"/proc/{pid}/io").read_text().splitlines()[:2])
+    for thread in proc.threads(pid):
+        with contextlib.suppress(OSError):
+            for child in Path(f"/proc/{pid}/task/{thread}/children").read_text().split():
+                more = _used_by(int(child))
+                cpu_s, moved = cpu_s + more[0], moved + more[1]
+    return cpu_s, moved

@@ -1,0 +1,189 @@
+"""The `orch torchrun` subcommand, which turns torchrun's command line into an orch job.
+
+On one host, and with `--on`, the job starts as one of `orch run` does. With one command on each host it starts in
+:mod:`orch_torchrun.cli.rendezvous`. The exit codes are those of `orch run`.
+"""
+
+import os
+import shutil
+import uuid
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import click
+
+from orch_core import plugins
+from orch_core.cli.commands import run
+from orch_core.cli.options import launcher_options
+from orch_core.cli.options import run_checks as checks
+from orch_core.cli.options.run_flags import is_default
+from orch_core.cli.options.run_options import DASHBOARD_TELEMETRY, RunOptions, dashboard_port
+from orch_core.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import JobSpec
+from orch_torchrun.cli import flags, values
+from orch_torchrun.settings import MODE, SIGNALS, Settings
+
+GRACE_S, JOIN_TIMEOUT_S, LAST_CALL_S = 30.0, 600.0, 30.0  # torchrun's defaults
+STATIC_PORT, C10D_PORT = 29_500, 29_400
+
+
+class TorchrunCommand(click.Command):
+    """The click command for `orch torchrun [OPTIONS] SCRIPT [ARGS]...`, which parses flags as argparse does."""
+
+    def __init__(self) -> None:
+        self._of_torchrun = flags.of_torchrun()
+        script = click.Argument(["script"], metavar="SCRIPT [ARGS]...", nargs=-1, type=click.UNPROCESSED)
+        super().__init__(
+            MODE,
+            params=[*self._of_torchrun, *flags.of_orch(), script],
+            help="Run SCRIPT as torchrun does, with the same flags. After a failure or a hang all processes restart, "
+            "and the script resumes from its own checkpoint. Everything after SCRIPT is passed to your script.",
+            context_settings={
+                "help_option_names": ["-h", "--help"],
+                "allow_interspersed_args": False,
+                "token_normalize_func": self._full_name,
+                "max_content_width": 120,
+            },
+        )
+
+    def _full_name(self, typed: str) -> str:
+        """Return a flag's name with dashes. Like torchrun, accept a unique beginning of one of its flags."""
+        name = typed.replace("_", "-")
+        if len(name) < 2 or any(f"--{name}" in param.opts for param in self.params):
+            return name
+        longer = [one.opts[0][2:] for one in self._of_torchrun if one.opts[0].startswith(f"--{name}")]
+        return longer[0] if len(longer) == 1 else name
+
+    def invoke(self, ctx: click.Context) -> int:
+        given: dict[str, Any] = ctx.params
+        flags.refuse_unsupported(given)
+        os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported
+        conf = values.rendezvous_options(given["rdzv_conf"])
+        settings = _settings(given, conf)
+        if given["on"] or settings.max_hosts == 1:
+            return run.execute(_options(ctx, _without_rendezvous(given, settings)))
+        from orch_torchrun.cli import rendezvous
+
+        is_static = _is_static(given)
+        node_rank = (given["node_rank"] or 0) if is_static else None
+        if node_rank is not None and node_rank >= settings.max_hosts:
+            checks.refuse(f"--node-rank {node_rank} is too high for --nnodes {given['nnodes']}: they count from 0")
+        settings = replace(settings, node_rank=node_rank, join_timeout_s=conf.get("join_timeout", JOIN_TIMEOUT_S))
+        founds = node_rank == 0 if is_static else bool(conf["is_host"]) if "is_host" in conf else None
+        secret = rendezvous.read_token(given["token_file"])
+        meeting = rendezvous.Meeting(_endpoint(given), founds, secret, given["insecure"], given["local_addr"])
+        given["insecure"] = False  # it is not the flag of --on here
+        return rendezvous.execute(_options(ctx, settings), meeting)
+
+
+def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
+    low, high = values.hosts(given["nnodes"] or "1")
+    if given["standalone"] and (low > 1 or given["on"]):
+        checks.refuse("--standalone runs on this host only: leave it out for several hosts")
+    if given["no_python"] and given["module"]:
+        checks.refuse("--no-python and --module exclude each other: give one of them")
+    count = values.processes(given["nproc_per_node"] or "1", is_remote=bool(given["on"]))
+    return Settings(
+        processes=count,
+        min_hosts=low,
+        max_hosts=1 if given["standalone"] else high,
+        restart_limit=given["max_restarts"],
+        run_id=given["rdzv_id"] or "none",
+        role=given["role"] or "default",
+        no_python=given["no_python"] and not given["run_path"],
+        virtual_local_rank=given["virtual_local_rank"],
+        log_dir=values.log_dir(given["log_dir"]),
+        redirects=values.streams("--redirects", given["redirects"], count),
+        tee=values.streams("--tee", given["tee"], count),
+        shown_ranks=values.shown_ranks(given["local_ranks_filter"]),
+        signals=values.signals(given["signals_to_handle"] or SIGNALS),
+        last_call_s=conf.get("last_call_timeout", LAST_CALL_S),
+        patience_s=given["hang_patience"],
+    )
+
+
+def _is_static(given: dict[str, Any]) -> bool:
+    if given["rdzv_backend"] not in (None, "static", "c10d"):
+        checks.refuse(f"--rdzv-backend {given['rdzv_backend']} is not supported by orch torchrun: use c10d")
+    return bool(given["rdzv_backend"] != "c10d")
+
+
+def _endpoint(given: dict[str, Any]) -> str:
+    """Return the address at which the commands of a job on several hosts meet."""
+    if given["rdzv_endpoint"]:
+        return values.endpoint(
+            "--rdzv-endpoint", given["rdzv_endpoint"], STATIC_PORT if _is_static(given) else C10D_PORT
+        )
+    if not _is_static(given):
+        return values.endpoint("--rdzv-endpoint", "localhost", C10D_PORT)
+    return values.endpoint("--master-addr", given["master_addr"] or "127.0.0.1", given["master_port"] or STATIC_PORT)
+
+
+def _without_rendezvous(given: dict[str, Any], settings: Settings) -> Settings:
+    """Complete the settings of a job whose hosts need not find each other: there is one, or `--on` starts them."""
+    is_static = given["standalone"] or _is_static(given)
+    if given["on"]:
+        for name in ("rdzv_endpoint", "master_addr", "master_port", "node_rank", "local_addr", "token_file"):
+            if given[name] is not None:
+                checks.refuse(f"--{name.replace('_', '-')} is for one command on each host: leave it out with --on")
+        return settings if given["rdzv_id"] else replace(settings, run_id=str(uuid.uuid4()))
+    if given["node_rank"] and is_static and not given["standalone"]:
+        checks.refuse(f"--node-rank {given['node_rank']} needs several hosts: add --nnodes N")
+    if given["standalone"] or (is_static and not given["rdzv_endpoint"] and given["master_port"] is None):
+        return replace(settings, run_id=str(uuid.uuid4()), store_host=given["local_addr"] or "")
+    if is_static and not given["rdzv_endpoint"]:
+        return replace(settings, store_host=(given["master_addr"] or "").strip("[]"), store_port=given["master_port"])
+    return replace(settings, store_host=given["local_addr"] or "")
+
+
+def _options(ctx: click.Context, settings: Settings) -> RunOptions:
+    """Describe the job in the terms of `orch run`, in which each process is a worker."""
+    given, installed = ctx.params, plugins.installed()
+    workers, grace_s = settings.max_hosts * settings.processes, given["grace_s"]
+    for_launcher = {**given, "workers": workers, "resume_from": None, "per_host": given["on"] and settings.processes}
+    on = launcher_options.read(for_launcher, lambda name: is_default(ctx, name))
+    spec = JobSpec(
+        JobName(""),
+        workers=workers,
+        min_workers=settings.min_hosts * settings.processes,
+        max_workers=workers,
+        step_timeout_s=given["step_timeout_s"],
+        consensus=given["consensus"],
+        telemetry=given["telemetry"] or (DASHBOARD_TELEMETRY if given["dashboard"] else ""),
+        grace_s=GRACE_S if grace_s is None else grace_s,
+        integrations=False,
+        script=_script(given["script"], module=given["module"], no_python=settings.no_python),
+        module=given["module"],
+        args=tuple(given["script"][1:]),
+        mode=MODE,
+        mode_settings=settings.encode(),
+    )
+    installed.load("consensus", spec.consensus)
+    for kind, name in (("telemetry", spec.telemetry), ("dashboard", given["dashboard"] and DASHBOARD_PLUGIN)):
+        if name:
+            installed.load(kind, name)
+    is_name = settings.max_hosts > 1 and checks.JOB_NAME.fullmatch(given["rdzv_id"] or "")
+    return RunOptions(
+        spec,
+        coordinators=given["coordinators"],
+        job=given["job"] or (given["rdzv_id"] if is_name else None),
+        summary=given["summary"],
+        dashboard_port=dashboard_port(given),
+        dashboard_host=given["dashboard_host"] or DASHBOARD_HOST,
+        dashboard_url=given["dashboard_url"] or "",
+        on=on,
+    )
+
+
+def _script(words: Sequence[str], *, module: bool, no_python: bool) -> str:
+    if not words:
+        checks.refuse("name the script to run: orch torchrun [OPTIONS] SCRIPT [ARGS]")
+    if no_python and shutil.which(words[0]) is None:
+        checks.refuse(f"--no-python: there is no executable program {words[0]!r}")
+    is_elsewhere = no_python or (module and "PYTHON_EXEC" in os.environ)
+    return words[0] if is_elsewhere else checks.script_to_run(words[0], module=module)
+
+
+command = TorchrunCommand()

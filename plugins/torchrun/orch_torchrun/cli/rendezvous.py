@@ -1,0 +1,218 @@
+"""The start of a job for which the user runs one command on each host, as with torchrun's `--rdzv-endpoint`.
+
+The command on the endpoint's host founds the job: its coordinator listens at the endpoint. The other commands join as
+`orch agent` would. From then on no host is special, because the leader places coordinators on up to three of them.
+"""
+
+import asyncio
+import contextlib
+import glob
+import os
+import socket
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import count
+from pathlib import Path
+
+import click
+
+from orch_core.agent import folder, saved_state
+from orch_core.agent.cluster.launchers import RECEIVER
+from orch_core.cli.agent_runner import log_to, run_agent
+from orch_core.cli.job_dashboard import show_dashboard
+from orch_core.cli.multihost.token_and_address_options import TOKEN, check_addresses, token
+from orch_core.cli.options.run_checks import visible_processes
+from orch_core.cli.options.run_options import RunOptions
+from orch_core.cli.output import resume_command
+from orch_core.contracts.address import host_of, split
+from orch_core.contracts.cluster_state import ClusterState, Replica
+from orch_core.contracts.dashboard_messages import DashboardPlacement
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import AgentId, CoordinatorId
+from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
+from orch_core.contracts.launch import Launcher
+from orch_core.contracts.status import Offer
+from orch_core.network import links
+from orch_core.network.hosts import own_address
+from orch_core.protocol.leader.decision import initial_cluster_state
+from orch_torchrun.cli.job_search import find_job
+from orch_torchrun.settings import settings_of
+
+FOUNDER = CoordinatorId("c0")
+REJOIN_S = 5.0  # how long the endpoint's host looks for a job that has continued without it
+
+
+@dataclass(frozen=True, slots=True)
+class Meeting:
+    """The flags that say where and how the commands of one job meet."""
+
+    endpoint: str
+    founds: bool | None  # whether this command founds the job; None: if it is the first on the endpoint's host
+    secret: str
+    insecure: bool
+    local_address: str | None
+
+    @property
+    def tls_token(self) -> str:
+        """The secret from which TLS certificates are derived, or "" with `--insecure`."""
+        return "" if self.insecure else self.secret
+
+
+def read_token(file: Path | None) -> str:
+    """Return the job's token. Raises ConfigurationError, which says how to make one."""
+    if (file is None and not os.environ.get(TOKEN)) or (file is not None and not file.exists()):
+        raise ConfigurationError(
+            "the hosts of a job need a shared secret, so that nobody else can join it: create one with "
+            f"`python -c 'import secrets; print(secrets.token_hex(16))' > {file or 'token.txt'}`, and give every "
+            f"host that file with --token-file, or its content as {TOKEN}"
+        )
+    return token(file, make=False)
+
+
+def execute(options: RunOptions, meeting: Meeting) -> int:
+    """Found or join the job, run this host's agent until the job ends or the host leaves, and return the exit code."""
+    visible_processes()
+    check_addresses([meeting.endpoint], meeting.secret, insecure=meeting.insecure)
+    spec = options.spec(options.job or f"torchrun-{split(meeting.endpoint)[1]}")
+    with contextlib.ExitStack() as stack:
+        runner = stack.enter_context(asyncio.Runner())  # a single loop, because gRPC may call back into a closed one
+        is_founder, earlier = _claim_endpoint(meeting, stack), _earlier_coordinators(spec.name, meeting.endpoint)
+        found = None
+        if not is_founder:
+            click.echo(f"orch: asking {meeting.endpoint} for the job", err=True)
+            patience_s = settings_of(spec).join_timeout_s or 0.0
+            found = runner.run(
+                find_job([meeting.endpoint, *earlier], meeting.secret, meeting.tls_token, spec, patience_s)
+            )
+            if found is None:
+                raise ConfigurationError(
+                    f"no job was found at {meeting.endpoint} within {patience_s:g} s: check that the command runs on "
+                    "that host, with the same token"
+                )
+        elif earlier:
+            found = runner.run(find_job(earlier, meeting.secret, meeting.tls_token, spec, REJOIN_S))
+        claimed, name = _claim_folder(spec)
+        stack.callback(claimed.close)
+        stack.enter_context(log_to(claimed.path / "agent.log"))
+        return _run(options, meeting, _Seat(claimed, name, spec, is_founder), found, stack, runner)
+
+
+@dataclass(frozen=True, slots=True)
+class _Seat:
+    folder: folder.JobFolder
+    name: str  # of this host
+    spec: JobSpec  # as this host's command line gives it
+    has_endpoint: bool
+
+
+def _run(
+    options: RunOptions,
+    meeting: Meeting,
+    seat: _Seat,
+    found: ClusterState | None,
+    stack: contextlib.ExitStack,
+    runner: asyncio.Runner,
+) -> int:
+    from orch_core.agent.agent import Part
+    from orch_core.agent.cluster.leader_assigned_roles import ClusterHost
+    from orch_core.cli.multihost.dashboard_telemetry import send_to_dashboard
+
+    claimed, agent = seat.folder, AgentId(f"{seat.name}-{seat.folder.identity()}")
+    address = meeting.local_address or (host_of(meeting.endpoint) if seat.has_endpoint else _own_address(meeting))
+    ports = claimed.reserve_ports(address)
+    if seat.has_endpoint:
+        claimed.reserve([meeting.endpoint])
+        ports = meeting.endpoint, ports[1]
+    state = found or _first_state(seat, options.coordinators, Replica(FOUNDER, agent, seat.name, *ports))
+    job = _description(seat.spec, meeting, state, founds=found is None)
+    claimed.write(job)
+    words: Sequence[str] = ()
+    if found is None:
+        shown = stack.enter_context(show_dashboard(options, claimed, job, address))
+        words = [*shown.words, f"the other hosts join at {meeting.endpoint}"]
+        if shown.receiver_for_hosts:
+            state = replace(state, dashboard=DashboardPlacement(agent, shown.receiver_for_hosts))
+    elif state.dashboard is not None:
+        os.environ[RECEIVER] = state.dashboard.receiver
+        send_to_dashboard(claimed.path, meeting.secret)
+    offer = Offer(settings_of(job.spec).processes)
+    part = Part(agent, seat.name, offer, address, state, is_watched=state.dashboard is not None)
+    host = ClusterHost(agent, seat.name, ports, _no_launcher)
+    return run_agent(claimed, job, options.summary, part, words, cluster=host, run=runner.run)
+
+
+def _claim_endpoint(meeting: Meeting, stack: contextlib.ExitStack) -> bool:
+    """Return whether this command owns the endpoint. Raises ConfigurationError if it should, but cannot."""
+    lock = None
+    with contextlib.suppress(ConfigurationError):  # the name of a host that is still starting may be unknown
+        lock = None if meeting.founds is False else links.claim(meeting.endpoint)
+    if lock is not None:
+        stack.enter_context(lock)
+    elif meeting.founds:
+        raise ConfigurationError(
+            f"this command is the job's first host, but {meeting.endpoint} is not an address of this host, or another "
+            "command uses it: give each host its own --node-rank, and each job its own port"
+        )
+    return lock is not None
+
+
+def _earlier_coordinators(job: str, endpoint: str) -> list[str]:
+    """Return the addresses, other than the endpoint, that the visible folders of a job with this name contain."""
+    found: list[str] = []
+    for path in folder.home().glob(f"{glob.escape(job)}@*"):
+        with contextlib.suppress(ConfigurationError):
+            described = folder.read_description(path)
+            saved = None if described.spec.cluster is None else saved_state.newest(path, described)
+            if saved is None or not saved.status.final:
+                found += [one.address for one in described.coordinators]
+    return sorted({*found} - {endpoint})
+
+
+def _claim_folder(spec: JobSpec) -> tuple[folder.JobFolder, str]:
+    """Lock this host's folder, and return it with the host's name. Further commands on one machine get a number."""
+    for number in count(1):
+        name = socket.gethostname() + ("" if number == 1 else f"-{number}")
+        try:
+            return folder.claim_part(folder.home(), spec.name, name), name
+        except ConfigurationError as error:
+            if not isinstance(error.__cause__, folder.InUse):
+                raise
+    raise AssertionError("count() does not end")
+
+
+def _own_address(meeting: Meeting) -> str:
+    try:
+        return own_address(*split(meeting.endpoint))
+    except OSError as error:
+        raise ConfigurationError(f"there is no route to {meeting.endpoint}: give --local-addr") from error
+
+
+def _first_state(seat: _Seat, coordinators: int, founder: Replica) -> ClusterState:
+    processes, path = settings_of(seat.spec).processes, str(seat.folder.path)
+    cluster = ClusterSpec("", per_host=processes, coordinators=coordinators, folder=path)
+    first = initial_cluster_state(replace(seat.spec, cluster=cluster), time.time())
+    return replace(first, coordinators=(founder,), coordinators_total=1, manager=None)
+
+
+def _description(spec: JobSpec, meeting: Meeting, state: ClusterState, *, founds: bool) -> JobFile:
+    """Return this host's job.json. As under torchrun, each host runs the script and flags of its own command."""
+    of_job = state.job
+    spec = replace(spec, cluster=of_job.cluster, consensus=of_job.consensus, step_timeout_s=of_job.step_timeout_s)
+    job = JobFile(
+        spec.name,
+        os.getpid(),
+        (),
+        meeting.secret,
+        spec,
+        state.started_at,
+        meeting.insecure,
+        resume_command.as_typed(),
+        os.getcwd(),
+        founder=FOUNDER if founds else "",
+    )
+    return saved_state.moved(job, state.coordinators, state.revision)
+
+
+def _no_launcher() -> Launcher:
+    raise ConfigurationError("the hosts of this job are started by hand")

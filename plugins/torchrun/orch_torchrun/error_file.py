@@ -1,0 +1,21 @@
+"""The error files of ``torch.distributed.elastic``, which hold a process's exception as JSON."""
+
+import contextlib
+import json
+from pathlib import Path
+
+
+def write(path: str, message: str, traceback: str, at: float, *, replaces: bool = True) -> None:
+    """Write an error file if that is possible. `at` is Unix time in seconds."""
+    details = {"py_callstack": traceback, "timestamp": str(int(at))}
+    with contextlib.suppress(OSError), open(path, "w" if replaces else "x", encoding="utf-8") as file:
+        json.dump({"message": {"message": message, "extraInfo": details}}, file)
+
+
+def read(path: Path) -> tuple[str, str, float] | None:
+    """Return the message, the traceback and the exact Unix time of an error file, or None if it is unreadable."""
+    try:
+        message, at = json.loads(path.read_bytes())["message"], path.stat().st_mtime
+        return str(message["message"]), str(message["extraInfo"]["py_callstack"]), at
+    except (OSError, ValueError, KeyError, TypeError):
+        return None

@@ -1,0 +1,1 @@
+"""The decisions of the leading coordinator, as functions without I/O."""

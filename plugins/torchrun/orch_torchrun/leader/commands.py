@@ -1,0 +1,49 @@
+"""The user's commands to a running `orch torchrun` job. Repeating a command changes nothing."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.protocol.leader import decision
+from orch_torchrun.settings import settings_of
+
+REFUSED = {
+    "checkpoint": "under orch torchrun the script writes its own checkpoints, so orch cannot request one",
+    "drain": "under orch torchrun a single worker cannot leave: use orch scale, or send SIGTERM to its host's agent",
+}
+
+
+def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wall: float) -> ClusterState:
+    """Apply a user's command and return the new cluster state. Raises ConfigurationError for an invalid command."""
+    if name in REFUSED:
+        raise ConfigurationError(REFUSED[name])
+    if name == "stop":
+        new = stop(cluster_state, args.get("how", "stopped"), wall)
+    elif name == "scale" and not cluster_state.is_ending:
+        new = _scale(cluster_state, args.get("workers", ""), wall)
+    else:
+        return decision.command(cluster_state, name, args, wall)
+    return cluster_state if new is cluster_state else replace(new, revision=cluster_state.revision + 1)
+
+
+def stop(cluster_state: ClusterState, how: str, wall: float) -> ClusterState:
+    """Return the cluster state of a job that was asked to end. `how` is "stopped" or "interrupted"."""
+    if cluster_state.stop:
+        return cluster_state
+    text = f"the job ends ({how}): the script has {cluster_state.job.grace_s:g} s to exit"
+    return replace(cluster_state, stop=how).told(wall, "stop", text)
+
+
+def _scale(cluster_state: ClusterState, text: str, wall: float) -> ClusterState:
+    settings = settings_of(cluster_state.job)
+    allowed = [hosts * settings.processes for hosts in range(settings.min_hosts, settings.max_hosts + 1)]
+    if not text.isdecimal() or int(text) not in allowed:
+        shown = ", ".join(map(str, allowed if len(allowed) <= 4 else [*allowed[:2], "...", allowed[-1]]))
+        raise ConfigurationError(
+            f"this job cannot run with {text} workers: --nnodes {settings.min_hosts}:{settings.max_hosts} with "
+            f"--nproc-per-node {settings.processes} allows {shown}"
+        )
+    if int(text) == cluster_state.wanted:
+        return cluster_state
+    return replace(cluster_state, wanted=int(text)).told(wall, "scale", f"scaled from {cluster_state.wanted} to {text}")

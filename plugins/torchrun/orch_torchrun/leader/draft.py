@@ -1,0 +1,98 @@
+"""The working copy that one call of `generations.decide` edits, with the agents' reports sorted for its rules."""
+
+from dataclasses import replace
+from enum import Enum, auto
+from typing import Any
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
+from orch_core.contracts.status import ProcessState
+from orch_core.protocol.leader.failure_detector import Observed
+from orch_core.protocol.leader.slot_assignment import LOST_S
+from orch_torchrun.reports import HostReport, RankReport, decode_report
+from orch_torchrun.settings import settings_of
+from orch_torchrun.state import Generation, Member, state_of
+
+
+class Presence(Enum):
+    """The leader's knowledge of whether a member's agent is still there."""
+
+    PRESENT = auto()
+    LEAVING = auto()  # it has received a signal, and ends its processes
+    SILENT = auto()  # its processes may be running behind a network partition
+    DEAD = auto()  # another agent has its id, or a launcher or the user has confirmed its end
+
+
+class Draft:
+    """The next cluster state while it is being computed. `now` is on the judge's clock, and `wall` is Unix time."""
+
+    def __init__(self, cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> None:
+        self.cluster, self.state = cluster_state, state_of(cluster_state)
+        self.observed, self.now, self.wall = observed, now, wall
+        self.settings = settings_of(cluster_state.job)
+        self.reports = {
+            agent: decode_report(heard.status.mode_report)
+            for agent, heard in observed.agents.items()
+            if heard.status.mode_report
+        }
+
+    @property
+    def generation(self) -> Generation:
+        """The newest generation, which must exist."""
+        assert self.state.generation is not None
+        return self.state.generation
+
+    def change(self, **fields: Any) -> None:
+        """Replace fields of the plugin's state."""
+        self.state = replace(self.state, **fields)
+
+    def change_generation(self, **fields: Any) -> None:
+        """Replace fields of the newest generation."""
+        self.change(generation=replace(self.generation, **fields))
+
+    def change_cluster(self, **fields: Any) -> None:
+        """Replace fields of the core's cluster state."""
+        self.cluster = replace(self.cluster, **fields)
+
+    def tell(self, kind: str, text: str, worker: WorkerId | None = None, **more: Any) -> None:
+        """Append an event."""
+        view = None if self.state.generation is None else ViewNumber(self.generation.number)
+        self.cluster = self.cluster.told(self.wall, kind, text, worker, view, **more)
+
+    def result(self) -> ClusterState:
+        """Return the cluster state with all changes."""
+        if self.state == state_of(self.cluster):
+            return self.cluster
+        return replace(self.cluster, mode_state=codec.encode(self.state).decode())
+
+    def report_of(self, member: Member) -> HostReport | None:
+        """Return a member's newest report on the current generation, or None if this leader has none."""
+        report = self.reports.get(member.agent)
+        is_current = report is not None and report.boot == member.boot and report.generation == self.generation.number
+        return report if is_current else None
+
+    def ranks(self) -> list[RankReport]:
+        """Return the newest reports on the current generation's processes, in the order of their ranks."""
+        reports = [self.report_of(member) for member in self.generation.members]
+        return [rank for report in reports if report is not None for rank in report.ranks]
+
+    def is_silent(self, agent: AgentId) -> bool:
+        """Return whether an agent has not reported for LOST_S of this leader's term."""
+        heard, since = self.observed.agents.get(agent), self.observed.leading_since
+        return self.now > (since if heard is None else max(heard.at, since)) + LOST_S
+
+    def presence(self, member: Member) -> Presence:
+        """Return whether the agent of a member of the current generation is still there."""
+        report, workers = self.reports.get(member.agent), {self.generation.worker(rank) for rank in member.ranks}
+        confirmed = (  # the agent that manages the fleet reports the workers of dead agents
+            process.worker
+            for process, heard in self.observed.reports()
+            if heard.status.agent != member.agent and process.state is ProcessState.EXITED
+        )
+        if (report is not None and report.boot != member.boot) or workers & {*self.cluster.dead, *confirmed}:
+            return Presence.DEAD
+        if self.is_silent(member.agent):
+            return Presence.SILENT
+        heard = self.observed.agents.get(member.agent)
+        return Presence.LEAVING if heard is not None and heard.status.leaving else Presence.PRESENT

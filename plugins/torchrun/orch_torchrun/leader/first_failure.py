@@ -1,0 +1,66 @@
+"""The choice of the failure that has ended a generation, among the exits of all its processes.
+
+When one process dies, the others fail in their next collective. Times alone cannot separate cause from effect: clocks
+differ between hosts, and a script may close its process group in a ``finally`` block before its exception is recorded.
+So an error that reports a lost connection is chosen only if there is no other.
+"""
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from orch_core.contracts.cluster_state import Failure
+from orch_core.protocol.exit_phrases import how_it_ended
+from orch_torchrun.reports import Exit, RankReport
+from orch_torchrun.state import Generation
+
+FOLLOW_UP = re.compile(
+    r"DistNetworkError|ncclRemoteError|remote process exited|NCCL communicator was aborted"
+    r"|gloo.*(closed by peer|reset by peer|Broken pipe|Connection refused|Socket closed|Read error|Timed out)",
+    re.IGNORECASE | re.DOTALL,
+)
+FRAME = re.compile(r'^ *File "(.*)", line (\d+), in (.*)$', re.MULTILINE)
+ERROR_SHOWN = 300  # characters
+
+
+@dataclass(frozen=True, slots=True)
+class FirstFailure:
+    """The failure that has ended a generation."""
+
+    failure: Failure
+    signature: str  # equal for failures of the same kind at the same place; "" if that cannot be told
+    is_follow_up: bool = False  # it is probably the effect of something that has not been reported
+
+
+def find(generation: Generation, ranks: Sequence[RankReport]) -> FirstFailure | None:
+    """Return the first failure among the processes that have exited by themselves, or None if there is none."""
+    exits = [(rank.rank, rank.exit) for rank in ranks if rank.exit is not None and not rank.exit.was_asked]
+    failed = [(_is_follow_up(ended), ended.at, rank, ended) for rank, ended in exits if ended.code != 0]
+    if not failed:
+        return None
+    is_follow_up, _, rank, ended = min(failed, key=lambda one: one[:3])
+    place = _place(ended.traceback)
+    if ended.error:
+        line = ended.error.strip().splitlines()[0][:ERROR_SHOWN]
+        message = f"rank {rank} raised {line}" + (f" at {place}" if place else "")
+        signature = f"{line.partition(':')[0]} at {place}"
+    else:
+        message = f"rank {rank} {how_it_ended(ended.code, guess=True)}"
+        signature = f"exit code {ended.code}" if ended.code > 0 else f"signal {-ended.code}"
+    if is_follow_up and (early := [other for other, one in exits if one.code == 0]):
+        message = f"rank {early[0]} ended its script while others still needed it in a collective: {message}"
+    kind = "script" if ended.traceback else "exit"
+    failure = Failure(generation.worker(rank), kind, message, ended.traceback, at=ended.at)
+    return FirstFailure(failure, signature, is_follow_up)
+
+
+def _is_follow_up(ended: Exit) -> bool:
+    return FOLLOW_UP.search(ended.error) is not None
+
+
+def _place(traceback: str) -> str:
+    """Return the innermost frame of a traceback that is not in a library, such as "train.py:33", or ""."""
+    frames = FRAME.findall(traceback)
+    own = [frame for frame in frames if not re.search(r"-packages/|/lib/python3|^<", frame[0])] or frames
+    return f"{os.path.basename(own[-1][0])}:{own[-1][1]}" if own else ""

@@ -1,0 +1,106 @@
+"""The detection of a generation that hangs, and of the rank that differs from the others.
+
+A pause between two steps proves nothing: it may be an evaluation or a checkpoint. So by default a generation is ended
+only if no rank is working. A rank is *quiet* while it neither computes nor does I/O, and its stack stays the same.
+
+==========================================================================  ==========================================
+a rank is stopped, as by SIGSTOP                                            ended after 10 s
+all ranks are quiet in collectives, but at different places or steps        ended after 10 s
+all ranks are quiet, and at least one is in a collective                    reported after 1 min, ended after 10 min
+all ranks are quiet, and none is in a collective                            reported after 1 min
+==========================================================================  ==========================================
+
+With `--step-timeout S`, a generation that has made a step is also ended after S seconds without another, whatever its
+ranks are doing. With `--step-timeout off`, hangs are only reported.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from orch_core.contracts.cluster_state import Failure
+from orch_torchrun.leader.draft import Draft
+from orch_torchrun.reports import RankReport
+
+REPORTED_AFTER, ENDED_AFTER = 6, 60  # in units of `Settings.patience_s`
+PLACES_SHOWN, RANKS_SHOWN = 4, 8
+
+
+def watch(draft: Draft) -> Failure | None:
+    """Add an event when the running generation stalls, and return a failure if it must be ended."""
+    generation, ranks = draft.generation, draft.ranks()
+    live = [rank for rank in ranks if rank.exit is None]
+    if len(ranks) < generation.size or not live:
+        return None
+    patience_s, timeout_s = draft.settings.patience_s, draft.cluster.job.step_timeout_s
+    is_hung = _is_hung(live, patience_s) or _is_overdue(live, patience_s, timeout_s)
+    must_end = is_hung and timeout_s != 0
+    if not is_hung and min(rank.quiet_s for rank in live) < REPORTED_AFTER * patience_s:
+        draft.change_generation(is_stall_reported=False)
+        return None
+    if generation.is_stall_reported and not must_end:
+        return None
+    groups = _by_place(ranks)
+    message = "; ".join(f"{_named(group)} {_doing(group)}" for group in groups[:PLACES_SHOWN])
+    stacks = "\n\n".join(f"{_named(one)}:\n{one[0].stack.text}" for one in groups[:PLACES_SHOWN] if one[0].stack)
+    worker, stalled_s = generation.worker(groups[0][0].rank), min(rank.stalled_s for rank in live)
+    outcome = "all processes are ended" if must_end else "--step-timeout SECONDS would restart the script"
+    draft.change_generation(is_stall_reported=True)
+    draft.tell("stuck", f"no step for {stalled_s:.0f} s: {message}; {outcome}", worker, stacks=stacks)
+    return Failure(worker, "hang", f"the script hung: {message}", stacks, at=draft.wall) if must_end else None
+
+
+def _is_hung(live: Sequence[RankReport], patience_s: float) -> bool:
+    if any(rank.stopped_s >= patience_s for rank in live):
+        return True
+    quiet_s, waiting = min(rank.quiet_s for rank in live), [_waits(rank) for rank in live]
+    if all(waiting) and len(_by_place(live)) > 1:
+        return quiet_s >= patience_s
+    return any(waiting) and quiet_s >= ENDED_AFTER * patience_s
+
+
+def _is_overdue(live: Sequence[RankReport], patience_s: float, timeout_s: float | None) -> bool:
+    """Return whether `--step-timeout` has passed, and the agents have had time to collect the stacks."""
+    if not timeout_s or not any(rank.steps for rank in live):
+        return False
+    has_stacks = all(rank.stack is not None or rank.stopped_s for rank in live)
+    return min(rank.stalled_s for rank in live) >= timeout_s + (0.0 if has_stacks else patience_s)
+
+
+def _waits(rank: RankReport) -> bool:
+    return rank.stack is not None and rank.stack.in_collective
+
+
+def _by_place(ranks: Sequence[RankReport]) -> list[list[RankReport]]:
+    """Group the ranks that are doing the same thing, with the group that most probably causes the hang first.
+
+    That is a group which does not wait for the others, or else the smallest one. Of two equal groups, the one that is
+    further in the script has skipped something.
+    """
+    groups: dict[str, list[RankReport]] = defaultdict(list)
+    for rank in ranks:
+        groups[_doing([rank])].append(rank)
+
+    def order(group: Sequence[RankReport]) -> tuple[bool, bool, int, int, int]:
+        rank = group[0]
+        line = "" if rank.stack is None else rank.stack.frame.partition(" in ")[0].rpartition(":")[2]
+        return not rank.stopped_s, _waits(rank), len(group), -rank.steps, -int(line) if line.isdigit() else 0
+
+    return sorted(groups.values(), key=order)
+
+
+def _doing(group: Sequence[RankReport]) -> str:
+    rank, one = group[0], len(group) == 1
+    if rank.exit is not None:
+        return f"{'has' if one else 'have'} exited"
+    if rank.stopped_s:
+        return f"{'is' if one else 'are'} stopped, as by SIGSTOP"
+    if rank.stack is None:
+        return f"{'does' if one else 'do'} not show a stack"
+    verb = f"{'waits' if one else 'wait'} in a collective" if _waits(rank) else "is" if one else "are"
+    return f"{verb} at {rank.stack.frame} after {rank.steps} steps"
+
+
+def _named(group: Sequence[RankReport]) -> str:
+    numbers = ", ".join(str(rank.rank) for rank in group[:RANKS_SHOWN])
+    more = f" and {len(group) - RANKS_SHOWN} more" if len(group) > RANKS_SHOWN else ""
+    return f"rank {numbers}" if len(group) == 1 else f"ranks {numbers}{more}"

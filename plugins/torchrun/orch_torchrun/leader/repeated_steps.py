@@ -1,0 +1,96 @@
+"""The job's step count across generations, and the cost of each restart in seconds and in repeated steps.
+
+Each process counts its steps from 0. The step at which a generation has resumed is known if its optimizer has a count
+of its own, as Adam has, or if its first weights are those of exactly one earlier step. Otherwise it is reported as
+unknown, and the job's steps count from 0 again.
+"""
+
+from collections.abc import Sequence
+
+from orch_core.contracts.cluster_state import RECOVERIES_KEPT, Recovery
+from orch_core.contracts.ids import GlobalStep, ViewNumber
+from orch_torchrun.leader.draft import Draft
+from orch_torchrun.reports import RankReport, StartEvidence
+
+COMMIT_EVERY_S = 10.0  # a new leader that hears none of the hosts may count too few repeated steps by this much
+GENERATIONS_KEPT = 16
+
+
+def count(draft: Draft, *, is_over: bool) -> None:
+    """Record where the current generation has begun, once it has made a step, and how far it has come."""
+    ranks = draft.ranks()
+    if not any(rank.steps for rank in ranks):
+        return
+    if draft.generation.first_step is None:
+        # Only the first member's evidence is awaited: it has been in the job longest, so it knows the most weights.
+        report = draft.report_of(draft.generation.members[0])
+        evidence = None if report is None else report.evidence
+        if evidence is None and not is_over:
+            return
+        _resumed(draft, evidence, ranks)
+    elif not is_over and draft.wall - draft.cluster.reached_at < COMMIT_EVERY_S:
+        return
+    reached = max(draft.cluster.reached, (draft.generation.first_step or 0) + max(rank.steps for rank in ranks))
+    if reached != draft.cluster.reached:
+        draft.change_cluster(reached=reached, reached_at=draft.wall)
+
+
+def first_step(evidence: StartEvidence, first_steps: Sequence[tuple[int, int]]) -> int | None:
+    """Return the job's step at which a generation began, or None if that is unknown. See `JobState.first_steps`."""
+    if evidence.optimizer_steps:
+        return evidence.optimizer_steps
+    known = dict(first_steps)
+    steps = [known[generation] + step for generation, step in evidence.same_weights if generation in known]
+    # A warm-up may begin with a learning rate of 0, so two consecutive steps can have the same weights.
+    return min(steps) if steps and max(steps) - min(steps) <= 1 else None
+
+
+def _resumed(draft: Draft, evidence: StartEvidence | None, ranks: Sequence[RankReport]) -> None:
+    earlier, reached = draft.state.first_steps, draft.cluster.reached
+    step = None if evidence is None else first_step(evidence, earlier)
+    stepped_at = min(rank.first_step_at for rank in ranks if rank.first_step_at is not None)
+    if not earlier:
+        step = step or 0
+        draft.change_cluster(first_step_at=stepped_at, resumed_at=step)
+    repeated = None if step is None else max(0, reached - step)
+    if draft.state.interruption is not None:
+        _record_recovery(draft, step, repeated, max(rank.started_at for rank in ranks), stepped_at)
+    if repeated and step == earlier[0][1]:
+        where = "from scratch" if draft.cluster.resumed_at == 0 else "where the job had begun"
+        text = (
+            f"WARNING: the script has started {where}, so all {repeated} steps are lost: it had written no checkpoint"
+        )
+        draft.tell("lost", f"{text} yet, or it does not load one when it starts")
+    elif step is None and evidence is not None and evidence.is_complete and not evidence.same_weights:
+        text = f"WARNING: the script has probably started from scratch after {reached} steps: its weights are those of"
+        draft.tell("lost", f"{text} no earlier step; it should load its newest checkpoint when it starts")
+    kept = () if step is None else (*earlier[:1], *earlier[1:][-GENERATIONS_KEPT:])
+    draft.change(first_steps=(*kept, (draft.generation.number, step or 0)), interruption=None)
+    draft.change_generation(first_step=step or 0, is_estimate=step is None)
+    draft.change_cluster(reached=step or 0, lost_steps=draft.cluster.lost_steps + (repeated or 0))
+
+
+def _record_recovery(draft: Draft, step: int | None, repeated: int | None, forked_at: float, stepped_at: float) -> None:
+    pause, generation = draft.state.interruption, draft.generation
+    assert pause is not None
+    recovery = Recovery(
+        view=ViewNumber(generation.number),
+        step=GlobalStep(step or 0),
+        cause=pause.cause,
+        detect_ms=_ms(pause.last_step_at, pause.noticed_at),
+        agree_ms=_ms(pause.noticed_at, generation.began_at),
+        reform_ms=_ms(generation.began_at, forked_at),
+        redo_ms=_ms(forked_at, stepped_at),
+        total_ms=_ms(pause.last_step_at, stepped_at),
+        repeated_steps=repeated,
+    )
+    draft.change_cluster(recoveries=(*draft.cluster.recoveries, recovery)[-RECOVERIES_KEPT:])
+    cost = "the number of repeated steps is unknown, so steps count from 0 again"
+    if step is not None:
+        cost = f"it resumed at step {step}, and repeats {repeated} step{'' if repeated == 1 else 's'}"
+    took_s = recovery.total_ms / 1000
+    draft.tell("restart", f"the script trains again after {took_s:.1f} s: {cost}", step=step, took_s=took_s)
+
+
+def _ms(start: float, end: float) -> float:
+    return round(max(0.0, end - start) * 1000, 3)

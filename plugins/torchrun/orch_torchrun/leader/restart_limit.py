@@ -1,0 +1,65 @@
+"""The rules that decide whether a job may restart after a failure.
+
+* With `--max-restarts N` the job may restart N times in all, as under torchrun.
+* Without it, orch's rule applies: at most 3 restarts within 10 minutes, and the count begins again after a generation
+  that has made 100 steps.
+* In both cases the job fails when it has failed in the same way four times in a row without getting further. The other
+  rules would let a script that always raises in step 500 run for ever. A signal from outside is no fault of the script,
+  so with `--max-restarts` signals are exempt.
+"""
+
+from dataclasses import replace
+
+from orch_core.protocol.agent.children import FIRST_DELAY_S, FORGIVING_STEPS, LONGEST_DELAY_S, WINDOW_S
+from orch_torchrun.leader.draft import Draft
+from orch_torchrun.leader.first_failure import FirstFailure
+from orch_torchrun.state import Failures
+
+REPEATS = 4
+
+
+def charge(draft: Draft, first: FirstFailure, steps: int) -> None:
+    """Count the failure of a generation that has made `steps` steps, and fail the job if a limit is reached."""
+    before, limit = draft.state.failures, draft.settings.restart_limit
+    recent = () if steps >= FORGIVING_STEPS else [at for at in before.recent if draft.wall - at < WINDOW_S]
+    is_repeat = _is_repeat(draft, first, steps)
+    failures = Failures(
+        total=before.total + 1,
+        recent=() if limit is not None else (*recent, draft.wall),
+        signature=first.signature,
+        repeats=before.repeats + 1 if is_repeat else 1,
+        furthest=before.furthest if is_repeat else draft.cluster.reached,
+        without_steps=0 if steps or first.failure.kind != "script" else before.without_steps + 1,
+    )
+    draft.change(failures=failures, not_before=draft.wall + _delay_s(failures.without_steps))
+    if why := _why_not(failures, limit, draft.cluster.job.max_restarts):
+        draft.change_cluster(failure=replace(first.failure, message=f"{first.failure.message}; {why}"))
+
+
+def _is_repeat(draft: Draft, first: FirstFailure, steps: int) -> bool:
+    before = draft.state.failures
+    if not first.signature or first.signature != before.signature:
+        return False
+    if first.signature.startswith("signal") and draft.settings.restart_limit is not None:
+        return False
+    if not steps:  # if steps cannot be observed at all, two such failures may be days of training apart
+        return first.failure.kind == "script" or draft.cluster.first_step_at is not None
+    if draft.generation.is_estimate:
+        return draft.cluster.reached == before.furthest
+    return draft.cluster.reached <= before.furthest
+
+
+def _delay_s(without_steps: int) -> float:
+    """Return the pause before a restart. A file server that is briefly away should not use up all restarts."""
+    return 0.0 if without_steps < 2 else min(FIRST_DELAY_S * 2.0 ** min(without_steps - 2, 16), LONGEST_DELAY_S)
+
+
+def _why_not(failures: Failures, limit: int | None, per_window: int) -> str:
+    """Return the reason why the job may not restart, or "" if it may."""
+    if failures.repeats >= REPEATS:
+        return f"the script has failed in this way {failures.repeats} times in a row without getting further"
+    if limit is not None and failures.total > limit:
+        return f"--max-restarts {limit} allows no {'further ' if limit else ''}restart"
+    if len(failures.recent) > per_window:
+        return f"the {per_window} restarts within 10 minutes are used up (--max-restarts N allows N in all)"
+    return ""

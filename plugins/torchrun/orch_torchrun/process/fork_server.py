@@ -1,0 +1,46 @@
+"""The fork server of an `orch torchrun` job: ``python -m orch_torchrun.process.fork_server AGENT CONTROL``.
+
+It speaks the protocol of :mod:`orch_core.worker.fork_server`, but imports only torch. The script's other imports may
+read the rank from the environment, as Lightning's do.
+"""
+
+import contextlib
+import gc
+import importlib
+import os
+import socket
+import sys
+
+# The first optimizer and the first DistributedDataParallel import these, which takes as long as torch itself.
+MODULES = ("torch", "torch._dynamo", "torch.distributed", "torch.nn.parallel", "torch.utils.data")
+
+
+def enter() -> None:
+    """Run the fork server, and continue with the entry point of a store or rank in each forked process."""
+    gc.disable()  # imports create little garbage; `serve` enables it again
+    agent, control = int(sys.argv[1]), socket.socket(fileno=int(sys.argv[2]))
+    control.set_inheritable(False)
+    for name in MODULES:
+        with contextlib.suppress(ImportError):
+            importlib.import_module(name)
+    from orch_core.worker import forking
+    from orch_torchrun.process import main, step_hooks, store  # noqa: F401 - imported once for all processes
+
+    _end_blas_threads()
+    forking.serve(control, agent)
+    main.enter()
+
+
+def _end_blas_threads() -> None:
+    """End the threads that numpy's OpenBLAS starts at import, unless OMP_NUM_THREADS is 1.
+
+    They would prevent forking. OpenBLAS ends them at an ordinary fork, and starts new ones when it needs them.
+    """
+    if len(os.listdir("/proc/self/task")) > 1:
+        if (pid := os.fork()) == 0:
+            os._exit(0)
+        os.waitpid(pid, 0)
+
+
+if __name__ == "__main__":
+    enter()

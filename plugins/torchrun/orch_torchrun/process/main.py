@@ -1,0 +1,87 @@
+"""The entry point of a store or a rank, whether it was forked or started as ``python -m``.
+
+A rank runs the script as Python itself would, and ends with an ordinary interpreter shutdown. It writes an uncaught
+exception to torchrun's error file, so that the job can report it even if the script does not use ``@record``.
+"""
+
+import contextlib
+import os
+import signal
+import sys
+import time
+import traceback
+from pathlib import Path
+
+from orch_core import plugins
+from orch_core.contracts import codec
+from orch_core.contracts.job import JobFile
+from orch_core.local import script_location, stacks
+from orch_core.worker import script_loader
+from orch_torchrun import error_file
+from orch_torchrun.process.order import VARIABLE, Order, RankOrder
+
+CANNOT_EXECUTE = 127  # as in a shell
+
+
+def enter() -> None:
+    """Carry out the order in the environment."""
+    order = codec.decode(Order, os.environ.pop(VARIABLE))
+    if order.store is not None:
+        from orch_torchrun.process import store
+
+        store.serve(order.store)
+    elif order.rank is not None:
+        _run_rank(order.rank)
+
+
+def _run_rank(order: RankOrder) -> None:
+    for descriptor, path in order.outputs.items():
+        pipe = os.open(path, os.O_WRONLY)
+        os.dup2(pipe, descriptor)
+        os.close(pipe)
+    if order.executes:
+        _execute(list(order.arguments))
+    from orch_torchrun.process import step_hooks
+
+    folder, worker = Path(os.environ["ORCH_JOB_FOLDER"]), os.environ["ORCH_WORKER"]
+    spec = codec.decode(JobFile, (folder / "job.json").read_bytes()).spec
+    with contextlib.suppress(OSError):  # the agent sees that there is no handler
+        stacks.write_on_signal(stacks.path_of(folder, worker))
+    step_hooks.install(order)
+    pid, path = os.getpid(), os.environ.get("TORCHELASTIC_ERROR_FILE", "")
+    with plugins.exporting_if_possible(spec, worker, "worker"):
+        try:
+            script_loader.program(order.arguments)()
+        except Exception as error:  # noqa: BLE001 - whatever the script raises ends here
+            _drop_own_frames(error)
+            if os.getpid() == pid:
+                message, text = f"{type(error).__name__}: {error}", "".join(traceback.format_exception(error))
+                error_file.write(path, message, text, time.time(), replaces=False)  # `@record` may have written it
+            sys.excepthook(type(error), error, error.__traceback__)
+            sys.exit(1)
+
+
+def _execute(command: list[str]) -> None:
+    """Replace this process with another program, which gets the signal handling that `subprocess` would give it."""
+    if os.path.isfile(copy := script_location.script_path(command[0])) and script_location.VARIABLE in os.environ:
+        command[0] = copy
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execvp(command[0], command)
+    except OSError as error:
+        print(f"orch: {command[0]} cannot be executed: {error.strerror}", file=sys.stderr)
+        sys.exit(CANNOT_EXECUTE)
+
+
+def _drop_own_frames(error: Exception) -> None:
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_code.co_filename in (__file__, script_loader.__file__):
+        frames = frames.tb_next
+    error.__traceback__ = frames
+
+
+if __name__ == "__main__":
+    from orch_torchrun.process.main import enter as _enter  # not from __main__, which will be the script's
+
+    _enter()

@@ -1,0 +1,131 @@
+"""Observation of a script's steps through torch's global optimizer hooks, which changes none of its values.
+
+A *step* ends when an optimizer steps that has already done so in the previous step. So a script with two optimizers, or
+with one that wraps another, makes one step per iteration.
+
+All ranks of a synchronous job take equally long for a step. What shows a straggler is the time from the end of a step
+to the first gradient of the next one, in which ranks rarely wait for each other.
+"""
+
+import contextlib
+import inspect
+import statistics
+import time
+from collections import deque
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from orch_core.local import step_timing_ring_buffer as timing
+from orch_core.local.shared_memory import attach
+from orch_torchrun import step_counters as counters
+from orch_torchrun.process.order import RankOrder
+from orch_torchrun.process.weight_samples import WeightSamples, optimizer_steps, trained
+
+PASSES_KEPT = 8  # the reported time is the median of so many steps, computed once in so many
+FRAMES_SEARCHED = 12
+
+
+def install(order: RankOrder) -> None:
+    """Report this process's steps in the agent's shared memory, if there is any."""
+    with contextlib.suppress(OSError):
+        journal = None
+        if order.journal:
+            journal = timing.Journal()
+            journal.share(attach(order.journal, timing.SIZE))
+            journal.open()
+            journal.enter_view(order.generation, order.world_size)
+        hooks = StepHooks(memoryview(attach(order.counters, counters.SIZE)).cast("d"), journal, order)
+        register_optimizer_step_pre_hook(hooks.before_step)
+        register_optimizer_step_post_hook(hooks.after_step)
+
+
+class StepHooks:
+    """The hooks that write to the step counters, and to the journal from which the agent exports telemetry."""
+
+    def __init__(self, shared: "memoryview[Any]", journal: timing.Journal | None, order: RankOrder) -> None:
+        self._shared, self._journal, self._order = shared, journal, order
+        self._steps = 0
+        self._first: int | None = None  # the id of the first optimizer that has stepped
+        self._stepped: set[int] = set()  # the ids of the optimizers in the newest step
+        self._samples: WeightSamples | None = None
+        self._ended_ns = self._gradient_ns = self._optimizer_ns = 0
+        self._passes: deque[float] = deque(maxlen=PASSES_KEPT)
+
+    def before_step(self, optimizer: Optimizer, *_: object) -> None:
+        if torch.compiler.is_compiling():
+            return
+        self._optimizer_ns = time.perf_counter_ns()
+        if self._first is None and not _is_preparation():
+            self._first = id(optimizer)
+            with contextlib.suppress(Exception):  # an unusual optimizer or tensor must not fail the script
+                self._examine(optimizer)
+        self._fingerprint(optimizer)  # again, because a script may change its weights between two steps
+
+    def after_step(self, optimizer: Optimizer, *_: object) -> None:
+        if torch.compiler.is_compiling() or self._first is None:
+            return
+        if id(optimizer) in self._stepped or not self._stepped:
+            self._stepped.clear()
+            self._end_step()
+        self._stepped.add(id(optimizer))
+        self._fingerprint(optimizer)
+
+    def _on_gradient(self, _: torch.Tensor) -> None:
+        if not torch.compiler.is_compiling() and not self._gradient_ns:
+            self._gradient_ns = time.perf_counter_ns()
+
+    def _examine(self, optimizer: Optimizer) -> None:
+        """Record the evidence of where the script has resumed, and begin to watch for gradients."""
+        if self._order.is_first_local:
+            self._shared[counters.OPTIMIZER_STEPS] = optimizer_steps(optimizer)
+            self._samples = WeightSamples(optimizer)
+        group, index = trained(optimizer)[-1]
+        optimizer.param_groups[group]["params"][index].register_post_accumulate_grad_hook(self._on_gradient)
+
+    def _fingerprint(self, optimizer: Optimizer) -> None:
+        if self._samples is None or id(optimizer) != self._first:
+            return
+        if (value := self._samples.fingerprint(optimizer, self._steps)) is None:
+            self._samples = None
+            return
+        self._shared[counters.RING + self._steps % counters.RING_SIZE] = value
+        self._shared[counters.FINGERPRINTS] = self._steps + 1
+        if not self._steps:
+            self._shared[counters.INITIAL_WEIGHTS] = value
+
+    def _end_step(self) -> None:
+        shared, now_ns = self._shared, time.perf_counter_ns()
+        if self._steps and self._gradient_ns:
+            self._passes.append((self._gradient_ns - self._ended_ns) / 1e9)
+            if self._steps % PASSES_KEPT == 1:
+                shared[counters.PASS_S] = statistics.median(self._passes)
+        if self._journal is not None and self._steps and shared[counters.FIRST_STEP]:
+            self._write_journal(self._journal, int(shared[counters.FIRST_STEP]) - 1 + self._steps, now_ns)
+        shared[counters.LAST_STEP_AT] = time.time()
+        if not self._steps:
+            shared[counters.FIRST_STEP_AT] = shared[counters.LAST_STEP_AT]
+        self._steps += 1
+        shared[counters.STEPS] = self._steps
+        self._ended_ns, self._gradient_ns = now_ns, 0
+
+    def _write_journal(self, journal: timing.Journal, step: int, now_ns: int) -> None:
+        journal.mark(timing.BEGIN, self._ended_ns, step)
+        journal.mark(timing.FORWARD, self._ended_ns)
+        if self._gradient_ns:
+            journal.mark(timing.BACKWARD, self._gradient_ns)
+        if self._optimizer_ns > self._gradient_ns:  # otherwise a closure has run the passes inside the optimizer
+            journal.mark(timing.OPTIMIZER, self._optimizer_ns)
+        journal.end(now_ns, step, self._order.rank == 0, None, 0, 0, self._shared[counters.PASS_S])
+
+
+def _is_preparation() -> bool:
+    """Return whether ``torch.distributed.checkpoint`` is stepping the optimizer only to create its state."""
+    frame = inspect.currentframe()
+    for _ in range(FRAMES_SEARCHED):
+        if frame is None or frame.f_code.co_name == "_init_optim_state":
+            return frame is not None
+        frame = frame.f_back
+    return False

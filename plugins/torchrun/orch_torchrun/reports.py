@@ -1,0 +1,80 @@
+"""The report that each agent sends to the leader in `AgentStatus.mode_report`. Points in time are Unix seconds."""
+
+import functools
+from dataclasses import dataclass
+
+from orch_core.contracts import codec
+
+
+@dataclass(frozen=True, slots=True)
+class Exit:
+    """The way in which a rank's process ended."""
+
+    code: int  # as in subprocess: negative means a signal
+    at: float  # when it raised its exception, or else when it was reaped
+    was_asked: bool = False  # its agent had signaled it before that time, so its exit code means nothing
+    error: str = ""  # the exception's type and message
+    traceback: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Stack:
+    """The stack of a rank's main thread."""
+
+    frame: str  # the innermost frame of user code: "train.py:33 in main"
+    in_collective: bool  # the innermost frame is one in which a process waits for other ranks
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class RankReport:
+    """The state of one process of a generation."""
+
+    rank: int
+    pid: int
+    started_at: float
+    steps: int = 0  # optimizer steps of this process
+    first_step_at: float | None = None
+    last_step_at: float | None = None
+    steps_per_s: float = 0.0
+    pass_s: float = 0.0  # from the end of a step to the first gradient of the next; 0: unknown
+    stalled_s: float = 0.0  # time without a step
+    quiet_s: float = 0.0  # time without computation or I/O, and with an unchanged stack
+    stopped_s: float = 0.0  # time for which it has been stopped, as by SIGSTOP
+    stack: Stack | None = None  # None while it is working
+    exit: Exit | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class StartEvidence:
+    """The facts from which the leader infers the step at which a generation has resumed."""
+
+    optimizer_steps: int = 0  # the optimizer's own count before its first step; 0 if it has none
+    same_weights: tuple[tuple[int, int], ...] = ()  # the earlier (generation, its steps) with the same weights
+    is_complete: bool = False  # the weights were compared with those of every earlier step
+
+
+@dataclass(frozen=True, slots=True)
+class HostReport:
+    """An agent's readiness for a generation, and the state of its processes in the newest one that it has seen."""
+
+    boot: str  # differs between two agents with the same id
+    address: str
+    processes: int  # how many it runs in a generation
+    node_rank: int | None = None
+    is_warm: bool = False  # it can start processes without waiting for imports
+    store_port: int = 0  # of a store that no generation has used; 0: there is none at the moment
+    generation: int = 0  # the newest that it has seen, even if it is no member
+    is_busy: bool = False  # a rank is alive or is being forked
+    ranks: tuple[RankReport, ...] = ()
+    evidence: StartEvidence | None = None  # known once its first rank has begun a step
+
+    def encode(self) -> str:
+        """Return the value for `AgentStatus.mode_report`."""
+        return codec.encode(self).decode()
+
+
+@functools.lru_cache(1024)
+def decode_report(text: str) -> HostReport:
+    """Decode the value of `AgentStatus.mode_report`."""
+    return codec.decode(HostReport, text)

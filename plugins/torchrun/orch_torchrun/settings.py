@@ -1,0 +1,50 @@
+"""The settings of an `orch torchrun` job for which `JobSpec` has no field."""
+
+import functools
+from dataclasses import dataclass
+
+from orch_core.contracts import codec
+from orch_core.contracts.job import JobSpec
+
+MODE = "torchrun"
+STDOUT, STDERR = 1, 2  # the bits of `--redirects` and `--tee`, which are also the file descriptors
+SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The values of torchrun's flags. If a command is started on each host, each agent has those of its own."""
+
+    processes: int = 1  # per host
+    min_hosts: int = 1
+    max_hosts: int = 1
+    restart_limit: int | None = None  # `--max-restarts`, for the whole job; None: orch's rule
+    run_id: str = "none"
+    role: str = "default"
+    node_rank: int | None = None  # None: the leader orders the hosts
+    store_host: str = ""  # `--master-addr` or `--local-addr`, in a job on one host
+    store_port: int = 0  # `--master-port`, in a job on one host; 0: any free port
+    no_python: bool = False
+    virtual_local_rank: bool = False
+    log_dir: str = ""  # "": in the job's folder
+    redirects: tuple[int, ...] = ()  # STDOUT and STDERR bits by local rank
+    tee: tuple[int, ...] = ()
+    shown_ranks: tuple[int, ...] = ()  # `--local-ranks-filter`; empty: all
+    signals: str = SIGNALS
+    join_timeout_s: float | None = None  # how long to wait for `min_hosts`; None: without a limit
+    last_call_s: float = 30.0  # how long to wait for more hosts once there are enough
+    patience_s: float = 10.0  # the unit of the limits in `leader.hangs`
+
+    def encode(self) -> str:
+        """Return the value for `JobSpec.mode_settings`."""
+        return codec.encode(self).decode()
+
+
+def settings_of(spec: JobSpec) -> Settings:
+    """Return the settings that a job's spec carries."""
+    return _decode(spec.mode_settings)
+
+
+@functools.lru_cache(4)
+def _decode(text: str) -> Settings:
+    return codec.decode(Settings, text)

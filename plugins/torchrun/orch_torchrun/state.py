@@ -1,0 +1,109 @@
+"""The replicated state of an `orch torchrun` job, which is stored in `ClusterState.mode_state`.
+
+A *generation* is one set of processes with one ``torch.distributed`` world. To the rest of orch it is the view with the
+same number, and its rank 3 in generation 2 is the worker ``w3.2``. Points in time are Unix seconds.
+"""
+
+import functools
+from dataclasses import dataclass
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Cause, ClusterState, Failure
+from orch_core.contracts.ids import AgentId, SlotId, WorkerId, worker_id
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A host of a generation."""
+
+    agent: AgentId
+    boot: str  # see `HostReport.boot`
+    name: str
+    address: str
+    first_rank: int
+    processes: int
+
+    @property
+    def ranks(self) -> range:
+        """The global ranks of the host's processes."""
+        return range(self.first_rank, self.first_rank + self.processes)
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """The leader's order to end a generation, with the reason as far as it is known."""
+
+    cause: Cause
+    reason: str
+    at: float
+    delay_s: float = 0.0  # how long agents wait before they signal their processes
+    hang: Failure | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Generation:
+    """One set of processes. Its store runs on the first member."""
+
+    number: int
+    members: tuple[Member, ...]
+    store_port: int
+    began_at: float
+    ending: Ending | None = None
+    is_over: bool = False  # none of its processes can train any more
+    completed: tuple[AgentId, ...] = ()  # the members whose processes have all completed the script
+    first_step: int | None = None  # the job's step at which it began; None until it has made a step
+    is_estimate: bool = False  # `first_step` is unknown, so its steps count from 0
+    is_stall_reported: bool = False
+
+    @property
+    def size(self) -> int:
+        """The number of processes on all hosts."""
+        return sum(member.processes for member in self.members)
+
+    def worker(self, rank: int) -> WorkerId:
+        """Return the id under which orch shows a rank of this generation."""
+        return worker_id(SlotId(f"w{rank}"), self.number)
+
+
+@dataclass(frozen=True, slots=True)
+class Failures:
+    """The record of past failures from which `leader.restart_limit` decides."""
+
+    total: int = 0
+    recent: tuple[float, ...] = ()  # the times of those that count under orch's rule
+    signature: str = ""  # of the newest
+    repeats: int = 0  # consecutive failures with that signature that got no further than the first of them
+    furthest: int = 0  # the step that those have reached
+    without_steps: int = 0  # consecutive failures before the first step
+
+
+@dataclass(frozen=True, slots=True)
+class Interruption:
+    """The beginning of a pause in training, which lasts until a later generation has made a step."""
+
+    cause: Cause
+    last_step_at: float
+    noticed_at: float
+
+
+@dataclass(frozen=True, slots=True)
+class JobState:
+    """All that the coordinators replicate for this plugin."""
+
+    generation: Generation | None = None  # the newest
+    failures: Failures = Failures()
+    not_before: float = 0.0  # the earliest time for the next generation
+    short_since: float | None = None  # since when there have been too few hosts
+    spare_since: float | None = None  # since when more hosts could be used, but fewer than are wanted
+    interruption: Interruption | None = None
+    first_steps: tuple[tuple[int, int], ...] = ()  # (generation, `first_step`) of the first and of the newest ones
+
+
+def state_of(cluster_state: ClusterState) -> JobState:
+    """Return the plugin's part of a cluster state."""
+    return _decode(cluster_state.mode_state or "{}")
+
+
+@functools.lru_cache(4)
+def _decode(text: str) -> JobState:
+    return codec.decode(JobState, text)
