@@ -26,6 +26,7 @@ from orch_core.coordinator.service import Service
 from orch_core.network import links
 from orch_core.protocol.leader import decision
 from orch_core.protocol.leader.leader_state import Decide
+from orch_core.protocol.leader.rules import Rules
 from orch_core.testing.consensus_fake import FakeCluster
 
 HANG_S = 30.0
@@ -88,7 +89,7 @@ class ControlPlane:
             board,
             Elections(consensus),
             started_at=self.job.started_at,
-            decide=self._decide,
+            rules=Rules(decide=self._decide),
         )
         service = Service(self.job, consensus, board, leader)
         stack = contextlib.AsyncExitStack()

@@ -160,7 +160,7 @@ class LogPump:
         files: list[int] = []
         try:
             for one in (path,) if copy is None else (path, copy):
-                files.append(os.open(one, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600))  # noqa: PERF401 - closed below
+                files.append(os.open(one, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600))
             read, write = os.pipe2(os.O_CLOEXEC)
         except OSError:
             for file in files:

@@ -50,8 +50,8 @@ def watch(draft: Draft) -> Failure | None:
 
 
 def _is_hung(live: Sequence[RankReport], patience_s: float) -> bool:
-    if any(rank.stopped_s >= patience_s for rank in live):
-        return True
+    if stopped_s := max(rank.stopped_s for rank in live):
+        return stopped_s >= (patience_s if _has_stacks(live) else 2 * patience_s)
     quiet_s, waiting = min(rank.quiet_s for rank in live), [_waits(rank) for rank in live]
     if all(waiting) and len(_by_place(live)) > 1:
         return quiet_s >= patience_s
@@ -62,8 +62,11 @@ def _is_overdue(live: Sequence[RankReport], patience_s: float, timeout_s: float 
     """Return whether `--step-timeout` has passed, and the agents have had time to collect the stacks."""
     if not timeout_s or not any(rank.steps for rank in live):
         return False
-    has_stacks = all(rank.stack is not None or rank.stopped_s for rank in live)
-    return min(rank.stalled_s for rank in live) >= timeout_s + (0.0 if has_stacks else patience_s)
+    return min(rank.stalled_s for rank in live) >= timeout_s + (0.0 if _has_stacks(live) else patience_s)
+
+
+def _has_stacks(live: Sequence[RankReport]) -> bool:
+    return all(rank.stack is not None or rank.stopped_s for rank in live)
 
 
 def _waits(rank: RankReport) -> bool:
@@ -95,7 +98,7 @@ def _doing(group: Sequence[RankReport]) -> str:
     if rank.stopped_s:
         return f"{'is' if one else 'are'} stopped, as by SIGSTOP"
     if rank.stack is None:
-        return f"{'does' if one else 'do'} not show a stack"
+        return f"{'is' if one else 'are'} working, or cannot show a stack"
     verb = f"{'waits' if one else 'wait'} in a collective" if _waits(rank) else "is" if one else "are"
     return f"{verb} at {rank.stack.frame} after {rank.steps} steps"
 

@@ -23,6 +23,7 @@ parser.add_argument("--fault", action="append", default=[])
 parser.add_argument("--until", help="train slowly, until this file exists")
 parser.add_argument("--pause", type=float, default=0.0, help="seconds that the faults `compute` and `sleep` take")
 parser.add_argument("--on-term", action="store_true", help="on SIGTERM, clean up for a second and exit with code 0")
+parser.add_argument("--interface", help="the network interface for gloo")
 args = parser.parse_args()
 
 
@@ -92,6 +93,8 @@ def train():
     dist.barrier()
 
 
+if args.interface:
+    os.environ["GLOO_SOCKET_IFNAME"] = args.interface
 if args.on_term:
     signal.signal(signal.SIGTERM, on_term)
 dist.init_process_group("gloo")

@@ -1,0 +1,203 @@
+"""A job of `orch torchrun` without processes: the real leader's rules, and agents that behave like `LocalRanks`."""
+
+import random
+from dataclasses import dataclass, field, replace
+from itertools import count
+
+from orch_core.contracts.ids import AgentId, JobName
+from orch_core.contracts.job import ClusterSpec, JobSpec
+from orch_core.contracts.status import AgentStatus, Offer
+from orch_core.protocol.leader.decision import initial_cluster_state
+from orch_core.protocol.leader.failure_detector import Observed, hear
+from orch_torchrun.leader import commands, generations
+from orch_torchrun.reports import Exit, HostReport, RankReport, StartEvidence
+from orch_torchrun.settings import MODE, Settings
+from orch_torchrun.state import state_of
+
+TICK_S = 0.25
+CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:553] Connection closed by peer"
+
+
+@dataclass
+class Agent:
+    name: str
+    boot: str
+    store_port: int
+    node_rank: int | None = None
+    is_up: bool = True
+    is_cut_off: bool = False
+    is_leaving: bool = False
+    seen: int = 0
+    is_asked: bool = False
+    ranks: dict[int, RankReport] = field(default_factory=dict)
+    evidence: StartEvidence | None = None
+
+    @property
+    def living(self):
+        return [rank for rank, report in self.ranks.items() if report.exit is None] if self.is_up else []
+
+
+class Job:
+    """A script that makes one step per tick, saves every `every` steps, and exits with code 0 on SIGTERM."""
+
+    def __init__(self, settings, *, seed=0, steps=40, every=10, lag=0.0):
+        self.random, self.steps, self.every, self.lag = random.Random(seed), steps, every, lag
+        self.settings, self.now, self._numbers = settings, 0.0, count(1)
+        workers = settings.max_hosts * settings.processes
+        spec = JobSpec(
+            JobName("j"), workers=workers, mode=MODE, mode_settings=settings.encode(), cluster=ClusterSpec("")
+        )
+        self.cluster = initial_cluster_state(spec, 0.0)
+        self.agents, self.heard, self.leading_since = {}, {}, 0.0
+        self.generations, self.step_of = {}, {}  # by number
+        self.saved, self.computed, self.completed = 0, 0, set()
+
+    @property
+    def generation(self):
+        return state_of(self.cluster).generation
+
+    @property
+    def hosts(self):
+        return [member.name for member in self.generation.members]
+
+    def texts(self, kind):
+        return [event.text for event in self.cluster.events if event.kind == kind]
+
+    def add(self, name, node_rank=None):
+        self.agents[name] = Agent(name, f"boot{next(self._numbers)}", next(self._numbers), node_rank)
+
+    def command(self, name, **args):
+        self.cluster = commands.command(self.cluster, name, args, self.now)
+
+    def elect(self):
+        self.heard, self.leading_since = {}, self.now
+
+    def exit(self, rank, code, error="", traceback=""):
+        agent = next(one for one in self.agents.values() if rank in one.living and one.seen == self.generation.number)
+        self._exit(agent, rank, code, error, traceback)
+
+    def run(self, until, ticks=2000):
+        for _ in range(ticks):
+            if until():
+                return
+            self.tick()
+        raise AssertionError(f"it never came about: {[event.text for event in self.cluster.events[-8:]]}")
+
+    def run_to(self, step):
+        self.run(
+            lambda: self.generation and not self.generation.ending and self.step_of.get(self.generation.number) == step
+        )
+
+    def tick(self):
+        self.now += TICK_S
+        for generation in self.generations.values():
+            self._train(generation)
+        for agent in [one for one in self.agents.values() if one.is_up]:
+            if not agent.is_cut_off and self.random.random() >= self.lag:
+                self._follow(agent)
+            self._end(agent)
+            if not agent.is_cut_off and self.random.random() >= self.lag:
+                self._report(agent)
+        observed = Observed({}, self.heard, self.leading_since)
+        for _ in range(10):
+            if (new := generations.decide(self.cluster, observed, self.now, self.now).cluster_state) is None:
+                return
+            self.cluster = new
+            self._check()
+        raise AssertionError("the leader does not come to rest")
+
+    def _running(self, generation):
+        agents = [self.agents[member.name] for member in generation.members]
+        mine = [one for one, member in zip(agents, generation.members, strict=True) if one.boot == member.boot]
+        return [(one, rank) for one in mine if one.seen == generation.number for rank in one.living]
+
+    def _can_train(self, generation):
+        """Return whether no member has lost a process, or has decided not to start its processes."""
+        for member in generation.members:
+            agent = self.agents[member.name]
+            is_whole = agent.seen == generation.number and len(agent.living) == member.processes
+            if not (agent.is_up and agent.boot == member.boot and (is_whole or agent.seen < generation.number)):
+                return False
+        return True
+
+    def _train(self, generation):
+        running, number = self._running(generation), generation.number
+        if self.step_of.get(number) == self.steps:
+            for agent, rank in running:
+                if not agent.is_asked and self.random.random() >= self.lag:
+                    self.completed.add((number, rank))
+                    self._exit(agent, rank, 0)
+        elif len(running) == generation.size:
+            first = self.step_of.setdefault(number, self.saved)
+            if first == self.steps:
+                return
+            self.step_of[number], self.computed = first + 1, self.computed + 1
+            self.saved = first + 1 if self.every and (first + 1) % self.every == 0 else self.saved
+            for agent, rank in running:
+                old = agent.ranks[rank]
+                agent.evidence = agent.evidence or StartEvidence(first, () if first else ((1, 0),))
+                began = old.first_step_at or self.now
+                agent.ranks[rank] = replace(old, steps=old.steps + 1, first_step_at=began, last_step_at=self.now)
+        elif not self._can_train(generation):
+            for agent, rank in running:
+                if self.random.random() < 0.5:  # or it waits in its collective
+                    self._exit(agent, rank, 1, CLOSED)
+
+    def _exit(self, agent, rank, code, error="", traceback=""):
+        skew = self.random.uniform(-5, 5)
+        agent.ranks[rank] = replace(
+            agent.ranks[rank], exit=Exit(code, self.now + skew, agent.is_asked, error, traceback)
+        )
+
+    def _follow(self, agent):
+        generation = self.generation
+        if generation is None:
+            return
+        if generation.number > agent.seen and not agent.living:
+            member = next((one for one in generation.members if (one.name, one.boot) == (agent.name, agent.boot)), None)
+            if member == generation.members[0] or generation.number > agent.seen + 1:
+                agent.store_port = next(self._numbers)
+            agent.seen, agent.is_asked, agent.ranks, agent.evidence = generation.number, False, {}, None
+            if member and not (generation.ending or agent.is_leaving or self.cluster.is_ending):
+                agent.ranks = {rank: RankReport(rank, 1, self.now) for rank in member.ranks}
+        agent.is_asked |= bool(generation.ending) or generation.number > agent.seen or self.cluster.is_ending
+
+    def _end(self, agent):
+        agent.is_asked |= agent.is_leaving
+        for rank in agent.living if agent.is_asked else ():
+            if self.random.random() >= self.lag:
+                self._exit(agent, rank, 0)
+
+    def _report(self, agent):
+        report = HostReport(
+            *(agent.boot, agent.name, self.settings.processes, agent.node_rank, True, agent.store_port, agent.seen),
+            *(bool(agent.living), tuple(agent.ranks.values()), agent.evidence),
+        )
+        name, offer = AgentId(agent.name), Offer(self.settings.processes)
+        status = AgentStatus(name, next(self._numbers), name, offer=offer, leaving=agent.is_leaving)
+        self.heard[name] = hear(self.heard.get(name), replace(status, mode_report=report.encode()), self.now)
+
+    def _check(self):
+        new = self.generation
+        if new is not None and new.number not in self.generations:
+            assert not any(map(self._can_train, self.generations.values())), "two generations can train at once"
+            assert new.store_port not in [old.store_port for old in self.generations.values()], "a store is used twice"
+            assert self.settings.min_hosts <= len(new.members) <= self.cluster.wanted // self.settings.processes
+            assert [rank for member in new.members for rank in member.ranks] == list(range(new.size))
+            if self.generations and all(one.node_rank is None for one in self.agents.values()):
+                before = [member.name for member in self.generations[new.number - 1].members]
+                stayed = [name for name in before if name in self.hosts]
+                assert self.hosts[: len(stayed)] == stayed, "hosts have changed their order"
+            self.generations[new.number] = new
+        if self.cluster.status == "finished":
+            assert all((new.number, rank) in self.completed for rank in range(new.size)), "it has not completed"
+
+
+def started(hosts="ab", *, low=None, high=None, processes=2, steps=40, every=10, seed=0, lag=0.0, **settings):
+    """Return a job whose first generation has begun on the named hosts."""
+    high = high or len(hosts)
+    job = Job(Settings(processes, low or high, high, **settings), seed=seed, steps=steps, every=every, lag=lag)
+    for name in hosts:
+        job.add(name)
+    job.run(lambda: job.generation)
+    return job

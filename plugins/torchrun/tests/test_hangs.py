@@ -1,0 +1,65 @@
+"""Tests of the rules that tell a hang from a long evaluation or checkpoint, and name the rank that differs."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_torchrun.reports import Stack
+from simulated_job import started
+
+BARRIER, BACKWARD = Stack("train.py:50 in main", True, "a"), Stack("train.py:30 in main", True, "b")
+SLEEP = Stack("train.py:9 in save", False, "c")
+
+
+def quiet(stack, for_s):
+    return {"stack": stack, "quiet_s": for_s, "stalled_s": for_s}
+
+
+def judged(odd, others, timeout_s=None):
+    """Return whether the leader ends a generation whose rank 2 differs from the others, and its events."""
+    job = started(steps=1000)
+    job.run_to(5)
+    job.cluster = replace(job.cluster, job=replace(job.cluster.job, step_timeout_s=timeout_s))
+    job._train = lambda _: None
+    for agent in job.agents.values():
+        agent.ranks = {rank: replace(old, **(odd if rank == 2 else others)) for rank, old in agent.ranks.items()}
+    job.tick()
+    is_ended = job.generation.ending is not None
+    job.tick()
+    return is_ended, [event for event in job.cluster.events if event.kind == "stuck"]
+
+
+@pytest.mark.parametrize(
+    ("odd", "others", "timeout_s", "text"),
+    [
+        ({"stopped_s": 10}, quiet(BACKWARD, 5), None, "rank 2 is stopped"),
+        (quiet(BARRIER, 10), quiet(BACKWARD, 10), None, "rank 2 waits in a collective at train.py:50"),
+        (quiet(SLEEP, 600), quiet(BACKWARD, 600), None, "rank 2 is at train.py:9 in save"),
+        ({"stack": SLEEP, "stalled_s": 20}, quiet(BACKWARD, 20), 20, "rank 2 is at train.py:9 in save"),
+    ],
+)
+def test_a_hang_ends_the_generation_and_names_the_rank_that_differs(odd, others, timeout_s, text):
+    is_ended, (event,) = judged(odd, others, timeout_s)
+    assert is_ended
+    assert event.worker == "w2.1"
+    assert event.text.partition(" s: ")[2].startswith(text)
+    assert "ranks 0, 1, 3 wait in a collective at train.py:30" in event.text
+    assert "ranks 0, 1, 3:\nb" in event.stacks
+
+
+@pytest.mark.parametrize(
+    ("odd", "others", "timeout_s", "reports"),
+    [
+        ({"stalled_s": 86_400}, quiet(BARRIER, 86_400), None, 0),  # one rank evaluates for a day
+        ({"stalled_s": 86_400}, {"stalled_s": 86_400}, None, 0),  # all do
+        (quiet(SLEEP, 50), quiet(BARRIER, 50), None, 0),  # one waits for slow storage
+        (quiet(SLEEP, 500), quiet(BARRIER, 500), None, 1),
+        (quiet(BARRIER, 50), quiet(BARRIER, 50), None, 0),  # a large transfer on a slow network
+        (quiet(SLEEP, 86_400), quiet(SLEEP, 86_400), None, 1),  # all wait for data
+        ({"stopped_s": 5}, quiet(BACKWARD, 5), None, 0),  # a profiler
+        ({"stopped_s": 500}, quiet(BACKWARD, 500), 0, 1),  # --step-timeout off
+    ],
+)
+def test_a_pause_that_may_be_work_is_at_most_reported_once(odd, others, timeout_s, reports):
+    is_ended, events = judged(odd, others, timeout_s)
+    assert (is_ended, len(events)) == (False, reports)

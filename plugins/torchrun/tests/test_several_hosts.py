@@ -1,0 +1,81 @@
+"""Tests that a job continues after the loss of any one host. The hosts are network namespaces."""
+
+import contextlib
+import os
+import signal
+
+import pytest
+
+from orch_core.testing.netns import Hosts, why_not
+from ssh_servers import SSHD, start_servers
+from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command
+
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.timeout(2 * PATIENCE_S),
+    pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
+]
+THOROUGH = pytest.mark.thorough
+
+
+def lose(hosts, name):
+    """Make a host vanish, as in a power cut: no connection is closed."""
+    hosts.isolate(name)
+    while pids := hosts[name].pids():
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+
+def addresses(status):
+    return [member["address"].rpartition(":")[0] for member in status["view"]["members"]]
+
+
+@pytest.mark.parametrize("lost", ["a", pytest.param("b", marks=THOROUGH), pytest.param("c", marks=THOROUGH)])
+def test_with_a_command_on_each_host_the_job_shrinks_after_a_loss_grows_again_and_can_be_scaled(tmp_path, lost):
+    with Hosts("abc") as hosts, contextlib.ExitStack() as stack:
+        flags = ["--nnodes", "2:3", "--rdzv-backend", "c10d", "--rdzv-endpoint", hosts["a"].address]
+        words = [*flags, "--rdzv-conf", "last_call_timeout=600", DDP, "--until", "end"]
+        jobs = {name: stack.enter_context(Command(hosts[name], tmp_path, os.environ | IN_NAMESPACES)) for name in "abc"}
+        for job in jobs.values():
+            job.begin(*words)
+        watcher = jobs["b" if lost != "b" else "c"]
+        watcher.wait_for(lambda status: status["survives"] == 1 and (tmp_path / "snapshot.pt").exists())
+        before = watcher.wait_for_steps(3)
+
+        lose(hosts, lost)
+        jobs[lost].end()
+        shrunk = watcher.wait_for_steps(2, before["view"]["number"])
+        assert addresses(shrunk) == [one for one in addresses(before) if one != hosts[lost].address]
+        assert "does not answer" in shrunk["view"]["reason"]
+
+        hosts.heal()
+        jobs[lost].begin(*words)
+        grown = watcher.wait_for_steps(3, shrunk["view"]["number"])
+        assert addresses(grown) == [*addresses(shrunk), hosts[lost].address]
+
+        watcher.orch("scale", "2")
+        assert addresses(watcher.wait_for_steps(2, grown["view"]["number"])) == addresses(shrunk)
+        (tmp_path / "end").touch()
+        assert [job.end() for job in jobs.values()] == [0, 0, 0], watcher.output()
+        assert "WARNING" not in watcher.output()
+
+
+@pytest.mark.skipif(SSHD is None, reason="sshd is not installed (Debian: openssh-server)")
+@pytest.mark.parametrize("rank", [0, pytest.param(1, marks=THOROUGH)])
+def test_with_on_a_spare_takes_the_place_of_a_lost_host(tmp_path, rank):
+    with Hosts("abcd") as hosts, Command(hosts["a"], tmp_path) as job:
+        known = start_servers([hosts[name] for name in "bcd"], tmp_path)
+        options = [word for name, value in known.items() for word in ("--on-opt", f"{name}={value}")]
+        on = ["--on", f"ssh:{','.join(hosts[name].address for name in 'bcd')}", *options]
+        job.begin(*on, "--nnodes", "2", "--spare-hosts", "1", DDP, "--until", "end", "--interface", "eth0")
+        job.wait_for(lambda status: status["survives"] == 1 and (tmp_path / "snapshot.pt").exists())
+        before = job.wait_for_steps(2)
+        lose(hosts, next(host.name for host in hosts if host.address == addresses(before)[rank]))
+        after = job.wait_for_steps(2, before["view"]["number"])
+        assert addresses(after)[0] == addresses(before)[1 - rank]
+        assert addresses(after)[1] not in addresses(before)
+        (tmp_path / "end").touch()
+        assert job.end() == 0, job.output()
+        assert "it resumed at step" in job.output()
+        assert "rank 1 of 2 begins" in job.orch("logs", "w1")

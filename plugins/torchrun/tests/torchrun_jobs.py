@@ -1,0 +1,67 @@
+"""Real jobs of `orch torchrun` and of torchrun for the tests of this plugin."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.launched import JOB, ORCH, Launched
+
+SCRIPTS = Path(__file__).parent / "scripts"
+DDP = str(SCRIPTS / "ddp.py")
+OURS, THEIRS = [*ORCH, "torchrun"], [sys.executable, "-m", "torch.distributed.run"]
+TOKEN = "3f9c1e7a5b2d4c6e8f0a1b3c5d7e9f24"
+IN_NAMESPACES = {"ORCH_TOKEN": TOKEN, "GLOO_SOCKET_IFNAME": "eth0"}  # the machine's name resolves on none of them
+PATIENCE_S = 400
+
+
+def run(program, folder, *words, **variables):
+    """Run a command in `folder` to its end, and return its exit code and output."""
+    folder.mkdir(exist_ok=True)
+    done = subprocess.run(
+        [*program, *words],
+        cwd=folder,
+        env={**os.environ, "ORCH_HOME": str(folder / ".orch"), **variables},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=PATIENCE_S,
+        check=False,
+    )
+    return done.returncode, done.stdout
+
+
+def summary(folder):
+    (path,) = folder.glob(".orch/*/summary.json")
+    return json.loads(path.read_text())
+
+
+def events(folder, kind):
+    (path,) = folder.glob(".orch/*/events.jsonl")
+    return [event for event in map(json.loads, path.read_text().splitlines()) if event["kind"] == kind]
+
+
+class Here:
+    """This machine, in the place of a network namespace."""
+
+    popen = staticmethod(subprocess.Popen)
+
+
+class Command(Launched):
+    """An `orch torchrun` command that runs in the background."""
+
+    def begin(self, *words):
+        self._launch("torchrun", "--job", JOB, *words)
+
+    def wait_for_steps(self, workers, after_view=0):
+        """Wait until a view later than `after_view`, with so many workers, has made a step, and return the status."""
+
+        def trains(status):
+            view, rows = status["view"], status["workers"]
+            is_wanted = view and view["number"] > after_view and len(view["members"]) == workers == len(rows)
+            return is_wanted and all(
+                row["step"] and row["pid"] and row["id"].endswith(f".{view['number']}") for row in rows
+            )
+
+        return self.wait_for(trains)
