@@ -347,7 +347,8 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     if summary.mode and (summary.recoveries or summary.lost_steps):
         unknown = sum(recovery.repeated_steps is None for recovery in summary.recoveries)
         more = f", and an unknown number after {_count(unknown, 'restart')}" if unknown else ""
-        rows.append(("repeated", f"{_count(summary.lost_steps, 'step')}{more}"))
+        known = f"{_count(summary.lost_steps, 'step')}{more}"
+        rows.append(("repeated", "an unknown number of steps" if unknown and not summary.lost_steps else known))
     elif summary.lost_steps:
         rows.append(
             (

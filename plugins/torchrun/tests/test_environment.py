@@ -17,7 +17,7 @@ SCRIPT = str(SCRIPTS / "environment.py")
 PAGE = (Path(__file__).parents[3] / "docs" / "torchrun.md").read_text()
 ROWS = PAGE.partition("## Differences from torchrun")[2].partition("\n## ")[0]
 ALLOWED = {name for row in re.findall(r"^\| (.*?) \|", ROWS, re.MULTILINE) for name in re.findall(r"`([A-Z_]+)`", row)}
-ADDED = {"ORCH_JOB_FOLDER", "ORCH_WORKER", "GRPC_ENABLE_FORK_SUPPORT"}
+ADDED = {"ORCH_JOB_FOLDER", "ORCH_WORKER", "GRPC_ENABLE_FORK_SUPPORT", "GRPC_VERBOSITY", "TORCHINDUCTOR_CACHE_DIR"}
 
 
 def facts(folder):

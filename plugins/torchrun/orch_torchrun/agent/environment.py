@@ -1,7 +1,5 @@
 """The command lines and environments of the processes, which are those of torchrun as far as possible."""
 
-import os
-import re
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,14 +11,13 @@ from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
 from orch_core.local import script_location
+from orch_torchrun import preloading
 from orch_torchrun.process.order import VARIABLE, Order
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member
 
 PYTHON = (sys.executable, "-P", "-u", "-m")
 PROCESS, FORK_SERVER = (*PYTHON, "orch_torchrun.process.main"), (*PYTHON, "orch_torchrun.process.fork_server")
-IMPORTS_TORCH = re.compile(r"^(import|from) +torch\b", re.MULTILINE)
-SETS_VARIABLE = re.compile(r"environ *\[[^\]]*\] *=[^=]|environ\.(setdefault|update)\(|putenv\(|load_dotenv\(")
 
 
 def shared(base: Mapping[str, str], spec: JobSpec) -> dict[str, str]:
@@ -80,18 +77,12 @@ def why_cold(spec: JobSpec, base: Mapping[str, str]) -> str:
         return f"{COLD_START} is set"
     if settings_of(spec).no_python:
         return ""
-    path = script_location.script_path(spec.script)
-    if spec.module:
-        stem = os.path.join(script_location.module_folder(), *spec.script.split("."))
-        path = f"{stem}/__main__.py" if os.path.isdir(stem) else f"{stem}.py"
-    try:
-        source = Path(path).read_text(errors="replace")
-    except OSError:
-        return ""
-    found = IMPORTS_TORCH.search(source)
-    if SETS_VARIABLE.search(source if found is None else source[: found.start()]):
-        return f"{spec.script} sets environment variables before it imports torch"
-    return ""
+    if not spec.module:
+        path = Path(script_location.script_path(spec.script))
+        return preloading.why_not(path, path.resolve().parent)
+    folder = Path(script_location.module_folder())
+    stem = folder.joinpath(*spec.script.split("."))
+    return preloading.why_not(stem / "__main__.py" if stem.is_dir() else stem.with_suffix(".py"), folder)
 
 
 def _device(base: Mapping[str, str], local_rank: int) -> str:

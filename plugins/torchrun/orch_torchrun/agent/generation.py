@@ -63,6 +63,7 @@ class LocalGeneration:
     def start(self, common: Mapping[str, str], logs: LogFolder) -> None:
         """Start all ranks. `common` is the environment that they share."""
         generation, spec = self._generation, self._host.job.spec
+        stdin = {} if spec.cluster is not None and spec.cluster.backend else {0: 0}  # not a launcher's
         for rank in self.ranks.values():
             try:
                 variables = environment.of_rank(common, spec, generation, self._member, rank.local_rank)
@@ -79,7 +80,7 @@ class LocalGeneration:
                 is_first_local=rank.local_rank == 0,
                 counters=rank.counters_path,
                 journal=self._journals.open(rank.worker) or "",
-                outputs={stream: f"/proc/{os.getpid()}/fd/{pipe}" for stream, pipe in rank.pipes.items()},
+                streams={stream: f"/proc/{os.getpid()}/fd/{own}" for stream, own in (stdin | rank.pipes).items()},
             )
             variables = environment.with_order(variables, rank.worker, Order(rank=order))
             self.group.start(rank.worker, environment.PROCESS, variables, output)

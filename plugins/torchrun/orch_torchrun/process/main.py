@@ -17,7 +17,8 @@ from orch_core.contracts import codec
 from orch_core.contracts.job import JobFile
 from orch_core.local import script_location, stacks
 from orch_core.worker import script_loader
-from orch_torchrun import error_file
+from orch_core.worker.internals import import_hooks
+from orch_torchrun import error_file, preloading
 from orch_torchrun.process.order import VARIABLE, Order, RankOrder
 
 CANNOT_EXECUTE = 127  # as in a shell
@@ -35,23 +36,20 @@ def enter() -> None:
 
 
 def _run_rank(order: RankOrder) -> None:
-    for descriptor, path in order.outputs.items():
-        pipe = os.open(path, os.O_WRONLY)
-        os.dup2(pipe, descriptor)
-        os.close(pipe)
+    _redirect(order)
     if order.executes:
         _execute(list(order.arguments))
-    from orch_torchrun.process import step_hooks
-
     folder, worker = Path(os.environ["ORCH_JOB_FOLDER"]), os.environ["ORCH_WORKER"]
     spec = codec.decode(JobFile, (folder / "job.json").read_bytes()).spec
     with contextlib.suppress(OSError):  # the agent sees that there is no handler
         stacks.write_on_signal(stacks.path_of(folder, worker))
-    step_hooks.install(order)
+    _observe_steps(order)
     pid, path = os.getpid(), os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     with plugins.exporting_if_possible(spec, worker, "worker"):
         try:
-            script_loader.program(order.arguments)()
+            run = script_loader.program(list(order.arguments))
+            preloading.forget_shadowed(sys.path[0])
+            run()
         except Exception as error:  # noqa: BLE001 - whatever the script raises ends here
             _drop_own_frames(error)
             if os.getpid() == pid:
@@ -59,6 +57,30 @@ def _run_rank(order: RankOrder) -> None:
                 error_file.write(path, message, text, time.time(), replaces=False)  # `@record` may have written it
             sys.excepthook(type(error), error, error.__traceback__)
             sys.exit(1)
+
+
+def _observe_steps(order: RankOrder) -> None:
+    """Install the step hooks now if this process was forked, and otherwise once the script has imported torch."""
+    at_start = dict(os.environ) if "torch" in sys.modules else None
+
+    def install() -> None:
+        from orch_torchrun.process import step_hooks
+
+        step_hooks.install(order, at_start)
+
+    imports = import_hooks.Imports()
+    imports.after("torch", install)
+    if at_start is None:
+        sys.meta_path.insert(0, imports)
+
+
+def _redirect(order: RankOrder) -> None:
+    for descriptor, path in order.streams.items():
+        with contextlib.suppress(OSError):  # a socket cannot be opened by its path
+            stream = os.open(path, (os.O_WRONLY if descriptor else os.O_RDONLY) | os.O_NONBLOCK | os.O_NOCTTY)
+            os.set_blocking(stream, True)
+            os.dup2(stream, descriptor)
+            os.close(stream)
 
 
 def _execute(command: list[str]) -> None:

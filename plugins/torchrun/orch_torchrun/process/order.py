@@ -26,7 +26,7 @@ class RankOrder:
     is_first_local: bool
     counters: str = ""
     journal: str = ""
-    outputs: dict[int, str] = field(default_factory=dict)  # file descriptor -> the pipe that replaces it
+    streams: dict[int, str] = field(default_factory=dict)  # file descriptor -> the file or pipe that replaces it
 
 
 @dataclass(frozen=True, slots=True)

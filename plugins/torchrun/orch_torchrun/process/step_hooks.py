@@ -9,9 +9,9 @@ to the first gradient of the next one, in which ranks rarely wait for each other
 
 import contextlib
 import inspect
-import statistics
 import time
 from collections import deque
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -20,6 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from orch_core.local import step_timing_ring_buffer as timing
 from orch_core.local.shared_memory import attach
+from orch_torchrun import preloading
 from orch_torchrun import step_counters as counters
 from orch_torchrun.process.order import RankOrder
 from orch_torchrun.process.weight_samples import WeightSamples, optimizer_steps, trained
@@ -28,8 +29,11 @@ PASSES_KEPT = 8  # the reported time is the median of so many steps, computed on
 FRAMES_SEARCHED = 12
 
 
-def install(order: RankOrder) -> None:
-    """Report this process's steps in the agent's shared memory, if there is any."""
+def install(order: RankOrder, at_start: Mapping[str, str] | None) -> None:
+    """Report this process's steps in the agent's shared memory, if there is any.
+
+    `at_start` is the environment with which the script began, if torch had been imported by then.
+    """
     with contextlib.suppress(OSError):
         journal = None
         if order.journal:
@@ -38,6 +42,7 @@ def install(order: RankOrder) -> None:
             journal.open()
             journal.enter_view(order.generation, order.world_size)
         hooks = StepHooks(memoryview(attach(order.counters, counters.SIZE)).cast("d"), journal, order)
+        hooks.at_start = at_start
         register_optimizer_step_pre_hook(hooks.before_step)
         register_optimizer_step_post_hook(hooks.after_step)
 
@@ -47,6 +52,7 @@ class StepHooks:
 
     def __init__(self, shared: "memoryview[Any]", journal: timing.Journal | None, order: RankOrder) -> None:
         self._shared, self._journal, self._order = shared, journal, order
+        self.at_start: Mapping[str, str] | None = None  # see `install`
         self._steps = 0
         self._first: int | None = None  # the id of the first optimizer that has stepped
         self._stepped: set[int] = set()  # the ids of the optimizers in the newest step
@@ -60,6 +66,8 @@ class StepHooks:
         self._optimizer_ns = time.perf_counter_ns()
         if self._first is None and not _is_preparation():
             self._first = id(optimizer)
+            if self.at_start is not None and self._order.is_first_local:
+                preloading.warn_of_late_variables(self.at_start)
             with contextlib.suppress(Exception):  # an unusual optimizer or tensor must not fail the script
                 self._examine(optimizer)
         self._fingerprint(optimizer)  # again, because a script may change its weights between two steps
@@ -101,7 +109,7 @@ class StepHooks:
         if self._steps and self._gradient_ns:
             self._passes.append((self._gradient_ns - self._ended_ns) / 1e9)
             if self._steps % PASSES_KEPT == 1:
-                shared[counters.PASS_S] = statistics.median(self._passes)
+                shared[counters.PASS_S] = sorted(self._passes)[len(self._passes) // 2]
         if self._journal is not None and self._steps and shared[counters.FIRST_STEP]:
             self._write_journal(self._journal, int(shared[counters.FIRST_STEP]) - 1 + self._steps, now_ns)
         shared[counters.LAST_STEP_AT] = time.time()
