@@ -73,6 +73,10 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
             f"ORCH_WORKER is set, but this worker cannot find its job ({error}): workers are started by `orch run`; "
             f"for plain Python unset ORCH_WORKER"
         ) from error
+    if job.spec.mode:  # every process would train alone
+        raise ConfigurationError(
+            f"orch.init() does not work under orch {job.spec.mode}: start this script with orch run"
+        )
     given = [address for address in environment.get("ORCH_COORDINATORS", "").split(",") if address]
     return WorkerSettings(
         spec=job.spec,

@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 class ForkServer:
     """The agent's handle on the fork server process. Use it only on the event loop's thread, which is the main thread.
 
-    `changed` is called when workers no longer need to wait for the server.
+    `changed` is called when workers no longer need to wait for the server. `warming_s` replaces WARMING_S.
     """
 
     def __init__(
@@ -53,7 +53,9 @@ class ForkServer:
         program: Program,
         environment: Mapping[str, str],
         changed: Callable[[], None],
+        warming_s: float | None = None,
     ) -> None:
+        self._warming_s = warming_s
         self._spawner, self._pump, self._log = spawner, pump, log
         self._program, self._environment = program, environment
         self._changed = changed
@@ -70,7 +72,7 @@ class ForkServer:
         child = self._child
         if child is None or not child.alive or self._ready_at is not None or self._failed_starts > 0:
             return False
-        return now - child.started_at < WARMING_S
+        return now - child.started_at < (self._warming_s or WARMING_S)
 
     def reconcile(self, now: float) -> float | None:
         """Start the server if it is due, and return the monotonic time at which to call this again, if any."""
@@ -82,7 +84,7 @@ class ForkServer:
             self._start()
         if self.is_warming(now):
             assert self._child is not None
-            return self._child.started_at + WARMING_S
+            return self._child.started_at + (self._warming_s or WARMING_S)
         return None
 
     def fork(

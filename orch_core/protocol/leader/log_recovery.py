@@ -140,8 +140,10 @@ def recall(
         leader_changes=newest.leader_changes + 1,
         assignments=tuple(replace(a, life=a.life + INCARNATIONS) for a in newest.assignments),
     ).told(wall, "recalled", text)
+    if own.job.cluster is not None and not own.job.cluster.backend:  # the command on the first host was started again
+        cluster_state = replace(cluster_state, coordinators=own.coordinators, dashboard=own.dashboard)
     view = newest.view
-    if view is None:
+    if view is None or own.job.mode:  # a mode's workers hold no state that could be newer
         return cluster_state
     last = max(d.view.number for d in (*known, own) if d.view is not None)
     # differs between coordinators that recover concurrently

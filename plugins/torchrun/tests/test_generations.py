@@ -182,6 +182,13 @@ def test_a_spare_does_not_replace_hosts_that_may_all_be_training_until_the_user_
     job.run(lambda: job.hosts == ["b"])
 
 
+def test_a_host_that_is_evicted_although_it_is_alive_is_used_again():
+    job = started("a")
+    job.run_to(5)
+    job.command("evict", worker="w0")
+    assert (finish(job), job.cluster.restarts) == ("finished", 1)
+
+
 def test_a_host_that_has_completed_the_script_is_no_longer_needed():
     job = started(steps=1000)
     job.run_to(5)

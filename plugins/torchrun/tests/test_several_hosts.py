@@ -2,10 +2,16 @@
 
 import contextlib
 import os
+import re
+import shutil
 import signal
+import sys
+import tempfile
+from pathlib import Path
 
 import pytest
 
+from cluster import Cluster
 from orch_core.testing.netns import Hosts, why_not
 from ssh_servers import SSHD, start_servers
 from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command
@@ -79,3 +85,47 @@ def test_with_on_a_spare_takes_the_place_of_a_lost_host(tmp_path, rank):
         assert job.end() == 0, job.output()
         assert "it resumed at step" in job.output()
         assert "rank 1 of 2 begins" in job.orch("logs", "w1")
+
+
+@THOROUGH
+def test_a_job_on_two_hosts_continues_when_the_first_one_is_replaced_by_one_with_an_empty_disk(tmp_path):
+    with Hosts("ab") as hosts, contextlib.ExitStack() as stack:
+
+        def begin(name, rank, home):
+            job = stack.enter_context(Command(hosts[name], tmp_path, os.environ | IN_NAMESPACES | {"ORCH_HOME": home}))
+            job.begin("--nnodes", "2", "--node-rank", rank, "--master-addr", hosts["a"].address, DDP, "--until", "end")
+            return job
+
+        first, second = begin("a", "0", "old"), begin("b", "1", "second")
+        second.until(lambda: (tmp_path / "snapshot.pt").exists())
+        lose(hosts, "a")
+        first.end()
+        hosts.heal()
+        first = begin("a", "0", "new")
+        assert addresses(second.wait_for_steps(2, after_view=1)) == [host.address for host in hosts]
+        (tmp_path / "end").touch()
+        assert (first.end(), second.end()) == (0, 0), second.output()
+
+
+@THOROUGH
+@pytest.mark.skipif(
+    shutil.which("slurmctld") is None or shutil.which("munged") is None, reason="Slurm is not installed"
+)
+def test_on_slurm_a_lost_host_is_replaced_and_the_dashboard_shows_the_steps(tmp_path):
+    with tempfile.TemporaryDirectory(prefix="slurm-") as folder, Hosts("abc") as hosts:
+        environment = {**Cluster(hosts, Path(folder)).environment, "GLOO_SOCKET_IFNAME": "eth0"}
+        with Command(hosts["a"], tmp_path, environment) as job:
+            job.begin("--on", "slurm", "--nnodes", "1:2", "--dashboard", DDP, "--until", "end", "--adam")
+            before = job.wait_for_steps(2)
+            job.until(lambda: (tmp_path / "snapshot.pt").exists())
+            lost, kept = (row["host"] for row in before["workers"])
+            job.run("scancel", "--full", "--signal=KILL", lost.removeprefix("slurm-"))
+            after = job.wait_for(lambda status: [row["host"] for row in status["workers"]] == [kept, "slurm-3"])
+            job.wait_for_steps(2, after["view"]["number"] - 1)
+            page = re.search(r"dashboard: (http://\S+?)/?$", job.output(), re.MULTILINE)[1]
+            fetch = (
+                f"import urllib.request as u; print(u.build_opener(u.ProxyHandler({{}})).open('{page}/metrics').read())"
+            )
+            job.until(lambda: "orch_step_duration_seconds_count" in job.run(sys.executable, "-c", fetch))
+            (tmp_path / "end").touch()
+            assert job.end() == 0, job.output()

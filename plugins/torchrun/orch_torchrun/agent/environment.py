@@ -60,6 +60,11 @@ def with_order(variables: Mapping[str, str], name: str, order: Order) -> dict[st
     return {**variables, guardian.WORKER_MARKER: name, VARIABLE: codec.encode(order).decode()}
 
 
+def label(spec: JobSpec) -> tuple[str, ...]:
+    """Return the words that end a rank's command line, so that `ps` shows its script. Nothing parses them."""
+    return spec.script, *spec.args
+
+
 def arguments(spec: JobSpec, base: Mapping[str, str], local_rank: int) -> tuple[tuple[str, ...], bool]:
     """Return the `arguments` and `executes` of a `RankOrder`."""
     rest = [word.replace("${local_rank}", str(local_rank)) for word in spec.args]

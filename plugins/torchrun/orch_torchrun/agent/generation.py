@@ -83,7 +83,7 @@ class LocalGeneration:
                 streams={stream: f"/proc/{os.getpid()}/fd/{own}" for stream, own in (stdin | rank.pipes).items()},
             )
             variables = environment.with_order(variables, rank.worker, Order(rank=order))
-            self.group.start(rank.worker, environment.PROCESS, variables, output)
+            self.group.start(rank.worker, (*environment.PROCESS, *environment.label(spec)), variables, output)
 
     def refresh(self, passed_s: float) -> None:
         """Update the reports on the live processes, `passed_s` seconds after the previous update."""

@@ -29,6 +29,7 @@ from orch_torchrun.reports import HostReport
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member, state_of
 
+WARMING_S = 300.0  # without the fork server, a store and then the ranks would each repeat the same slow imports
 AGENT_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP")  # the agent handles these itself
 
 
@@ -108,9 +109,15 @@ class LocalRanks:
             host.spawner,
             host.pump,
             host.folder.log_of(NAME),
-            lambda agent, control: (*environment.FORK_SERVER, str(agent), str(control)),
+            lambda agent, control: (
+                *environment.FORK_SERVER,
+                str(agent),
+                str(control),
+                *environment.label(host.job.spec),
+            ),
             {**self._variables, guardian.WORKER_MARKER: FORK_SERVER},
             host.supervisor.changed,
+            WARMING_S,
         )
 
     def _enter(self, generation: Generation, *, starts: bool) -> None:

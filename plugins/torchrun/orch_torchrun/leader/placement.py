@@ -66,11 +66,17 @@ def _candidates(draft: Draft) -> list[AgentId]:
         and report.generation >= _newest_number(draft)
         and not (draft.is_silent(agent) or draft.observed.agents[agent].status.leaving)
     ]
-    dead = {one.agent for one in members if draft.report_of(one) and draft.presence(one) is Presence.DEAD}
+    dead = {member.agent for member in members if _is_reported_but_dead(draft, member)}
     ready = sorted({*ready} - dead, key=lambda agent: (seniority.get(agent, len(members)), agent))
     by_node_rank = {draft.reports[agent].node_rank: agent for agent in reversed(ready)}  # the senior one keeps a rank
     numbered = [by_node_rank[rank] for rank in sorted(rank for rank in by_node_rank if rank is not None)]
     return [*numbered, *(agent for agent in ready if draft.reports[agent].node_rank is None)][: wanted_hosts(draft)]
+
+
+def _is_reported_but_dead(draft: Draft, member: Member) -> bool:
+    """Return whether a member's last report is from before its death. One that was evicted alive will become idle."""
+    report = draft.report_of(member)
+    return report is not None and report.is_busy and draft.presence(member) is Presence.DEAD
 
 
 def _is_awaited(draft: Draft, member: Member) -> bool:
