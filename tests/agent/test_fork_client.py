@@ -321,7 +321,7 @@ def test_a_forked_worker_gets_its_go_although_the_fork_server_speaks_after_it():
         ours.setblocking(False)
         born = asyncio.get_running_loop().create_future()
         with theirs:
-            fork_client.PendingFork("w0.1", ours, Adopter(), born.set_result, lambda _: None)
+            fork_client.PendingFork("w0.1", ours, Adopter(), born.set_result, lambda _: None, fork_client.SLOW_S)
             theirs.send(b"ready 17")
             theirs.send(b"pid 17")
             assert await born == ("w0.1", 17)

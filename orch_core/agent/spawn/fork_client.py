@@ -42,7 +42,8 @@ logger = logging.getLogger(__name__)
 class ForkServer:
     """The agent's handle on the fork server process. Use it only on the event loop's thread, which is the main thread.
 
-    `changed` is called when workers no longer need to wait for the server. `warming_s` replaces WARMING_S.
+    `changed` is called when workers no longer need to wait for the server. `patience` multiplies WARMING_S and
+    SLOW_S.
     """
 
     def __init__(
@@ -53,9 +54,9 @@ class ForkServer:
         program: Program,
         environment: Mapping[str, str],
         changed: Callable[[], None],
-        warming_s: float | None = None,
+        patience: float = 1.0,
     ) -> None:
-        self._warming_s = warming_s
+        self._patience = patience
         self._spawner, self._pump, self._log = spawner, pump, log
         self._program, self._environment = program, environment
         self._changed = changed
@@ -72,7 +73,7 @@ class ForkServer:
         child = self._child
         if child is None or not child.alive or self._ready_at is not None or self._failed_starts > 0:
             return False
-        return now - child.started_at < (self._warming_s or WARMING_S)
+        return now - child.started_at < self._patience * WARMING_S
 
     def reconcile(self, now: float) -> float | None:
         """Start the server if it is due, and return the monotonic time at which to call this again, if any."""
@@ -84,7 +85,7 @@ class ForkServer:
             self._start()
         if self.is_warming(now):
             assert self._child is not None
-            return self._child.started_at + (self._warming_s or WARMING_S)
+            return self._child.started_at + self._patience * WARMING_S
         return None
 
     def fork(
@@ -111,7 +112,7 @@ class ForkServer:
             ours.close()
             self._warn(f"the fork server cannot be asked: {error.strerror}")
             return None
-        return PendingFork(worker, ours, self._spawner, on_forked, self._warn)
+        return PendingFork(worker, ours, self._spawner, on_forked, self._warn, self._patience * SLOW_S)
 
     def close(self) -> None:
         """Kill the fork server and do not restart it. Idempotent."""
@@ -208,7 +209,13 @@ class PendingFork:
     """A fork request in progress. It ends either with a running child, or with no process left behind."""
 
     def __init__(
-        self, worker: str, channel: socket.socket, spawner: Spawner, on_forked: OnForked, warn: Callable[[str], None]
+        self,
+        worker: str,
+        channel: socket.socket,
+        spawner: Spawner,
+        on_forked: OnForked,
+        warn: Callable[[str], None],
+        slow_s: float,
     ) -> None:
         self._worker, self._channel, self._spawner = worker, channel, spawner
         self._on_forked, self._warn = on_forked, warn
@@ -216,7 +223,7 @@ class PendingFork:
         self._over = False
         loop = asyncio.get_running_loop()
         loop.add_reader(channel, self._receive)
-        self._timer = loop.call_later(SLOW_S, self._fail, "the fork server is slow")
+        self._timer = loop.call_later(slow_s, self._fail, "the fork server is slow")
 
     def cancel(self) -> None:
         """Abort the request without calling `on_forked`."""

@@ -29,7 +29,7 @@ from orch_torchrun.reports import HostReport
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member, state_of
 
-WARMING_S = 300.0  # without the fork server, a store and then the ranks would each repeat the same slow imports
+PATIENCE = 10.0  # with the fork server: all ranks are forked at once, and one cold start would delay them all
 AGENT_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP")  # the agent handles these itself
 
 
@@ -117,7 +117,7 @@ class LocalRanks:
             ),
             {**self._variables, guardian.WORKER_MARKER: FORK_SERVER},
             host.supervisor.changed,
-            WARMING_S,
+            PATIENCE,
         )
 
     def _enter(self, generation: Generation, *, starts: bool) -> None:
