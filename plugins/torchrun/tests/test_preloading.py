@@ -50,7 +50,7 @@ def test_a_variable_that_was_set_too_late_is_named(monkeypatch, capsys):
 
 @pytest.mark.live
 @pytest.mark.timeout(2 * PATIENCE_S)
-@pytest.mark.parametrize("disables", [True, pytest.param(False, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("disables", [False, pytest.param(True, marks=pytest.mark.thorough)])
 def test_a_module_gets_its_own_imports_variables_and_stdin_and_its_steps_are_counted(tmp_path, disables):
     (tmp_path / "probe.py").write_text(PROBE)
     (tmp_path / "settings.py").write_text("import os\nos.environ['TORCH_COMPILE_DISABLE'] = '1'" if disables else "")

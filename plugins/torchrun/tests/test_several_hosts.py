@@ -68,7 +68,8 @@ def test_with_a_command_on_each_host_the_job_shrinks_after_a_loss_grows_again_an
 
 
 @pytest.mark.skipif(SSHD is None, reason="sshd is not installed (Debian: openssh-server)")
-@pytest.mark.parametrize("rank", [0, pytest.param(1, marks=THOROUGH)])
+@THOROUGH
+@pytest.mark.parametrize("rank", [0, 1])
 def test_with_on_a_spare_takes_the_place_of_a_lost_host(tmp_path, rank):
     with Hosts("abcd") as hosts, Command(hosts["a"], tmp_path) as job:
         known = start_servers([hosts[name] for name in "bcd"], tmp_path)

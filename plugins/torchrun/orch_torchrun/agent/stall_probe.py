@@ -76,7 +76,8 @@ def read_stack(dump: Path) -> Stack | None:
         or function == "_engine_run_backward"  # DistributedDataParallel waits for the other ranks' gradients there
         or re.search(r"\.wait\(\)", linecache.getline(file, int(line))) is not None  # for an asynchronous collective
     )
-    return Stack(frame, in_collective and not file.endswith("subprocess.py"), main[:STACK_LIMIT])
+    is_other_wait = file.endswith("subprocess.py") or "process_group" in function  # a new group may wait for DNS
+    return Stack(frame, in_collective and not is_other_wait, main[:STACK_LIMIT])
 
 
 def _is_idle(before: tuple[float, int], after: tuple[float, int], passed_s: float) -> bool:
