@@ -51,7 +51,7 @@ class StartEvidence:
 
     optimizer_steps: int = 0  # the optimizer's own count before its first step; 0 if it has none
     same_weights: tuple[tuple[int, int], ...] = ()  # the earlier (generation, its steps) with the same weights
-    is_complete: bool = False  # the weights were compared with those of every earlier step
+    is_complete: bool = False  # the optimizer has no state, and the weights were compared with every earlier step's
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +68,7 @@ class HostReport:
     is_busy: bool = False  # a rank is alive or is being forked
     ranks: tuple[RankReport, ...] = ()
     evidence: StartEvidence | None = None  # known once its first rank has begun a step
+    job_started_at: float = 0.0  # as the agent's job file has it
 
     def encode(self) -> str:
         """Return the value for `AgentStatus.mode_report`."""

@@ -38,6 +38,7 @@ class Ending:
     at: float
     delay_s: float = 0.0  # how long agents wait before they signal their processes
     hang: Failure | None = None
+    is_absence: bool = False  # a member is lost or leaving
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +76,7 @@ class Failures:
     repeats: int = 0  # consecutive failures with that signature that got no further than the first of them
     furthest: int = 0  # the step that those have reached
     without_steps: int = 0  # consecutive failures before the first step
+    best: int = 0  # the furthest step that any failed generation has reached
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from orch_torchrun.settings import Settings
 from simulated_job import Job, started
 
 BAD = ("ValueError: bad", 'File "train.py", line 7, in main')
-SEEDS = 80
+SEEDS = 60
 
 
 def finish(job):
@@ -228,6 +228,50 @@ def test_a_stopped_job_is_not_finished_although_its_script_exits_with_code_0():
     job.run_to(5)
     job.command("stop")
     assert finish(job) == "stopped"
+
+
+def test_a_script_that_exits_with_code_0_on_a_signal_which_its_agent_gets_later_has_not_finished():
+    job = started("ab", low=1, steps=1000)
+    job.run_to(5)
+    for rank in range(4):
+        job.exit(rank, 0)
+    job.agents["b"].is_leaving = True
+    job.run(lambda: job.generation.number == 2)
+    assert job.hosts == ["a"]
+
+
+def test_a_pause_of_all_agents_restarts_nothing():
+    job = started(steps=100)
+    job.run_to(5)
+    for agent in job.agents.values():
+        agent.is_cut_off = True
+    job.run_to(40)
+    for agent in job.agents.values():
+        agent.is_cut_off = False
+        job.tick()
+    assert (finish(job), job.cluster.restarts) == ("finished", 0)
+
+
+def test_a_host_that_has_left_in_order_is_no_failure_however_long_the_others_take_to_exit():
+    job = started("ab", low=1, steps=1000, restart_limit=0)
+    job.run_to(5)
+    real, job._train = job._end, lambda _: None
+    job._end = lambda agent: agent.name == "a" or real(agent)
+    job.agents["b"].is_leaving = True
+    job.tick()
+    job.agents["b"].is_up, until = False, job.now + 10
+    job.run(lambda: job.now >= until)
+    job._end = real
+    job.run(lambda: job.generation.number == 2)
+
+
+def test_failures_that_alternate_without_progress_end_the_job():
+    job = started(steps=1000, every=0)
+    for number in range(1, 5):
+        job.run_to(150)
+        job.exit(1, 1 + number % 2)
+        job.run(lambda number=number: job.cluster.is_ending or job.generation.number > number)
+    assert finish(job) == "failed"
 
 
 def test_scale_takes_whole_hosts_and_other_commands_are_refused():

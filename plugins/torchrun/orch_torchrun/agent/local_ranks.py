@@ -9,6 +9,7 @@ import os
 import secrets
 import signal
 import time
+from dataclasses import replace
 
 from orch_core import recovery_spans
 from orch_core.agent.report.step_telemetry_export import Journals
@@ -16,8 +17,8 @@ from orch_core.agent.spawn import guardian
 from orch_core.agent.spawn.environment import FORK_SERVER
 from orch_core.agent.spawn.fork_client import NAME, ForkServer
 from orch_core.agent.worker_interface import Host, Situation
-from orch_core.contracts.cluster_state import ClusterState
-from orch_core.contracts.ids import GlobalStep
+from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.protocol.agent.children import Intent, Process
 from orch_core.protocol.leader.failure_detector import STALE_S
 from orch_torchrun.agent import environment
@@ -30,6 +31,7 @@ from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member, state_of
 
 PATIENCE = 10.0  # with the fork server: all ranks are forked at once, and one cold start would delay them all
+HOLD_S = 0.5  # a signal for all of a host's processes may reach the agent after the ranks have exited with code 0
 AGENT_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP")  # the agent handles these itself
 
 
@@ -48,7 +50,7 @@ class LocalRanks:
         self._seen = 0
         self._ends_at: float | None = None  # when the leader's order to end `_seen` takes effect
         self._signal: int = signal.SIGTERM
-        self._is_warm = self._handles_signals = False
+        self._is_warm = self._handles_signals = self._is_replaced = False
         self._refreshed_at = time.monotonic()
         self._exported = 0  # the newest generation whose recovery has been exported
 
@@ -58,7 +60,15 @@ class LocalRanks:
 
     @property
     def busy(self) -> bool:
-        return self._local is not None and self._local.group.busy
+        return self._local is not None and (self._local.group.busy or time.monotonic() < self._held_until)
+
+    @property
+    def _held_until(self) -> float:
+        """The time until which the leader is not told that all ranks have completed the script."""
+        local = self._local
+        if local is None or local.group.busy or local.group.is_ending or any(p.exit_code for p in local.processes):
+            return 0.0
+        return max((process.exited_at or 0.0 for process in local.processes), default=0.0) + HOLD_S
 
     def refresh(self, now: float) -> None:
         passed_s, self._refreshed_at = min(now - self._refreshed_at, STALE_S), now  # this agent may have been stopped
@@ -78,7 +88,8 @@ class LocalRanks:
 
     def reconcile(self, situation: Situation, now: float) -> float | None:
         self._handle_signals()
-        cluster_state, dues = situation.cluster_state, []
+        cluster_state, dues = self._own(situation.cluster_state), [self._held_until if now < self._held_until else None]
+        self._kill_if_cut_off(situation, now)
         continues = situation.intent is Intent.RUN and not (cluster_state is not None and cluster_state.is_ending)
         generation = None if cluster_state is None else state_of(cluster_state).generation
         if generation is not None and generation.number > self._seen and not self.busy:
@@ -99,6 +110,33 @@ class LocalRanks:
         if self._fork_server is not None:
             self._fork_server.close()
         self.journals.close()
+
+    def _own(self, cluster_state: ClusterState | None) -> ClusterState | None:
+        """Return the cluster state, unless it is of a later job with the same endpoint. Fail once that job runs."""
+        if cluster_state is None or cluster_state.started_at <= self._host.job.started_at:
+            return cluster_state
+        if (cluster_state.view is not None or cluster_state.status.final) and not self._is_replaced:
+            self._is_replaced = True
+            message = "another job has taken over this job's endpoint: give each job its own port"
+            self._host.supervisor.failed(Failure(WorkerId("agent"), "host", message), own=True)
+        return None
+
+    def _kill_if_cut_off(self, situation: Situation, now: float) -> None:
+        """Kill the ranks if no leader is heard and they cannot train, before one overwrites a newer checkpoint.
+
+        A single coordinator on a submitting host may be away for hours, so its silence alone says nothing.
+        """
+        state, local, limit_s = situation.cluster_state, self._local, self._settings.patience_s
+        if state is None or state.job.cluster is None or local is None or now - (situation.heard_at or now) < limit_s:
+            return
+        is_replaceable = len(state.coordinators) > 1 or not state.job.cluster.backend
+        has_failed = any(rank.exit is not None and rank.exit.code != 0 for rank in local.reports)
+        is_stalled = all(rank.stalled_s >= limit_s for rank in local.reports if rank.exit is None)
+        if local.group.busy and not local.group.is_ending and (has_failed or (is_replaceable and is_stalled)):
+            self._host.supervisor.announce(
+                "no leader answers and the script makes no steps, so its processes are killed"
+            )
+            local.kill()
 
     def _make_fork_server(self) -> ForkServer | None:
         host = self._host
@@ -143,7 +181,7 @@ class LocalRanks:
     ) -> float | None:
         """End the processes if that is due, and return when to look again, if at all."""
         if generation is None:
-            return None
+            return None if self._local is None or continues else self._local.end(now, 0.0, self._signal)
         if generation.is_over:
             self._stores.end_used()
         if self._local is None or not self.busy:
@@ -177,7 +215,8 @@ class LocalRanks:
                 recovery_spans.export(recovery, job.job, job.started_at, end_ns, leads=report.rank == 0)
 
     def _report(self) -> HostReport:
-        local = self._local
+        local, is_held = self._local, time.monotonic() < self._held_until
+        ranks = () if local is None else local.reports
         return HostReport(
             boot=self._boot,
             address=self._address,
@@ -186,7 +225,8 @@ class LocalRanks:
             is_warm=self._is_warm,
             store_port=self._stores.port,
             generation=self._seen,
-            is_busy=self.busy,
-            ranks=() if local is None else local.reports,
+            is_busy=is_held or (local is not None and local.group.busy),
+            ranks=tuple(replace(rank, exit=None) for rank in ranks) if is_held else ranks,
             evidence=None if local is None else local.evidence,
+            job_started_at=self._host.job.started_at,
         )

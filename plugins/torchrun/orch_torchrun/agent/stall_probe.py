@@ -17,6 +17,7 @@ from orch_torchrun.reports import Stack
 BUSY_CPU = 0.05  # of one core; gloo's threads and the telemetry exporter use less while they wait
 BUSY_BYTES_PER_S = 256 * 1024
 TICK_S = 1 / os.sysconf("SC_CLK_TCK")
+WORKING = ("R", "D")  # process states: it runs, or waits for a disk
 PROBES = 5  # within the shortest limit
 STACK_LIMIT = 2048  # characters
 INNERMOST = re.compile(r'File "(.*)", line (\d+) in (.*)')
@@ -52,7 +53,9 @@ class StallProbe:
 
     def _probe(self, passed_s: float) -> None:
         before, self._used = self._used, _used_by(self._child.pid)
-        is_idle = before is not None and proc.state(self._child.pid) != "R" and _is_idle(before, self._used, passed_s)
+        is_idle = (
+            before is not None and proc.state(self._child.pid) not in WORKING and _is_idle(before, self._used, passed_s)
+        )
         is_wanted = is_idle or (bool(self._timeout_s) and self.stalled_s >= (self._timeout_s or 0.0))
         stack = read_stack(self._dump) if self._is_asked and is_wanted else None
         self.quiet_s = self.quiet_s + passed_s if is_idle and stack == self.stack else 0.0
@@ -76,7 +79,8 @@ def read_stack(dump: Path) -> Stack | None:
         or function == "_engine_run_backward"  # DistributedDataParallel waits for the other ranks' gradients there
         or re.search(r"\.wait\(\)", linecache.getline(file, int(line))) is not None  # for an asynchronous collective
     )
-    is_other_wait = file.endswith("subprocess.py") or "process_group" in function  # a new group may wait for DNS
+    # A new group may wait for DNS, and a large message on a slow link needs little CPU time.
+    is_other_wait = file.endswith("subprocess.py") or "process_group" in function or function in ("send", "recv")
     return Stack(frame, in_collective and not is_other_wait, main[:STACK_LIMIT])
 
 

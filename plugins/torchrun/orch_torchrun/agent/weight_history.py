@@ -45,7 +45,8 @@ class WeightHistory:
         initial = shared[counters.INITIAL_WEIGHTS]
         same = [(one.generation, step) for one in self._records for step in _steps_with(one, initial)]
         is_complete = bool(initial) and self._is_complete and self._generations == generation - 1
-        return StartEvidence(int(shared[counters.OPTIMIZER_STEPS]), tuple(same), is_complete)
+        steps = int(shared[counters.OPTIMIZER_STEPS])
+        return StartEvidence(max(0, steps), tuple(same), is_complete and not steps)
 
 
 def _steps_with(record: _Record, fingerprint: float) -> list[int]:

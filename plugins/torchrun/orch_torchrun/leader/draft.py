@@ -31,11 +31,10 @@ class Draft:
         self.cluster, self.state = cluster_state, state_of(cluster_state)
         self.observed, self.now, self.wall = observed, now, wall
         self.settings = settings_of(cluster_state.job)
-        self.reports = {
-            agent: decode_report(heard.status.mode_report)
-            for agent, heard in observed.agents.items()
-            if heard.status.mode_report
-        }
+        texts = {agent: heard.status.mode_report for agent, heard in observed.agents.items()}
+        reports = {agent: decode_report(text) for agent, text in texts.items() if text}
+        # An agent of an earlier job with the same endpoint has another script.
+        self.reports = {agent: one for agent, one in reports.items() if one.job_started_at >= cluster_state.started_at}
 
     @property
     def generation(self) -> Generation:
@@ -92,7 +91,6 @@ class Draft:
         )
         if (report is not None and report.boot != member.boot) or workers & {*self.cluster.dead, *confirmed}:
             return Presence.DEAD
-        if self.is_silent(member.agent):
-            return Presence.SILENT
-        heard = self.observed.agents.get(member.agent)
-        return Presence.LEAVING if heard is not None and heard.status.leaving else Presence.PRESENT
+        if (heard := self.observed.agents.get(member.agent)) is not None and heard.status.leaving:
+            return Presence.LEAVING
+        return Presence.SILENT if self.is_silent(member.agent) else Presence.PRESENT

@@ -9,7 +9,7 @@ Invariants:
 
 * **Two generations never train at once.** The next one begins only when every member that still reports has ended its
   processes. A silent member's processes may be alive, but cannot complete a collective once any other member has ended.
-  So at least one member must be known to have ended.
+  So at least one member must be known to have ended. They can still write files until their own agent kills them.
 * **A job finishes only if every process of one generation has exited with code 0 by itself.** A script that handles
   SIGTERM may exit with 0 in the middle of its training.
 * **No store serves two generations**: see `placement`.
@@ -22,7 +22,7 @@ from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import JobStatus
 from orch_core.protocol.leader import dashboard_placement, fleet_manager
 from orch_core.protocol.leader.decision import NextClusterState
-from orch_core.protocol.leader.failure_detector import Observed
+from orch_core.protocol.leader.failure_detector import STALE_S, Observed
 from orch_torchrun.leader import commands, first_failure, hangs, placement, progress, repeated_steps, restart_limit
 from orch_torchrun.leader.draft import Draft, Presence
 from orch_torchrun.state import Ending, Interruption, Member
@@ -81,30 +81,62 @@ def _watch(draft: Draft) -> None:
 
 
 def _has_completed(draft: Draft, member: Member) -> bool:
-    report = draft.report_of(member)
-    exits = [] if report is None else [rank.exit for rank in report.ranks if rank.exit is not None]
-    successes = sum(one.code == 0 and not one.was_asked for one in exits)
-    return successes == member.processes or member.agent in draft.generation.completed
+    if (report := draft.reports.get(member.agent)) is not None and report.boot != member.boot:
+        return False  # a new command on that host must not end successfully without having run its script
+    if member.agent in draft.generation.completed:
+        return True
+    if (report := draft.report_of(member)) is None:
+        return False
+    status = draft.observed.agents[member.agent].status
+    exits = [rank.exit for rank in report.ranks if rank.exit is not None]
+    is_signaled = bool(status.stop) or status.leaving  # Slurm may have signaled the ranks before their agent
+    return not is_signaled and sum(one.code == 0 and not one.was_asked for one in exits) == member.processes
 
 
-def _absence(draft: Draft) -> Ending | None:
-    """Return the end that a lost or leaving member causes, if there is one whose processes are still needed."""
-    for member in draft.generation.members:
-        if member.agent not in draft.generation.completed and (absent := ABSENCES.get(draft.presence(member))):
-            return Ending(absent[0], f"host {member.name} {absent[1]}", draft.wall)
-    return None
+def _absent(draft: Draft) -> list[Member]:
+    """Return the members that are lost or leaving, and whose processes are still needed."""
+    needed = [member for member in draft.generation.members if member.agent not in draft.generation.completed]
+    return [member for member in needed if draft.presence(member) is not Presence.PRESENT]
+
+
+def _ending_without(draft: Draft, member: Member) -> Ending:
+    cause, phrase = ABSENCES[draft.presence(member)]
+    return Ending(cause, f"host {member.name} {phrase}", draft.wall, is_absence=True)
 
 
 def _reason_to_end(draft: Draft) -> Ending | None:
     if draft.cluster.is_ending:
         return Ending(Cause.LEAVE, "the job ends", draft.wall)
-    if (absence := _absence(draft)) is not None:
-        return absence
-    if (first := first_failure.find(draft.generation, draft.ranks())) is not None:
+    if _waits_for_all(draft):
+        return None
+    for member in _absent(draft):
+        if draft.presence(member) is not Presence.SILENT or not _has_just_returned(draft):
+            return _ending_without(draft, member)
+    ranks = draft.ranks()
+    if (first := first_failure.find(draft.generation, ranks)) is not None:
         return Ending(Cause.DEATH, first.failure.message, draft.wall, SETTLE_S if first.is_follow_up else 0.0)
+    if any(rank.exit is not None and rank.exit.was_asked for rank in ranks):
+        return Ending(Cause.UNREACHABLE, "a host has ended its processes while it had no leader", draft.wall)
     if (hang := hangs.watch(draft)) is not None:
         return Ending(Cause.SILENCE, hang.message, draft.wall, hang=hang)
     return placement.resize(draft)
+
+
+def _waits_for_all(draft: Draft) -> bool:
+    """Return whether all members are silent. They may all be training, so nothing can replace them, or ends them."""
+    generation, status = draft.generation, draft.cluster.status
+    waits = not generation.completed and all(draft.presence(one) is Presence.SILENT for one in generation.members)
+    draft.change_cluster(status=JobStatus.WAITING if waits else JobStatus.RUNNING)
+    if waits and status is not JobStatus.WAITING:
+        hint = f"if they are gone for good, run orch evict {generation.worker(0)} --dead"
+        draft.tell("waiting", f"none of the script's hosts answers, and they may still be training: {hint}")
+    return waits
+
+
+def _has_just_returned(draft: Draft) -> bool:
+    """Return whether a member has just ended a silence, so that the others may be about to end theirs."""
+    heard = [draft.observed.agents.get(member.agent) for member in draft.generation.members]
+    return any(one is not None and one.back_at is not None and draft.now - one.back_at < STALE_S for one in heard)
 
 
 def _is_over(draft: Draft) -> bool:
@@ -115,12 +147,10 @@ def _is_over(draft: Draft) -> bool:
         is_idle = report is not None and not report.is_busy
         if is_idle or presence is Presence.DEAD or member.agent in generation.completed:
             has_ended = True
-        elif presence is not Presence.SILENT:
+        elif not draft.is_silent(member.agent):
             return False
-    if not has_ended and not draft.cluster.is_ending and draft.cluster.status is not JobStatus.WAITING:
-        draft.change_cluster(status=JobStatus.WAITING)
-        hint = f"if they are gone for good, run orch evict {generation.worker(0)} --dead"
-        draft.tell("waiting", f"none of the script's hosts answers, and they may still be training: {hint}")
+    if not has_ended and not draft.cluster.is_ending:
+        _waits_for_all(draft)
     return has_ended or draft.cluster.is_ending
 
 
@@ -129,23 +159,35 @@ def _account_for_end(draft: Draft) -> None:
     generation, ranks = draft.generation, draft.ranks()
     ending = generation.ending
     assert ending is not None
-    first = None
-    if ending.hang is not None:
-        first = first_failure.FirstFailure(ending.hang, ending.hang.message)
-    elif (absence := _absence(draft)) is not None:
-        ending = replace(absence, at=ending.at)
+    first = first_failure.find(generation, ranks) if ending.cause is Cause.DEATH and not ending.is_absence else None
+    if first is not None and (member := _absent_cause(draft, first)) is not None:
+        first, ending = None, replace(_ending_without(draft, member), at=ending.at)
+    if first is not None:
+        ending = replace(ending, reason=first.failure.message)
+        draft.tell("died", ending.reason, first.failure.worker, stacks=first.failure.traceback)
+    elif ending.hang is not None:
+        first = first_failure.FirstFailure(ending.hang, "hang")
+    elif ending.is_absence:
         draft.tell("died" if ending.cause.is_failure else "drain", ending.reason)
         if ending.cause.is_failure and draft.settings.restart_limit is not None:
             first = first_failure.FirstFailure(Failure(generation.worker(0), "host", ending.reason, at=ending.at), "")
-    elif ending.cause.is_failure and (first := first_failure.find(generation, ranks)) is not None:
-        ending = replace(ending, reason=first.failure.message)
-        draft.tell("died", ending.reason, first.failure.worker, stacks=first.failure.traceback)
     draft.change_generation(ending=ending)
     stepped = [rank.last_step_at for rank in ranks if rank.last_step_at is not None]
     if stepped or draft.state.interruption is None:
         draft.change(interruption=Interruption(ending.cause, max(stepped, default=ending.at), ending.at))
     if first is not None:
         restart_limit.charge(draft, first, max((rank.steps for rank in ranks), default=0))
+
+
+def _absent_cause(draft: Draft, first: first_failure.FirstFailure) -> Member | None:
+    """Return the lost or leaving member whose absence explains a failure, or None."""
+    for member in _absent(draft):
+        is_killed_there = not first.failure.traceback and first.failure.worker in map(
+            draft.generation.worker, member.ranks
+        )
+        if first.is_follow_up or is_killed_there:
+            return member
+    return None
 
 
 def _continue(draft: Draft) -> None:

@@ -29,7 +29,8 @@ def watch(draft: Draft) -> Failure | None:
     """Add an event when the running generation stalls, and return a failure if it must be ended."""
     generation, ranks = draft.generation, draft.ranks()
     live = [rank for rank in ranks if rank.exit is None]
-    if len(ranks) < generation.size or not live:
+    needed = {rank for one in generation.members if one.agent not in generation.completed for rank in one.ranks}
+    if not live or needed - {rank.rank for rank in ranks}:
         return None
     patience_s, timeout_s = draft.settings.patience_s, draft.cluster.job.step_timeout_s
     is_hung = _is_hung(live, patience_s) or _is_overdue(live, patience_s, timeout_s)

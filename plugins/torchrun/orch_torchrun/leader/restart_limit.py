@@ -2,7 +2,7 @@
 
 * With `--max-restarts N` the job may restart N times in all, as under torchrun.
 * Without it, orch's rule applies: at most 3 restarts within 10 minutes, and the count begins again after a generation
-  that has made 100 steps.
+  that has made 100 steps and got further than all before it.
 * In both cases the job fails when it has failed in the same way four times in a row without getting further. The other
   rules would let a script that always raises in step 500 run for ever. A signal from outside is no fault of the script,
   so with `--max-restarts` signals are exempt.
@@ -21,7 +21,10 @@ REPEATS = 4
 def charge(draft: Draft, first: FirstFailure, steps: int) -> None:
     """Count the failure of a generation that has made `steps` steps, and fail the job if a limit is reached."""
     before, limit = draft.state.failures, draft.settings.restart_limit
-    recent = () if steps >= FORGIVING_STEPS else [at for at in before.recent if draft.wall - at < WINDOW_S]
+    is_further = draft.generation.is_estimate or draft.cluster.reached > before.best
+    recent = (
+        () if steps >= FORGIVING_STEPS and is_further else [at for at in before.recent if draft.wall - at < WINDOW_S]
+    )
     is_repeat = _is_repeat(draft, first, steps)
     failures = Failures(
         total=before.total + 1,
@@ -30,6 +33,7 @@ def charge(draft: Draft, first: FirstFailure, steps: int) -> None:
         repeats=before.repeats + 1 if is_repeat else 1,
         furthest=before.furthest if is_repeat else draft.cluster.reached,
         without_steps=0 if steps or first.failure.kind != "script" else before.without_steps + 1,
+        best=max(before.best, draft.cluster.reached),
     )
     draft.change(failures=failures, not_before=draft.wall + _delay_s(failures.without_steps))
     if why := _why_not(failures, limit, draft.cluster.job.max_restarts):
@@ -43,7 +47,8 @@ def _is_repeat(draft: Draft, first: FirstFailure, steps: int) -> bool:
     if first.signature.startswith("signal") and draft.settings.restart_limit is not None:
         return False
     if not steps:  # if steps cannot be observed at all, two such failures may be days of training apart
-        return first.failure.kind == "script" or draft.cluster.first_step_at is not None
+        is_early = first.failure.kind == "script" and draft.wall - draft.generation.began_at < WINDOW_S
+        return is_early or draft.cluster.first_step_at is not None
     if draft.generation.is_estimate:
         return draft.cluster.reached == before.furthest
     return draft.cluster.reached <= before.furthest

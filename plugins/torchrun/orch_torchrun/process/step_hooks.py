@@ -88,7 +88,7 @@ class StepHooks:
     def _examine(self, optimizer: Optimizer) -> None:
         """Record the evidence of where the script has resumed, and begin to watch for gradients."""
         if self._order.is_first_local:
-            self._shared[counters.OPTIMIZER_STEPS] = optimizer_steps(optimizer)
+            self._shared[counters.OPTIMIZER_STEPS] = optimizer_steps(optimizer) or -bool(optimizer.state)
             self._samples = WeightSamples(optimizer)
         group, index = trained(optimizer)[-1]
         optimizer.param_groups[group]["params"][index].register_post_accumulate_grad_hook(self._on_gradient)
