@@ -67,7 +67,10 @@ def test_status_logs_and_telemetry_show_the_ranks_and_stop_gives_the_script_its_
         job.wait_for_steps(2, after_view=1)
         job.wait_for(lambda status: status["steps_per_s"] and all(row["pass_ms"] for row in status["workers"]))
         wanted = {"orch.step.duration", "orch.pass.duration", "orch.recovery.duration", "orch.worker.heartbeat.age"}
-        job.until(lambda: wanted | {"process.uptime"} <= receiver.metric_names())
+        job.until(lambda: wanted <= receiver.metric_names())
+        job.until(
+            lambda: any(p.name == "process.uptime" and "w1.2" in p.resource.values() for p in list(receiver.points))
+        )
         assert "rank 1 of 2 begins" in job.orch("logs", "w1")
         for path in tmp_path.glob("terminated-*"):
             path.unlink()

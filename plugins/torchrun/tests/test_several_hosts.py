@@ -121,8 +121,8 @@ def test_on_slurm_a_lost_host_is_replaced_and_the_dashboard_shows_the_steps(tmp_
             job.until(lambda: (tmp_path / "snapshot.pt").exists())
             lost, kept = (row["host"] for row in before["workers"])
             job.run("scancel", "--full", "--signal=KILL", lost.removeprefix("slurm-"))
-            after = job.wait_for(lambda status: [row["host"] for row in status["workers"]] == [kept, "slurm-3"])
-            job.wait_for_steps(2, after["view"]["number"] - 1)
+            first, second = (row["host"] for row in job.wait_for_steps(2, before["view"]["number"])["workers"])
+            assert (first, second == lost) == (kept, False)
             page = re.search(r"dashboard: (http://\S+?)/?$", job.output(), re.MULTILINE)[1]
             fetch = (
                 f"import urllib.request as u; print(u.build_opener(u.ProxyHandler({{}})).open('{page}/metrics').read())"

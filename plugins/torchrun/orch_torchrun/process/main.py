@@ -4,6 +4,7 @@ A rank runs the script as Python itself would, and ends with an ordinary interpr
 exception to torchrun's error file, so that the job can report it even if the script does not use ``@record``.
 """
 
+import atexit
 import contextlib
 import os
 import signal
@@ -21,6 +22,7 @@ from orch_core.worker.internals import import_hooks
 from orch_torchrun import error_file, preloading
 from orch_torchrun.process.order import VARIABLE, Order, RankOrder
 
+SHUTDOWN_S = 10  # for the interpreter to end after an exception, once the script's exit handlers have run
 CANNOT_EXECUTE = 127  # as in a shell
 
 
@@ -45,18 +47,31 @@ def _run_rank(order: RankOrder) -> None:
         stacks.write_on_signal(stacks.path_of(folder, worker))
     _observe_steps(order)
     pid, path = os.getpid(), os.environ.get("TORCHELASTIC_ERROR_FILE", "")
+    failed: list[bool] = []
+    atexit.register(_limit_shutdown, failed)  # the first one that is registered is the last one that runs
     with plugins.exporting_if_possible(spec, worker, "worker"):
         try:
             run = script_loader.program(list(order.arguments))
             preloading.forget_shadowed(sys.path[0])
             run()
         except Exception as error:  # noqa: BLE001 - whatever the script raises ends here
+            failed.append(True)
             _drop_own_frames(error)
             if os.getpid() == pid:
                 message, text = f"{type(error).__name__}: {error}", "".join(traceback.format_exception(error))
                 error_file.write(path, message, text, time.time(), replaces=False)  # `@record` may have written it
             sys.excepthook(type(error), error, error.__traceback__)
             sys.exit(1)
+
+
+def _limit_shutdown(failed: list[bool]) -> None:
+    """Have the kernel end a failed rank that deadlocks while it frees its process group, as gloo sometimes does.
+
+    The other ranks would wait for it in their collective. The error file tells the agent why it has failed.
+    """
+    if failed:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(SHUTDOWN_S)
 
 
 def _observe_steps(order: RankOrder) -> None:
