@@ -5,7 +5,8 @@
     OrchError
     ├── ConfigurationError      the user must change something; exit 2
     │   ├── PluginError         ... about which plugins are installed or selected
-    │   └── LoopError           ... about how the script uses the training loops
+    │   ├── LoopError           ... about how the script uses the training loops
+    │   └── NeedsTorchrun       ... or run the script with `orch torchrun`; the worker adds that command
     ├── ScriptFailed            a worker's script raised; exit 1
     ├── MalformedMessage        invalid data from a peer or a file: discard and report it
     ├── Unreachable             no coordinator, leader or store is available: retry later
@@ -29,6 +30,17 @@ class PluginError(ConfigurationError):
 
 class LoopError(ConfigurationError):
     """A use of ``epochs``, ``batches`` or a batch that cannot produce the same weights on all workers."""
+
+
+class NeedsTorchrun(ConfigurationError):
+    """A refusal of a feature that `orch run` does not support, but `orch torchrun` does.
+
+    `processes` is the number of processes that the script asks for, or 0 if any number will do.
+    """
+
+    def __init__(self, message: str, processes: int = 0) -> None:
+        super().__init__(message)
+        self.processes = processes
 
 
 class ScriptFailed(OrchError):

@@ -21,7 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 import orch_core
 from orch_core import extras, plugins
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_core.worker.internals.frames import callers
 from orch_core.worker.internals.import_hooks import KIND
 from orch_core.worker.session import Session
@@ -32,6 +32,7 @@ USE_THE_API = (
     "`run.loader(...)`: see docs/quick-start.md"
 )
 _ADAPTED = re.compile(r"\w*Trainer|Accelerator|LightningCLI")  # classes whose adapters call orch.init()
+_DISTRIBUTED = {"init_process_group", "init_device_mesh", "DistributedDataParallel", "Fabric", "deepspeed"}
 _DYNAMIC = {"__import__", "exec", "exec_module", "import_module", "instantiate", "run_module", "run_path"}
 
 
@@ -48,7 +49,7 @@ def refused(session: Session) -> Iterator[None]:
         if may_begin is None:
             may_begin = _may_begin(has_adapters=has_adapters and bool(_adapted()) and not _is_in_unadapted_framework())
         if not may_begin:
-            raise ConfigurationError(_message(has_adapters=has_adapters))
+            raise _refusal(has_adapters=has_adapters)
 
     with register_optimizer_step_pre_hook(before_step):
         try:
@@ -56,9 +57,9 @@ def refused(session: Session) -> Iterator[None]:
         except ValueError as error:
             if session._begun or not _is_from_framework_without_adapter(error, has_adapters=has_adapters):
                 raise
-            raise ConfigurationError(_message(has_adapters=has_adapters)) from error
+            raise _refusal(has_adapters=has_adapters) from error
     if may_begin is not None and not session._begun:
-        raise ConfigurationError(_message(has_adapters=has_adapters))
+        raise _refusal(has_adapters=has_adapters)
 
 
 def _adapted() -> set[str]:
@@ -90,6 +91,15 @@ def _packages(frames: Iterable[FrameType]) -> set[str]:
     return {str(frame.f_globals.get("__name__")).partition(".")[0] for frame in frames}
 
 
+def _refusal(*, has_adapters: bool) -> ConfigurationError:
+    """Return the error for a script that trains without orch.
+
+    Many scripts for torchrun train alone if WORLD_SIZE is missing, so only their source shows what they are for.
+    """
+    used, _ = _names()
+    return (NeedsTorchrun if used & _DISTRIBUTED else ConfigurationError)(_message(has_adapters=has_adapters))
+
+
 def _message(*, has_adapters: bool) -> str:
     if missing := [name for name in _unadapted() if name in sys.modules]:
         remedy = plugins.missing(KIND, missing[0])
@@ -105,21 +115,27 @@ def _may_begin(*, has_adapters: bool) -> bool:
     modules = [module for module in [*sys.modules.values()] if type(module) is ModuleType]
     if any(_has_imported_init(module) for module in modules):
         return True
-    main = vars(sys.modules["__main__"])
-    if not main.get("__file__"):
+    if not vars(sys.modules["__main__"]).get("__file__"):
         return True
+    used, defined = _names()
+    if {"orch_core", "init"} <= used or used & _DYNAMIC:
+        return True
+    return has_adapters and any(_ADAPTED.fullmatch(name) for name in used - defined)
+
+
+def _names() -> tuple[set[str], set[str]]:
+    """Return the names that the script and its own modules use, and their classes that extend no adapted class."""
+    main = vars(sys.modules["__main__"])
     used: set[str] = set()
     defined: set[str] = set()
-    for tree in _sources(Path(main["__file__"]), main.get("__package__") or "", set()):
+    for tree in _sources(Path(main.get("__file__") or ""), main.get("__package__") or "", set()):
         for node in ast.walk(tree):
             match node:
                 case ast.Name(name) | ast.Attribute(_, name) | ast.ImportFrom(str(name)) | ast.alias(name):
                     used.update(name.split("."))
                 case ast.ClassDef(name) if not any(_ADAPTED.search(ast.unparse(base)) for base in node.bases):
                     defined.add(name)
-    if {"orch_core", "init"} <= used or used & _DYNAMIC:
-        return True
-    return has_adapters and any(_ADAPTED.fullmatch(name) for name in used - defined)
+    return used, defined
 
 
 def _has_imported_init(module: ModuleType) -> bool:

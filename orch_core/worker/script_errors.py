@@ -1,26 +1,30 @@
 """Failure reports for a script's exceptions, with hints on how to fix common PyTorch errors under orch."""
 
 import logging
+import os
 import re
 import traceback
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from orch_core import torchrun_hint
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Failure
-from orch_core.contracts.errors import ConfigurationError, StrategyError
+from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun, StrategyError
 from orch_core.local.atomic import write_atomically
 
 if TYPE_CHECKING:
     from orch_core.worker.session import Session
 
 _OURS = str(Path(__file__).parent.parent)  # orch_core
-_OF_TORCHRUN = {  # variables that torchrun sets, and what to use instead
+_INSTEAD = {  # variables that torchrun sets, and what to use instead
     "RANK": "run.is_main says which worker writes and prints",
     "LOCAL_RANK": "run.device is the device of this worker, and run.is_main says which one writes and prints",
     "WORLD_SIZE": "run.batches() takes the batch size of the whole job, whatever the number of workers",
     "LOCAL_WORLD_SIZE": "run.batches() takes the batch size of the whole job, whatever the number of workers",
 }
+_OF_TORCHRUN = re.compile(r"(LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TORCHELASTIC_\w+")
+_WANTS_GROUP = re.compile(r"process group has not been initialized|init_process_group|only works in distributed")
 _OF_SIZES = re.compile(r"Expected hidden|is invalid for input of size|must match the size of tensor")
 _RUNPY = ("<frozen runpy>", "<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>")
 
@@ -49,17 +53,13 @@ def add_hints(error: BaseException, session: "Session | None") -> None:
             f"orch: a pass sees one of {session.steps.cursor.shards} parts of the batch, so take sizes from the "
             f"samples, as in x.size(0), and not from the batch size",
         )
-    if (
-        "process group has not been initialized" in text
-        or "init_process_group" in text
-        or _in_init_process_group(error)
-    ):
+    if _wants_process_group(error):
         _note(
             error,
-            "orch: torch.distributed is not needed here: leave out init_process_group and the calls that use it",
+            "orch: `orch run` provides no process group: docs/from-ddp.md shows how to port a script that needs one",
         )
-    if isinstance(error, KeyError) and error.args and (instead := _OF_TORCHRUN.get(str(error.args[0]))):
-        _note(error, f"orch: there is no {error.args[0]} here: {instead}")
+    if instead := _INSTEAD.get(_missing_variable(error)):
+        _note(error, f"orch: there is no {_missing_variable(error)} here: {instead}")
     if isinstance(error, ValueError | TypeError | AttributeError) and session and session.loops.had_no_gradient:
         _note(
             error,
@@ -77,10 +77,16 @@ def add_hints(error: BaseException, session: "Session | None") -> None:
 def report(error: BaseException, session: "Session | None", worker: str, at: float) -> Failure:
     """Build the failure report for an exception, to be sent to the leader and written to a file."""
     step, shard, samples = session.loops.where if session is not None else (None, None, ())
+    message = _sentence(error)
+    if session is not None and _is_for_torchrun(error):
+        command = torchrun_hint.for_job(
+            session.setting.spec, error.processes if isinstance(error, NeedsTorchrun) else 0
+        )
+        message = f"{message.removesuffix('.')}. To run the script unchanged: {command}"
     return Failure(
         worker=worker,  # type: ignore[arg-type]
         kind=_kind(error),
-        message=_sentence(error),
+        message=message,
         traceback=_script_line(error) if isinstance(error, ConfigurationError) else user_traceback(error),
         step=step,
         shard=shard,
@@ -166,8 +172,26 @@ def _sentence(error: BaseException) -> str:
     return f"{type(error).__name__}: {text[0]}" if text else type(error).__name__
 
 
-def _in_init_process_group(error: BaseException) -> bool:
-    return any(frame.f_code.co_name == "init_process_group" for frame, _ in traceback.walk_tb(error.__traceback__))
+def _is_for_torchrun(error: BaseException) -> bool:
+    return isinstance(error, NeedsTorchrun) or _wants_process_group(error) or bool(_missing_variable(error))
+
+
+def _wants_process_group(error: BaseException) -> bool:
+    frames = traceback.walk_tb(error.__traceback__)
+    return bool(_WANTS_GROUP.search(str(error))) or any(f.f_code.co_name == "init_process_group" for f, _ in frames)
+
+
+def _missing_variable(error: BaseException) -> str:
+    """Return the name of the variable of torchrun whose absence has caused `error`, or "".
+
+    `os.environ[NAME]` raises a KeyError, and `int(os.getenv(NAME))` a TypeError that only the source line explains.
+    """
+    if isinstance(error, KeyError) and error.args and _OF_TORCHRUN.fullmatch(str(error.args[0])):
+        return str(error.args[0])
+    if isinstance(error, TypeError | AssertionError) and (frames := traceback.extract_tb(error.__traceback__)):
+        names = re.findall(r"""["'](\w+)["']""", frames[-1].line or "")
+        return next((name for name in names if _OF_TORCHRUN.fullmatch(name) and name not in os.environ), "")
+    return ""
 
 
 def _note(error: BaseException, text: str) -> None:

@@ -308,6 +308,7 @@ def test_a_wrong_variable_is_named(monkeypatch: pytest.MonkeyPatch, name: str, v
         (["nope.py"], ["'nope.py'"]),
         (["--nproc_per_node", "4", "train.py"], ["--nproc_per_node", "torchrun", "--workers N"]),
         (["--nproc-per-node=4", "train.py"], ["torchrun", "--workers N"]),
+        (["--tee", "3", "train.py", "a b"], ["orch torchrun --tee 3 train.py 'a b'`", "leave it out"]),
         (["--master_addr", "host", "train.py"], ["torchrun", "--on ssh"]),
         (["trian.py"], ["'trian.py'", "did you mean 'train.py'?"]),
         (["."], ["'.'", "folder"]),

@@ -158,10 +158,11 @@ def test_a_script_that_cannot_be_compiled_or_found_is_reported(ended):
 
 
 def test_a_process_group_of_torch_gets_a_hint(ended):
-    code, _, err, failure = ended("import torch.distributed as d\nd.init_process_group('gloo')")
+    code, _, err, failure = ended("import torch.distributed as d\nd.init_process_group('gloo')", workers=3)
     assert code == 1
-    assert "torch.distributed is not needed here" in err
-    assert "torch.distributed is not needed here" in failure.traceback
+    assert "provides no process group" in err
+    assert "provides no process group" in failure.traceback
+    assert "orch torchrun --nproc-per-node 3 " in failure.message
 
 
 def test_an_interrupt_is_quiet(ended):

@@ -54,6 +54,13 @@ def test_a_worker_ends_with_exit_code_2_before_the_weights_change(start):
     assert "run = orch.init()" in err
 
 
+@pytest.mark.parametrize("rest", ["", "def setup(): torch.distributed.init_process_group()"])
+def test_only_a_script_that_mentions_distributed_training_is_sent_to_orch_torchrun(start, rest):
+    _, err = start(STEP + rest).communicate(timeout=120)
+    assert "the script trains without orch" in err
+    assert ("orch torchrun" in err) == bool(rest)
+
+
 @pytest.mark.parametrize("rest", ["", "class Trainer: pass\nTrainer()", "import json\ntorch.nn.init.ones_(weight)"])
 def test_a_script_without_a_way_into_orch_is_refused_at_the_step(execute, rest):
     weight, message = execute(rest)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from orch_core import plugins
+from orch_core import plugins, torchrun_hint
 from orch_core.agent.folder import CHECKPOINTS, home
 from orch_core.cli.options import run_checks as checks
 from orch_core.cli.options.launcher_options import On
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from orch_core.cli.resume.search import Resumed
 
 _SEVERAL = "for several hosts use --on ssh:HOST,HOST, --on slurm, --on kubernetes or --on ray"
+_LEAVE_OUT = "leave it out"
 OF_TORCHRUN = {
     "--nproc-per-node": "use --workers N",
     "--nnodes": _SEVERAL,
@@ -37,7 +38,9 @@ OF_TORCHRUN = {
     "--rdzv-backend": _SEVERAL,
     "--rdzv-endpoint": _SEVERAL,
     "--rdzv-id": _SEVERAL,
-    "--standalone": "leave it out",
+    **dict.fromkeys(("--standalone", "--rdzv-conf", "--local-addr", "--role", "--monitor-interval"), _LEAVE_OUT),
+    **dict.fromkeys(("--no-python", "--run-path", "--start-method"), _LEAVE_OUT),
+    **dict.fromkeys(("--log-dir", "--redirects", "--tee", "--local-ranks-filter"), _LEAVE_OUT),
 }
 # These three options have the names of `JobSpec` fields, but different types.
 STORED = frozenset(DEFAULTS.__dataclass_fields__) - {"resume", "auto_resume", "per_worker_batches"}
@@ -126,7 +129,10 @@ class RunCommand(click.Command):
             if instead := OF_TORCHRUN.get(error.option_name):
                 words = [word.partition("=")[0] for word in split.own]
                 typed = next((word for word in words if _with_dashes(word) == error.option_name), error.option_name)
-                checks.refuse(f"{typed} is an option of torchrun: {instead}")
+                checks.refuse(
+                    f"{typed} is an option of torchrun: for a script written for torchrun, use "
+                    f"`{torchrun_hint.for_arguments(args)}`; with `orch run`, {instead}"
+                )
             raise
         except click.BadParameter as error:
             if error.param is not None and error.param.envvar and _value_of(error.param.opts[0], split.own) is None:

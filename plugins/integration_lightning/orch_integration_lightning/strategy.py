@@ -23,7 +23,7 @@ import torch
 
 from orch_core import adapters
 from orch_core.adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, say
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import NeedsTorchrun
 from orch_integration_lightning import log_replay, unsupported_settings
 from orch_integration_lightning.batches import Placeholder, TrainBatches
 from orch_integration_lightning.epochs import JobEpochs
@@ -121,10 +121,10 @@ class OnOrch:
         """Return `tensor` unchanged, as on a single process.
 
         Raises:
-            ConfigurationError: Called in `training_step` with several shards, where it would miss the others' samples.
+            NeedsTorchrun: Called in `training_step` with several shards, where it would miss the others' samples.
         """
         if self._in_pass and self.run.shards > 1:
-            raise ConfigurationError(
+            raise NeedsTorchrun(
                 "self.all_gather() in training_step() cannot see the other workers' samples on orch: start the job "
                 "with --shards 1, or leave it out"
             )
@@ -172,7 +172,7 @@ class OnOrch:
         if not trainer.training:
             return SharedBatches(self, dataloader)
         if self.batches is not None:
-            raise ConfigurationError("the Trainer cannot train on orch with several train dataloaders: join their data")
+            raise NeedsTorchrun("the Trainer cannot train on orch with several train dataloaders: join their data")
         self.batches = TrainBatches(
             trainer, self.training, dataloader, devices=self.devices, next_epoch=lambda: self._epochs.next()
         )
@@ -272,9 +272,7 @@ class OnOrch:
         The first call in an optimizer step computes all of its micro-batches, together with the other workers.
         """
         if not isinstance(given, Placeholder):
-            raise ConfigurationError(
-                "the Trainer trains on orch with one DataLoader: do not put it into a list or dict"
-            )
+            raise NeedsTorchrun("the Trainer trains on orch with one DataLoader: do not put it into a list or dict")
         if not given.number:
             self._compute_step(given, rest)
         elif given.size:

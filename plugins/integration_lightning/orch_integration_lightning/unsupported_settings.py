@@ -6,7 +6,7 @@ from typing import Any
 
 from packaging.requirements import Requirement
 
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import NeedsTorchrun
 
 DIST = "orch-integration-lightning"
 REPLACED = ("auto", "orch", "single_device")  # and all kinds of ddp
@@ -15,30 +15,36 @@ SECOND_MODEL = ("StochasticWeightAveraging", "WeightAveraging", "EMAWeightAverag
 
 
 def check_strategy(strategy: Any) -> None:
-    """Raise ConfigurationError unless `strategy` is automatic, single-device, a kind of DDP, or orch's own."""
+    """Raise NeedsTorchrun unless `strategy` is automatic, single-device, a kind of DDP, or orch's own."""
     name = strategy if isinstance(strategy, str) else type(strategy).__name__
     plain = name.lower().removesuffix("strategy")
     if plain not in (*REPLACED, "singledevice") and not plain.startswith("ddp"):
-        raise ConfigurationError(
+        raise NeedsTorchrun(
             f"strategy={name!r} does more than share out batches, and orch needs the whole model on each worker: "
-            f"leave strategy out, or start the script without `orch run`"
+            f"leave strategy out"
         )
 
 
+def check_fabric(processes: int) -> None:
+    """Raise NeedsTorchrun for a Fabric of several processes, in which the workers would wait for each other in vain."""
+    if processes > 1:
+        raise NeedsTorchrun("Fabric needs a process group, which `orch run` does not provide", processes)
+
+
 def check_version(version: str) -> None:
-    """Raise ConfigurationError for an untested Lightning version, since the Trainer's loops vary by version."""
+    """Raise NeedsTorchrun for an untested Lightning version, since the Trainer's loops vary by version."""
     tried = next(one for one in map(Requirement, requires(DIST) or ()) if one.name == "lightning")
     if not tried.specifier.contains(version, prereleases=True):
-        raise ConfigurationError(
+        raise NeedsTorchrun(
             f"the Trainer of lightning {version} was not tried on orch: install lightning{tried.specifier}, or a "
             f"{DIST} that knows it"
         )
 
 
 def check(trainer: Any, module: Any) -> None:
-    """Raise ConfigurationError if the Trainer or the LightningModule uses a feature that orch does not support."""
+    """Raise NeedsTorchrun if the Trainer or the LightningModule uses a feature that orch does not support."""
     for why in _reasons(trainer, module):
-        raise ConfigurationError(f"the Trainer cannot train on orch: {why}")
+        raise NeedsTorchrun(f"the Trainer cannot train on orch: {why}")
 
 
 def _reasons(trainer: Any, module: Any) -> Iterator[str]:
@@ -60,13 +66,13 @@ def _reasons(trainer: Any, module: Any) -> Iterator[str]:
 
 
 def check_optimizers(optimizers: Any) -> None:
-    """Raise ConfigurationError unless there is exactly one optimizer, and it is not LBFGS."""
+    """Raise NeedsTorchrun unless there is exactly one optimizer, and it is not LBFGS."""
     if len(optimizers) != 1:
-        raise ConfigurationError(
+        raise NeedsTorchrun(
             f"the Trainer cannot train on orch: configure_optimizers() returns {len(optimizers)} optimizers; return one"
         )
     if type(optimizers[0]).__name__ == "LBFGS":
-        raise ConfigurationError(
+        raise NeedsTorchrun(
             "the Trainer cannot train on orch: LBFGS computes a batch's loss several times in a step; choose another "
             "optimizer"
         )

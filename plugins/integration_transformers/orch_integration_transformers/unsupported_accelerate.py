@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 
 BACKWARD = (
     "accelerator.backward() was called outside a training loop that orch knows: take the batches from a loader that "
@@ -25,14 +25,14 @@ SHARES_OUT = {
 
 
 def check_accelerator(options: Mapping[str, Any], environment: Mapping[str, str]) -> None:
-    """Raise ConfigurationError if Accelerate is set up to split the model across workers, as with DeepSpeed or FSDP.
+    """Raise NeedsTorchrun if Accelerate is set up to split the model across workers, as with DeepSpeed or FSDP.
 
     Both `options`, the script's arguments to `Accelerator`, and the `ACCELERATE_USE_*` variables are checked.
     """
     for name, variable in SHARES_OUT.items():
         is_set = environment.get(f"ACCELERATE_USE_{variable}", "false").lower() in ("1", "true", "yes")
         if is_set or any(value for key, value in options.items() if key.startswith(name)):
-            raise ConfigurationError(
+            raise NeedsTorchrun(
                 f"Accelerate cannot train on orch with {name}: it shares a model out, and orch needs all of it on each "
                 f"worker"
             )

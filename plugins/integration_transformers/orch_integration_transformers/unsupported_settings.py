@@ -8,7 +8,7 @@ import transformers
 from packaging.requirements import Requirement
 from transformers import Trainer
 
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 
 DIST = "orch-integration-transformers"
 
@@ -16,6 +16,8 @@ DIST = "orch-integration-transformers"
 def check(trainer: Any, trial: Any) -> None:
     """Raise ConfigurationError if orch does not support the transformers version or one of the Trainer's settings."""
     check_version(transformers.__version__)
+    for why in _reasons_for_torchrun(trainer):
+        raise NeedsTorchrun(f"the Trainer cannot train on orch: {why}")
     for why in _reasons(trainer, trial):
         raise ConfigurationError(f"the Trainer cannot train on orch: {why}")
 
@@ -27,18 +29,26 @@ def check_version(version: str) -> None:
     """
     tried = next(one for one in map(Requirement, requires(DIST) or ()) if one.name == "transformers")
     if not tried.specifier.contains(version, prereleases=True):
-        raise ConfigurationError(
+        raise NeedsTorchrun(
             f"the Trainer of transformers {version} was not tried on orch: install transformers{tried.specifier}, or a "
             f"{DIST} that knows it"
         )
 
 
-def _reasons(trainer: Any, trial: Any) -> Iterator[str]:
+def _reasons_for_torchrun(trainer: Any) -> Iterator[str]:
     args = trainer.args
     for name in ("deepspeed", "fsdp"):
         if getattr(args, name, None):
             yield f"{name} shares a model out, and orch needs all of it on each worker; leave {name} out"
-    if getattr(args, "parallelism_config", None) is not None or trainer.is_model_parallel:
+    if getattr(args, "parallelism_config", None) is not None:
+        yield "parallelism_config shares a model out, and orch needs all of it on each worker; leave it out"
+    if type(trainer)._prepare_inputs is not Trainer._prepare_inputs:
+        yield f"{type(trainer).__name__} makes its own data while it trains, in groups that orch would cut"
+
+
+def _reasons(trainer: Any, trial: Any) -> Iterator[str]:
+    args = trainer.args
+    if trainer.is_model_parallel:
         yield "the model is on several devices, and orch needs all of it on one; load it without device_map"
     if args.auto_find_batch_size:
         yield "auto_find_batch_size changes the batch on one worker only; give per_device_train_batch_size a number"
@@ -46,5 +56,3 @@ def _reasons(trainer: Any, trial: Any) -> Iterator[str]:
         yield f"{args.optim} changes weights before the workers have shared their gradients; choose another optim"
     if trial is not None:
         yield "a hyperparameter search is several trainings, and a job is one; start a job for each"
-    if type(trainer)._prepare_inputs is not Trainer._prepare_inputs:
-        yield f"{type(trainer).__name__} makes its own data while it trains, in groups that orch would cut"

@@ -10,7 +10,7 @@ import torch
 from accelerate.state import PartialState
 from transformers import Trainer
 
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_integration_transformers import (
     process_identity,
     training_loop_detection,
@@ -48,6 +48,12 @@ def test_what_cannot_work_is_refused_in_a_sentence(made, trial, why):
         unsupported_settings.check(made, trial)
 
 
+@pytest.mark.parametrize("made", [trainer(deepspeed="config.json"), trainer(fsdp=["full_shard"]), trainer(Groups)])
+def test_what_works_under_torchrun_is_sent_there(made):
+    with pytest.raises(NeedsTorchrun):
+        unsupported_settings.check(made, None)
+
+
 def test_another_version_of_transformers_is_refused():
     unsupported_settings.check_version("5.4.0")
     unsupported_settings.check_version("5.27.9")
@@ -65,7 +71,7 @@ def test_an_ordinary_trainer_is_not_refused():
     [({"deepspeed_plugin": object()}, {}), ({"fsdp_plugin": object()}, {}), ({}, {"ACCELERATE_USE_FSDP": "true"})],
 )
 def test_a_model_that_is_shared_out_is_refused_in_a_sentence(options, environment):
-    with pytest.raises(ConfigurationError, match=r"^Accelerate cannot train on orch with \w+: it shares a model out"):
+    with pytest.raises(NeedsTorchrun, match=r"^Accelerate cannot train on orch with \w+: it shares a model out"):
         unsupported_accelerate.check_accelerator(options, environment)
     unsupported_accelerate.check_accelerator({"cpu": True, "fsdp_plugin": None}, {})
 

@@ -1,0 +1,33 @@
+"""The `orch torchrun` command that messages suggest for a script that `orch run` cannot train."""
+
+import math
+import shlex
+from collections.abc import Sequence
+
+from orch_core import plugins
+from orch_core.contracts.job import JobSpec
+from orch_core.extras import EXTRAS, install_command
+
+PLUGIN = ("command", "torchrun")
+
+
+def for_arguments(arguments: Sequence[str]) -> str:
+    """Return the command with these arguments, preceded by one that installs the plugin if it is missing."""
+    command = shlex.join(["orch", "torchrun", *arguments])
+    if any((plugin.kind, plugin.name) == PLUGIN for plugin in plugins.installed().available()):
+        return command
+    return f"{install_command(EXTRAS[PLUGIN])} && {command}"
+
+
+def for_job(spec: JobSpec, processes: int = 0) -> str:
+    """Return the command that runs a job's script on the same hosts, by default with a process for each worker."""
+    processes = processes or spec.workers
+    if (cluster := spec.cluster) is None:
+        where = ["--nproc-per-node", str(processes)]
+    else:
+        hosts = math.ceil(processes / cluster.per_host)
+        where = ["--nnodes", str(hosts), "--nproc-per-node", str(cluster.per_host), "--on", str(cluster)]
+        where += [word for name, value in cluster.options.items() for word in ("--on-opt", f"{name}={value}")]
+        where += ["--send-folder"] if cluster.code else []
+    script = f"./{spec.script}" if spec.script.startswith("-") else spec.script
+    return for_arguments([*where, *(["-m"] if spec.module else []), script, *spec.args])

@@ -1,0 +1,77 @@
+"""A script that needs torchrun gets a command that a shell splits into the script's own arguments."""
+
+import os
+import shlex
+from types import SimpleNamespace
+
+import pytest
+
+from orch_core import extras, plugins, torchrun_hint
+from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import ClusterSpec, JobSpec
+from orch_core.worker import script_errors
+
+
+@pytest.fixture(autouse=True)
+def available(monkeypatch):
+    found = [SimpleNamespace(kind="command", name="torchrun")]
+    monkeypatch.setattr(plugins, "installed", lambda: SimpleNamespace(available=lambda: found))
+    return found
+
+
+def job(**given):
+    return JobSpec(JobName("test"), **{"workers": 4, "script": "train.py", **given})
+
+
+def message_for(line):
+    session = SimpleNamespace(loops=SimpleNamespace(where=(None, None, ())), setting=SimpleNamespace(spec=job()))
+    with pytest.raises(Exception) as raised:
+        line()
+    return script_errors.report(raised.value, session, "w0.1", 0.0).message
+
+
+def throw(error):
+    raise error
+
+
+@pytest.mark.parametrize(
+    ("given", "words"),
+    [
+        ({"args": ("a b", "$HOME", "it's", "")}, ["--nproc-per-node", "4", "train.py", "a b", "$HOME", "it's", ""]),
+        ({"script": "pack.train", "module": True}, ["--nproc-per-node", "4", "-m", "pack.train"]),
+        ({"script": "-odd.py"}, ["--nproc-per-node", "4", "./-odd.py"]),
+        (
+            {"cluster": ClusterSpec("slurm", options={"partition": "gpu"}, per_host=2)},
+            ["--nnodes", "2", "--nproc-per-node", "2", "--on", "slurm", "--on-opt", "partition=gpu", "train.py"],
+        ),
+    ],
+)
+def test_the_command_has_the_jobs_script_arguments_and_hosts(given, words):
+    assert shlex.split(torchrun_hint.for_job(job(**given))) == ["orch", "torchrun", *words]
+
+
+def test_a_missing_plugin_is_installed_first(available):
+    available.clear()
+    assert torchrun_hint.for_arguments(["x.py"]) == f"{extras.install_command('torchrun')} && orch torchrun x.py"
+
+
+@pytest.mark.parametrize(
+    ("line", "processes"),
+    [
+        (lambda: os.environ["MASTER_ADDR"], 4),
+        (lambda: int(os.environ.get("LOCAL_WORLD_SIZE")), 4),
+        (lambda: throw(ValueError("Default process group has not been initialized")), 4),
+        (lambda: throw(NeedsTorchrun("no FSDP")), 4),
+        (lambda: throw(NeedsTorchrun("no Fabric", 2)), 2),
+    ],
+)
+def test_errors_of_scripts_for_torchrun_end_with_the_command(line, processes):
+    assert message_for(line).endswith(f"unchanged: orch torchrun --nproc-per-node {processes} train.py")
+
+
+@pytest.mark.parametrize(
+    "line", [lambda: {}["loss"], lambda: int(os.environ.get("NO_SUCH_QZ")), lambda: throw(ConfigurationError("no"))]
+)
+def test_other_errors_do_not_mention_torchrun(line):
+    assert "torchrun" not in message_for(line)
