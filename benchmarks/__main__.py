@@ -59,6 +59,12 @@ BENCHMARKS = (
     ),
     Benchmark("torchrun", "peers/torchrun.py", "--kills 4 --kills-per-job 2 --patience 30", None),
     Benchmark("torchrun-best", "peers/torchrun.py", "--best --kills 6 --kills-per-job 3", "--best --kills 2"),
+    Benchmark(
+        "orch-torchrun",
+        "torchrun_restarts.py",
+        "--kills 3 --patience 15 --pairs 20",
+        "--only orch tuned --kills 2 --pairs 0",
+    ),
     Benchmark("torchft-best", "peers/torchft.py", "--best --kills 6 --kills-per-job 3", "--best --kills 2"),
     Benchmark(
         "throughput",

@@ -33,6 +33,12 @@ CALM_STEPS = 20  # that every worker has applied before one of them is killed, a
 CALM_S = 1.0  # before a kill, for the time of an undisturbed step
 LOOK_S = 0.2  # polling interval; reading the files slows the workers
 START_S = 120.0
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
+TUNED_TORCHRUN = (  # torchrun.py explains these settings
+    *(sys.executable, "-c", "import torch._dynamo, torch.distributed.run as run; run.main()"),
+    *("--run-path", "--start-method", "fork", "--monitor-interval", "0.02"),
+)
+TUNED_VARIABLES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
 
 # ---------------------------------------------------------------- what a kill costs
@@ -133,8 +139,8 @@ class Programs:
     """A context manager for a peer's processes, which kills any that remain on exit."""
 
     def __init__(self, folder: Path, env: Mapping[str, str]) -> None:
-        self._folder, self._marker = folder, uuid.uuid4().hex
-        self._env = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", **env, MARKER: self._marker}
+        self._folder, self.marker = folder, uuid.uuid4().hex
+        self._env = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", **env, MARKER: self.marker}
         self._started: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> "Programs":
@@ -164,7 +170,7 @@ class Programs:
         for process in self._started:
             process.kill()
             process.wait()
-        while left := marked(self._marker):
+        while left := marked(self.marker):
             for pid in left:
                 try:
                     os.kill(pid, signal.SIGKILL)

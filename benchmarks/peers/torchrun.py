@@ -21,12 +21,20 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from kills import WORKLOADS, Programs, Start, Training, arguments, compare, show
+from kills import (
+    TORCHRUN,
+    TUNED_TORCHRUN,
+    TUNED_VARIABLES,
+    WORKLOADS,
+    Programs,
+    Start,
+    Training,
+    arguments,
+    compare,
+    show,
+)
 
 EVERY = "10"  # steps
-IMPORTED = "import torch._dynamo, torch.distributed.run as run; run.main()"
-AS_SHIPPED = (sys.executable, "-m", "torch.distributed.run")
-BEST = (sys.executable, "-c", IMPORTED, "--run-path", "--start-method", "fork", "--monitor-interval", "0.02")
 
 
 def torchrun(workers: int, *, best: bool) -> Start:
@@ -37,10 +45,10 @@ def torchrun(workers: int, *, best: bool) -> Start:
             "PYTHONPATH": str(WORKLOADS),
         }  # with --run-path a script's folder is not searched
         if best:
-            env["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
+            env |= TUNED_VARIABLES
         with TemporaryDirectory(dir="/dev/shm" if best else folder) as fast, Programs(folder, env) as programs:
             programs.start(
-                *(BEST if best else AS_SHIPPED),
+                *(TUNED_TORCHRUN if best else TORCHRUN),
                 *("--standalone", "--local-addr", "127.0.0.1", "--max-restarts", "1000"),
                 *(
                     "--nproc-per-node",
