@@ -24,6 +24,7 @@ from orch_core.agent.coordinators import Coordinators, coordinator_program
 from orch_core.agent.coordinators import Program as CoordinatorProgram
 from orch_core.agent.folder import HOST, JobFolder
 from orch_core.agent.leader_connection import Connect, LeaderConnection
+from orch_core.agent.report.curve_keeper import CurveKeeper
 from orch_core.agent.report.display_interface import JobDisplay, JobSnapshot
 from orch_core.agent.report.event_reporter import EventReporter
 from orch_core.agent.report.status import EventLog, Reporter, first_failure, stamped
@@ -45,6 +46,7 @@ from orch_core.contracts.ids import MAIN, SUBMITTER, AgentId, GlobalStep, slot_a
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.status import Offer, Progress
 from orch_core.contracts.summary import Summary
+from orch_core.curves.file_format import run_folder
 from orch_core.local.priority import raise_priority
 from orch_core.protocol.agent.children import Intent, inherited
 from orch_core.protocol.agent.shutdown import Closing
@@ -158,6 +160,8 @@ class Agent:
         events = EventLog(folder.path / "events.jsonl", display.announce)
         is_watched = (part is not None and part.is_watched) or (cluster is not None and cluster.is_watched)
         self._event_reporter = EventReporter(job, events, self._id, self._submits if is_watched else None)
+        sends = display.announce if cluster is not None and cluster.prints_records else None
+        self._curves = CurveKeeper(run_folder(folder.path, job.started_at), sends)
         self._duties = None if cluster is None else ClusterDuties(folder, job, cluster, self._coordinators, self)
         self._retires_until: float | None = None  # the submitting host leaves the job, at the latest at this time
         self._was_led = False  # when the loop ended
@@ -179,6 +183,7 @@ class Agent:
         try:
             self._pump.start()
             self._event_reporter.start()
+            self._curves.start()
             self._spawner.start()
             if self._duties is not None:
                 self._duties.start()
@@ -257,6 +262,7 @@ class Agent:
         """Handle a new cluster state or progress report from the leader."""
         if cluster_state is not None:
             self._event_reporter.on_update(cluster_state, self._workers.processes)
+            self._curves.on_checkpoints(cluster_state.checkpoints)
         if progress is not None:
             self._event_reporter.measure(self._leader_connection.cluster_state, progress)
         if self._duties is not None:
@@ -409,6 +415,7 @@ class Agent:
         self._workers.close()
         self._spawner.close()
         self._pump.close()
+        self._curves.close()
         self._event_reporter.close()
 
     def _outcome(self) -> Outcome:

@@ -6,8 +6,8 @@
     previous-1/ -2/ ...   the runs before that, oldest first; deleted after a run has finished
     previous.new/         staging directory that becomes previous/
 
-The logs of a job that is interrupted repeatedly are thus kept until it finishes. Checkpoints are not moved:
-:mod:`orch_core.checkpoints.runs` distinguishes those of different runs.
+The logs of a job that is interrupted repeatedly are thus kept until it finishes. Checkpoints and curves are not moved,
+because their names distinguish those of different runs.
 """
 
 import json
@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from orch_core.checkpoints.manifests import MANIFEST
+from orch_core.curves.file_format import FOLDER as CURVES
 
 DESCRIPTION, EVENTS, SUMMARY = "job.json", "events.jsonl", "summary.json"
 OUTCOME = "outcome.json"  # the summary as far as an `orch coordinator` process knows it
@@ -41,7 +42,7 @@ def archive_last_run(path: Path, lock: str, made: Iterable[Path]) -> Path | None
     for entry in [*path.iterdir()]:
         if entry.name == DESCRIPTION:
             shutil.copy2(entry, leaving)
-        elif entry.name != lock and not entry.name.startswith(PREVIOUS) and not _has_checkpoints(entry):
+        elif entry.name not in (lock, CURVES) and not entry.name.startswith(PREVIOUS) and not _has_checkpoints(entry):
             os.replace(entry, leaving / entry.name)
     numbers = sorted(int(entry.name.partition("-")[2]) for entry in path.glob(f"{PREVIOUS}-*"))
     if _has_finished(leaving) or _has_finished(previous):

@@ -1,7 +1,7 @@
 """The part of an `orch run --on` job that stays on the submitting host, and its upkeep while no agent runs there.
 
 Without that agent, commands such as `orch status` ask the launcher backend for the output of the job's agents. That
-yields the workers' logs, the coordinators' addresses and, in the end, the summary.
+yields the workers' logs and curves, the coordinators' addresses and, in the end, the summary.
 """
 
 import contextlib
@@ -18,6 +18,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Unr
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.summary import Summary
+from orch_core.curves import file_format
 from orch_core.local.atomic import write_atomically
 
 FILE = "submission.json"
@@ -89,6 +90,7 @@ def abandon(path: Path, *, answers: bool) -> None:
 def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
     """Collect an unattended job's output, and yield the job and its launcher unless it has ended."""
     from orch_core.agent.cluster import launchers
+    from orch_core.agent.report import curve_keeper
     from orch_core.agent.report.remote_logs import RemoteLogs
 
     if not is_unattended(path):
@@ -105,6 +107,7 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
             outputs = RemoteLogs(path / folder.OUTPUTS, lambda name: path / folder.LOGS / f"{name}.out", job.started_at)
             while outputs.read():
                 pass
+            curve_keeper.compact_all(path / file_format.FOLDER)
             if (record := outputs.record) is not None and record.revision > job.revision:
                 job = saved_state.moved(job, record.coordinators, record.revision)
                 write_atomically(path / DESCRIPTION, codec.encode(job), mode=0o600)

@@ -38,6 +38,7 @@ from orch_core.worker.standalone import SummaryFile, standalone_bridge
 from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.state.recurrent_state import Carried, CarriedValues, Values
 from orch_core.worker.state.variables import LoopVariables, check_names
+from orch_core.worker.step.curve_recorder import CurveRecorder
 from orch_core.worker.step.driver import StepDriver
 from orch_core.worker.view.thread_bridge import Announcement, ControlBridge
 
@@ -82,7 +83,8 @@ class Session:
         )
         self.carried = CarriedValues(lambda: self.device)
         self.variables = LoopVariables()
-        self.steps = StepDriver(spec, bridge, self.prepared, self._make_engine, self._checkpoints, self.carried)
+        curves = CurveRecorder(setting, bridge)
+        self.steps = StepDriver(spec, bridge, self.prepared, self._make_engine, self._checkpoints, self.carried, curves)
         self.loops = Loops(self)
         self.gathering = Gathering(self.loops, setting.worker, is_main=setting.place == 0)
         self._bridge = bridge

@@ -1,8 +1,8 @@
 """Processing of the output of remote agents, which arrives in one file per agent.
 
-Lines from workers are appended to the job's logs. An agent's own last line is kept as the reason for its exit, and the
-newest :mod:`record <orch_core.agent.report.output_status_records>` tells where the job is. The position in each file is
-saved, so the next process continues where this one has stopped.
+Lines from workers are appended to the job's logs, and logged values to its curves. An agent's own last line is kept as
+the reason for its exit, and the newest :mod:`record <orch_core.agent.report.output_status_records>` tells where the job
+is. The position in each file is saved, so the next process continues where this one has stopped.
 """
 
 import re
@@ -10,12 +10,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from orch_core.agent.report import output_status_records
+from orch_core.agent.report import curve_keeper, output_status_records
 from orch_core.agent.report.output_status_records import Record
 from orch_core.agent.spawn.log_capture import Lines, clean
 from orch_core.contracts import codec
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import SlotId, worker_id
+from orch_core.curves.file_format import run_folder
 
 READ_SIZE = 1024 * 1024  # bytes read from each file per call, so that no file delays the others
 POSITIONS = "positions.json"
@@ -32,12 +33,13 @@ class _Positions:
 class RemoteLogs:
     """A reader that splits the output files of remote agents into per-worker logs.
 
-    `folder` contains one file per agent, named after it. `log_of` returns the path of a worker's log; if it is None,
-    the workers' lines are dropped. `started_at` identifies the run whose records count.
+    `folder`, in the job's folder, contains one file per agent, named after it. `log_of` returns the path of a worker's
+    log; if it is None, the workers' lines and curves are dropped. `started_at` identifies the run whose records count.
     """
 
     def __init__(self, folder: Path, log_of: Callable[[str], Path] | None, started_at: float) -> None:
         self._folder, self._log_of, self._started_at = folder, log_of, started_at
+        self._curves = curve_keeper.ReceivedCurves(run_folder(folder.parent, started_at))
         self._last_lines: dict[str, str] = {}
         try:
             saved = codec.decode(_Positions, (folder / POSITIONS).read_bytes())
@@ -61,7 +63,10 @@ class RemoteLogs:
             if whole := data[: data.rfind(b"\n") + 1] or (data if is_full else b""):
                 more |= is_full
                 self.record = output_status_records.newest(self.record, whole, self._started_at)
-                self._take(path.stem, Lines().feed(output_status_records.LINE.sub(b"", whole), 0.0))
+                if self._log_of is not None:
+                    self._curves.take(whole)
+                text = curve_keeper.LINE.sub(b"", output_status_records.LINE.sub(b"", whole))
+                self._take(path.stem, Lines().feed(text, 0.0))
                 self._read[path.stem] = self._read.get(path.stem, 0) + len(whole)
         if self._read != before:
             (new := self._folder / f"{POSITIONS}.new").write_bytes(codec.encode(_Positions(self._read, self.record)))

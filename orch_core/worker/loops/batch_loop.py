@@ -181,10 +181,12 @@ class BatchLoop:
         if self._is_reported:
             return
         steps, self._is_reported = self._steps, True
+        logged = steps.history.means | steps.history.outer
+        steps.curves.step(GlobalStep(steps.made - 1), logged)
         steps.report_post_backward()
         self._watch.end_step(
             leads=bool(steps.is_first),
-            logged=steps.history.means | steps.history.outer,
+            logged=logged,
             samples=self._samples_read,
             bytes_sent=steps.work.bytes_sent,
             pass_s=steps.cost / 1e6,

@@ -65,6 +65,7 @@ from orch_core.worker.state.prepared import Prepared
 from orch_core.worker.state.recurrent_state import CarriedValues
 from orch_core.worker.state.training_progress import History
 from orch_core.worker.step.current_step_record import Work
+from orch_core.worker.step.curve_recorder import CurveRecorder
 from orch_core.worker.step.gradient_collection import Gradients
 from orch_core.worker.step.links import Links
 from orch_core.worker.step.logged_totals import Totals
@@ -93,6 +94,7 @@ class StepDriver:
         make_reducer: Callable[[], GradientReducer],
         checkpoints: Checkpoints,
         carried: CarriedValues,
+        curves: CurveRecorder,
     ) -> None:
         self._spec = spec
         self._bridge = bridge
@@ -101,9 +103,9 @@ class StepDriver:
         self._checkpoints = checkpoints
         with bridge as stepper:
             self._stepper: Stepper = stepper  # read without the lock: only this thread advances it
-        self._state = HeldState(spec, bridge, stepper, prepared, checkpoints, carried)
+        self._state = HeldState(spec, bridge, stepper, prepared, checkpoints, carried, curves)
         self._links = Links(bridge, stepper)
-        self.carried = carried
+        self.carried, self.curves = carried, curves
         self.exactness, self.epoch = self._state.exactness, self._state.epoch
         self.work = Work()
         self.started = False
@@ -219,7 +221,7 @@ class StepDriver:
 
         The members, or the earlier run, have already executed this code. Here it runs without their state.
         """
-        return self.epoch.is_fast_forwarding and not self.cursor.is_epoch_start
+        return self._state.repeats
 
     def preinstall_state(self) -> None:
         """Install a state that has arrived in the script's objects, for the code before the epoch's first batch.
@@ -419,8 +421,8 @@ class StepDriver:
         self._state.remember(evaluated)
 
     def display_values(self, values: Mapping[str, float]) -> None:
-        """Report `values` for display, next to the values that steps log."""
-        self._bridge.evaluated(values, self.made)
+        """Report `values` for display and for the curves, next to the values that steps log."""
+        self._state.report_evaluated(values)
 
     # ---------------------------------------------------------------- in the inner loop
 

@@ -29,6 +29,7 @@ from orch_core.worker.state.recurrent_state import CarriedValues
 from orch_core.worker.state.snapshot import Sink, Snapshot
 from orch_core.worker.state.training_progress import History
 from orch_core.worker.step import state_transfers
+from orch_core.worker.step.curve_recorder import CurveRecorder
 from orch_core.worker.step.epoch_results_cache import EpochLog
 from orch_core.worker.step.incoming_state import IncomingState
 from orch_core.worker.view.thread_bridge import ControlBridge
@@ -50,11 +51,12 @@ class HeldState:
         prepared: Prepared,
         checkpoints: Checkpoints,
         carried: CarriedValues,
+        curves: CurveRecorder,
     ) -> None:
         self._seed, self._per_worker_batches = spec.seed, spec.per_worker_batches
         self._bridge, self._stepper = bridge, stepper
         self._prepared = prepared
-        self._checkpoints = checkpoints
+        self._checkpoints, self._curves = checkpoints, curves
         self.carried = carried
         self.exactness = Reproducibility(prepared, lambda: bridge.news)
         self.history = History.first(spec.shards)
@@ -83,6 +85,11 @@ class HeldState:
         an irregular epoch its own counters would be wrong.
         """
         return self.cursor.is_epoch_start or not (self.cursor.trip or self.history.irregular)
+
+    @property
+    def repeats(self) -> bool:
+        """Whether the script is fast-forwarding to the middle of an epoch, after joining or resuming."""
+        return self.epoch.is_fast_forwarding and not self.cursor.is_epoch_start
 
     # ---------------------------------------------------------------- as the script advances
 
@@ -138,9 +145,15 @@ class HeldState:
             for sink in self._sinks:
                 sink.push(self.reducer.results)
 
+    def report_evaluated(self, values: Mapping[str, float]) -> None:
+        """Report values that describe the current weights, for display and for the job's curves."""
+        self._bridge.evaluated(values, self.made)
+        if not self.repeats:
+            self._curves.evaluation(self.made, values)
+
     def remember(self, evaluated: Mapping[str, float]) -> None:
         """Record the means of an evaluation for display, for joiners and for choosing the best checkpoint."""
-        self._bridge.evaluated(evaluated, self.made)
+        self.report_evaluated(evaluated)
         self.epoch.remember(evaluated)
         self._checkpoints.measures.evaluate(evaluated)
         self._checkpoints.measured(self.made)
@@ -272,6 +285,7 @@ class HeldState:
         for state in stored.shards.values():
             self.reducer.import_shard(state)
         self.resumed_at, history = self.made, snapshot.history
+        self._curves.resume(self.made, stored.name)
         self.arrival = IncomingState(snapshot.state, is_from_an_end=bool(snapshot.over), resumed=resumed)
         if not history.cursor.is_epoch_start:
             assert history.training is not None

@@ -1,0 +1,128 @@
+"""The format of recorded curves: JSON Lines, in which each line is a block of rows.
+
+::
+
+    curves/RUN/open-WRITER-000000.jsonl     appended to by one process; the unused rest is NUL bytes
+    curves/RUN/steps-000000004096.jsonl     4096 steps from that one on; only ever replaced atomically
+
+RUN is the id of one start of the job, as in the names of its checkpoints. Neither the files' nor the lines' order has a
+meaning, and a row may occur any number of times. So every operation on these files can be interrupted and repeated.
+"""
+
+import math
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from orch_core.contracts.errors import ConfigurationError
+
+FOLDER: Final = "curves"
+VERSION: Final = 1
+OPEN, MERGED = "open-*.jsonl", "steps-*.jsonl"
+STEP: Final = "step"
+EVALUATION: Final = "evaluation"
+RESUME: Final = "resume"
+
+Kind = Literal["step", "evaluation", "resume"]
+
+
+class Block(msgspec.Struct, omit_defaults=True, gc=False):
+    """One line of a file: rows of one kind with the same names, stored by column."""
+
+    version: int
+    kind: Kind
+    view: int  # of two rows for the same step, the one with the higher view counts, and then the later one
+    step: list[int]  # ascending; of a step, its number from 0, otherwise the number of steps that had been applied
+    time: list[float]  # Unix time, seconds
+    values: dict[str, list[float]]
+    checkpoint: str = ""  # of a resume: the checkpoint that a worker has restored
+
+
+class _Versioned(msgspec.Struct):
+    version: int
+
+
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder(Block, strict=False).decode  # reads "nan", "inf" and "-inf" as floats
+
+
+def run_id(started_at: float) -> str:
+    """Return the id of the run that began at the Unix time `started_at`. Ids sort by that time."""
+    return f"{int(1000 * started_at):011x}"
+
+
+def run_folder(job_folder: Path, started_at: float) -> Path:
+    return job_folder / FOLDER / run_id(started_at)
+
+
+def encode(block: Block) -> bytes:
+    """Return a block as one line. Values that are not finite become strings, because JSON has no such numbers."""
+    try:
+        line = _encode(block)
+    except UnicodeEncodeError:  # a name has a lone surrogate
+        names = {name.encode(errors="replace").decode(): column for name, column in block.values.items()}
+        return encode(msgspec.structs.replace(block, values=names))
+    if b"null" in line:
+        spelt = {name: [x if math.isfinite(x) else str(x) for x in column] for name, column in block.values.items()}
+        line = _encode(msgspec.structs.replace(block, values=spelt))
+    return line + b"\n"
+
+
+def decode(data: bytes) -> Iterator[Block]:
+    """Yield the blocks in `data`, and skip lines that a kill, a power cut or a full disk has damaged.
+
+    Raises ConfigurationError for a line in a later version of the format.
+    """
+    for line in data.split(b"\n")[:-1]:
+        try:
+            block = _decode(line)
+        except ValueError:
+            with suppress(ValueError):
+                _check(msgspec.json.decode(line, type=_Versioned).version)
+            continue
+        _check(block.version)
+        if block.step and all(len(column) == len(block.step) for column in (block.time, *block.values.values())):
+            yield block
+
+
+def read_file(path: Path) -> Iterator[Block]:
+    """Return the blocks in a file; none if the file does not exist. Raises OSError and ConfigurationError."""
+    try:
+        return decode(path.read_bytes())
+    except FileNotFoundError:
+        return iter(())
+
+
+def merge(blocks: Iterable[Block]) -> list[Block]:
+    """Return as few blocks as possible with the same content, in which each row occurs once."""
+    rows: dict[tuple[int, Kind, str], tuple[int, float, dict[str, float]]] = {}
+    for block in blocks:
+        names = tuple(block.values)
+        for step, at, *numbers in zip(block.step, block.time, *block.values.values(), strict=True):
+            key, row = (step, block.kind, block.checkpoint), (block.view, at, dict(zip(names, numbers, strict=True)))
+            if (known := rows.get(key)) is not None:
+                earlier, later = (row, known) if row[:2] < known[:2] else (known, row)
+                row = later[0], later[1], earlier[2] | later[2]
+            rows[key] = row
+    merged: dict[object, Block] = {}
+    for (step, kind, checkpoint), (view, at, values) in sorted(rows.items()):
+        if (found := merged.get(group := (kind, view, checkpoint, *values))) is None:
+            found = merged[group] = Block(VERSION, kind, view, [], [], {name: [] for name in values}, checkpoint)
+        found.step.append(step)
+        found.time.append(at)
+        for name, value in values.items():
+            found.values[name].append(value)
+    return [*merged.values()]
+
+
+def sliced(block: Block, rows: slice) -> Block:
+    values = {name: column[rows] for name, column in block.values.items()}
+    return msgspec.structs.replace(block, step=block.step[rows], time=block.time[rows], values=values)
+
+
+def _check(version: int) -> None:
+    if version > VERSION:
+        raise ConfigurationError(f"curves in version {version} of their format need a later release of orch")

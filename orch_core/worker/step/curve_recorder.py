@@ -1,0 +1,44 @@
+"""The rules for which of a worker's logged values go into the job's curves.
+
+A worker that is catching up runs the script's code without the state that the members had there, or later than they
+did. The members have recorded those values, so such a worker records nothing.
+"""
+
+from collections.abc import Mapping
+
+from orch_core.contracts.ids import GlobalStep
+from orch_core.curves.file_format import run_folder
+from orch_core.curves.writer import CurveWriter
+from orch_core.protocol.worker.stepper import Stepper
+from orch_core.worker.settings import WorkerSettings
+from orch_core.worker.view.thread_bridge import ControlBridge
+
+
+class CurveRecorder:
+    """The recorder of one worker's curves, for the script's thread. Under plain Python it does nothing."""
+
+    def __init__(self, settings: WorkerSettings, bridge: ControlBridge) -> None:
+        self._bridge = bridge
+        with bridge as stepper:
+            self._stepper: Stepper = stepper
+        self._writer: CurveWriter | None = None
+        if settings.folder is not None:
+            self._writer = CurveWriter(run_folder(settings.folder, settings.started_at), settings.worker)
+
+    def step(self, step: GlobalStep, values: Mapping[str, float]) -> None:
+        """Record the values of a step whose post-backward code has ended."""
+        if self._writer is not None and (plan := self._stepper.plan) is not None:
+            self._writer.step(plan.view.number, step, values)
+
+    def evaluation(self, steps: GlobalStep, values: Mapping[str, float]) -> None:
+        """Record values that describe the weights after `steps` steps."""
+        if self._writer is None:
+            return
+        if (plan := self._stepper.plan) is not None:
+            self._writer.evaluation(plan.view.number, steps, values)
+        elif self._stepper.applied is None and not self._bridge.job_runs():  # before the job's first view
+            self._writer.evaluation(0, steps, values)
+
+    def resume(self, steps: GlobalStep, checkpoint: str) -> None:
+        if self._writer is not None:
+            self._writer.resume(steps, checkpoint)
