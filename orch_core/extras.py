@@ -39,6 +39,7 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     ("command", "check"): "check",
     ("command", "demo"): "demo",
     ("command", "torchrun"): "torchrun",
+    ("command", "jobs"): "jobs",
 }
 
 

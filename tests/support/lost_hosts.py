@@ -11,8 +11,9 @@ import sys
 from contextlib import suppress
 from itertools import pairwise
 
+import orch_jobs
 from orch_core.testing.netns import Host, Hosts
-from tests.support.launched import Launched, Status, members
+from tests.support.launched import JOB, Launched, Status, members
 
 WORKERS, LONGEST_PAUSE_S = 3, 5.0
 
@@ -34,7 +35,8 @@ with open(f"times.{os.getpid()}", "w", buffering=1) as times:
     for epoch in run.epochs(1000):
         for batch in run.batches(data, batch_size=6):
             for x, y in batch:
-                (model(x) - y).square().mean().backward()
+                (loss := (model(x) - y).square().mean()).backward()
+                run.log(loss=loss)
             optimizer.step()
             optimizer.zero_grad()
             if last is None:
@@ -105,6 +107,9 @@ def finish(job: Launched, workers: int = WORKERS) -> Status:
     subprocess.run(command, cwd=job.folder, env={**os.environ, **alone}, check=True, capture_output=True)
     expected = json.loads((job.folder / "alone.json").read_text())
     assert (summary["steps"], summary["weights_sha256"]) == (expected["steps"], expected["weights_sha256"])
+    losses = orch_jobs.load(JOB, job.folder / ".orch").arrays()["loss"]
+    assert losses.step.tolist() == [*range(summary["steps"])], "the curve has no gap"
+    assert losses.value[-1] == expected["final"]["loss"]
     return summary
 
 

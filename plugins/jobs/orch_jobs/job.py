@@ -1,0 +1,185 @@
+"""The description of one job, read from its folders: its state, results, failures and curves."""
+
+import re
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+import numpy as np
+
+from orch_core.agent import folder
+from orch_core.cli.output import job_history, job_outcome
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobFile, JobStatus
+from orch_core.curves import reader
+from orch_core.curves.reader import Curve, Curves
+from orch_jobs import settings
+from orch_jobs.table import EVALUATED, Table, columns
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+RUNNING, DETACHED, UNREADABLE = "running", "detached", "unreadable"
+LOWER_IS_BETTER: Final = frozenset({"loss", "error", "err", "perplexity", "ppl", "mse", "rmse", "mae", "nll", "wer"})
+HIGHER_IS_BETTER: Final = frozenset({"accuracy", "acc", "f1", "auc", "auroc", "bleu", "iou", "reward", "psnr"})
+
+
+@dataclass(frozen=True, slots=True)
+class Metric:
+    """The key figures of one curve. A value that is not finite, or not known, is None."""
+
+    last: float | None
+    best: float | None = None  # known if `--keep-best` or the name says in which direction the values improve
+    best_step: int | None = None
+    min: float | None = None
+    max: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Mark:
+    """A failure or a resume in the course of a job."""
+
+    kind: Literal["failure", "resume"]
+    step: int
+    time: float  # Unix time, seconds
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A snapshot of a job, which includes the runs that it has resumed."""
+
+    name: str
+    folder: Path
+    state: str  # running, detached, finished, stopped, interrupted, failed, killed, left or unreadable
+    steps: int = 0
+    started_at: float = 0.0  # Unix time, seconds
+    duration_s: float = 0.0  # without the time between its runs
+    metrics: Mapping[str, Metric] = field(default_factory=dict)  # by column of `curves`
+    marks: tuple[Mark, ...] = ()
+    settings: Mapping[str, str] = field(default_factory=dict)  # the script's arguments and orch's options
+    error: str = ""  # why the job has failed, or is unreadable
+    parts: tuple[Path, ...] = ()  # the visible folders of its other hosts
+
+    @property
+    def failures(self) -> int:
+        """The number of workers that have died, plus the runs that were killed as a whole or failed otherwise."""
+        return sum(mark.kind == "failure" for mark in self.marks)
+
+    def curves(self) -> "pd.DataFrame":
+        """Read the job's curves as they are now. See :func:`orch_jobs.curves`."""
+        return Table.of(self.arrays()).frame()
+
+    def arrays(self) -> dict[str, Curve]:
+        """Read the columns of :meth:`curves` as NumPy arrays without gaps. Raises ConfigurationError."""
+        return columns(_recorded(self.folder, self.parts, folder.read_description(self.folder)))
+
+    def json(self) -> dict[str, Any]:
+        fields = {name: value for name, value in asdict(self).items() if name != "parts"}
+        return fields | {"folder": str(self.folder), "failures": self.failures}
+
+
+def read(path: Path, parts: Sequence[Path] = ()) -> Job:
+    """Describe the job in the folder `path`. If its files are damaged, the state is ``unreadable``."""
+    try:
+        return _read(path, tuple(parts))
+    except (ConfigurationError, OSError, ValueError, LookupError, TypeError) as error:
+        return Job(folder.job_of(path), path, UNREADABLE, error=str(error))
+
+
+def _read(path: Path, parts: tuple[Path, ...]) -> Job:
+    described, summary = folder.read_description(path), job_outcome.read_summary(path)
+    recorded = _recorded(path, parts, described)
+    end = job_outcome.outcome(path, summary)
+    state = end.how
+    if summary is None or summary.get("left"):
+        state = RUNNING if any(map(folder.is_living, (path, *parts))) else DETACHED if described.on else state
+    earlier = [*job_history.continued(path)]
+    runs = [*(_Run.of(run) for run in reversed(earlier)), _Run.of(path, is_over=state not in (RUNNING, DETACHED))]
+    longest = max(recorded.steps.values(), key=lambda curve: len(curve.step), default=None)
+    steps = end.step or 0
+    if summary is None:
+        steps = max([steps, *(int(curve.step[-1]) + 1 for curve in recorded.steps.values())])
+    marks = [mark for run in runs for mark in run.failures(longest)]
+    marks += [Mark("resume", one.step, one.time, f"resumed from step {one.step}") for one in recorded.resumes]
+    metrics = {name: _metric(name, curve, described.spec.keep_best) for name, curve in columns(recorded).items()}
+    return Job(
+        folder.job_of(path),
+        path,
+        state,
+        steps,
+        runs[0].started_at,
+        sum(run.duration_s for run in runs),
+        metrics or _final_values(summary or {}),
+        tuple(sorted(marks, key=lambda mark: mark.time)),
+        settings.of(described.spec),
+        end.why if state == JobStatus.FAILED else "",
+        parts,
+    )
+
+
+def _recorded(path: Path, parts: Sequence[Path], described: JobFile) -> Curves:
+    has_all = described.on and (folder.is_living(path) or not folder.is_unfinished(path))  # the hosts have sent them
+    resumes = bool(described.spec.resume) or described.spec.auto_resume
+    return reader.read([path] if has_all else [path, *parts], described.started_at, resumes=resumes)
+
+
+@dataclass(frozen=True, slots=True)
+class _Run:
+    """One start of a job. `end` is None while it may be running."""
+
+    path: Path
+    started_at: float
+    duration_s: float
+    end: job_outcome.End | None
+
+    @classmethod
+    def of(cls, path: Path, *, is_over: bool = True) -> "_Run":
+        started_at = folder.read_description(path).started_at
+        if not is_over:
+            return cls(path, started_at, time.time() - started_at, None)
+        summary = job_outcome.read_summary(path)
+        end = job_outcome.outcome(path, summary)
+        return cls(path, started_at, float((summary or {}).get("wall_s", max(0.0, end.at - started_at))), end)
+
+    def failures(self, curve: Curve | None) -> Iterator[Mark]:
+        """Yield the run's failures. The step of a worker's death is looked up by its time in `curve`."""
+        deaths = job_outcome.last_events(self.path, sys.maxsize, "died")
+        for death in deaths:
+            done = 0 if curve is None else int(np.searchsorted(curve.time, death["at"]))
+            step = int(curve.step[done - 1]) + 1 if curve is not None and done else 0
+            yield Mark("failure", step, float(death["at"]), str(death["text"]))
+        if self.end is not None and self.end.how == job_outcome.KILLED:
+            yield Mark("failure", self.end.step or 0, self.end.at, "all processes were killed")
+        elif self.end is not None and self.end.how == JobStatus.FAILED and not deaths:
+            yield Mark("failure", self.end.step or 0, self.end.at, self.end.why)
+
+
+def _metric(name: str, curve: Curve, keep_best: str) -> Metric:
+    last = float(curve.value[-1]) if np.isfinite(curve.value[-1]) else None
+    finite = curve[np.isfinite(curve.value)]
+    if not len(finite.step):
+        return Metric(last)
+    lowest, highest = int(finite.value.argmin()), int(finite.value.argmax())
+    best = {"min": lowest, "max": highest}.get(_direction(name, keep_best))
+    value, step = (None, None) if best is None else (float(finite.value[best]), int(finite.step[best]))
+    return Metric(last, value, step, float(finite.value[lowest]), float(finite.value[highest]))
+
+
+def _direction(name: str, keep_best: str) -> str:
+    """Return "min" or "max", whichever is the best value of the column `name`, or "" if that is unknown."""
+    direction, _, chosen = keep_best.partition(":")
+    if chosen and name in (chosen, EVALUATED + chosen):
+        return direction
+    words = set(re.split(r"[^a-z0-9]+", name.lower()))
+    lower, higher = bool(words & LOWER_IS_BETTER), bool(words & HIGHER_IS_BETTER)
+    return "" if lower == higher else "min" if lower else "max"
+
+
+def _final_values(summary: Mapping[str, Any]) -> dict[str, Metric]:
+    """Return the last values in a summary, for a job of an earlier release, which has no curves."""
+    evaluated = {EVALUATED + name: value for name, value in summary.get("evaluated", {}).items()}
+    return {name: Metric(value) for name, value in (summary.get("final", {}) | evaluated).items()}
