@@ -28,7 +28,7 @@ Interface = dict[str, str]
 def read_interface(page: str) -> Interface:
     """Import the names in the page's tables, and describe them and their public members."""
     found: Interface = {}
-    for module, names in re.findall(r"^\| `(orch_core[\w.]*)` \| (.*?) \|", page, re.MULTILINE):
+    for module, names in re.findall(r"^\| `(orch_[\w.]*)` \| (.*?) \|", page, re.MULTILINE):
         for name in re.findall(r"`(\w+)`", names):
             if hasattr(imported := importlib.import_module(module), name):
                 found.update(describe(f"{module}.{name}", getattr(imported, name)))
@@ -94,7 +94,7 @@ def _parameters(function: typing.Any) -> str:
 
 
 def _is_ours(kind: type) -> bool:
-    return kind.__module__.startswith("orch_core")
+    return kind.__module__.startswith("orch_")
 
 
 def main() -> None:

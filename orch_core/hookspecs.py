@@ -172,6 +172,20 @@ def orch_make_command(name: str) -> "click.Command | None":
 
 
 @hookspec(firstresult=True)
+def orch_make_panel(jobs: Sequence[Any]) -> object | None:
+    """Create the content of a tab on the dashboard's Runs page (group ``orch.panel``). The plugin's name is its title.
+
+    Called when a viewer opens the tab, and again when the selection of jobs changes. An exception is shown in that tab.
+
+    Args:
+        jobs: The selected jobs, as `orch_jobs.Job` objects; at least one.
+
+    Returns:
+        Anything that Panel can display. None is an error.
+    """
+
+
+@hookspec(firstresult=True)
 def orch_check_alerts(path: Path) -> str | None:
     """Validate a file of alert rules for `orch alerts check` (group ``orch.dashboard``).
 

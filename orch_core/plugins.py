@@ -45,6 +45,7 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
     "launch": "orch_make_launcher",
     "integration": "orch_integrate",
     "command": "orch_make_command",
+    "panel": "orch_make_panel",
 }
 FLUSH_S = 0.5  # the longest that an exporter may delay the exit of a process
 BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
@@ -161,6 +162,10 @@ class Plugins:
         if (made := self._call("command", mode, hook, **arguments)) is None:
             raise PluginError(f"{self.find('command', mode)} cannot run jobs: its {hook} returned None")
         return made
+
+    def make_panel(self, name: str, jobs: Sequence[Any]) -> object:
+        """Return the content of a plugin's tab for the selected `jobs`. Raises OrchError."""
+        return self._make("panel", name, jobs=jobs)
 
     def integrate(self, name: str, after_import: Callable[[str, Callable[[], object]], None]) -> None:
         """Let the adapter for the framework `name` install itself, because the script has imported that framework."""

@@ -80,6 +80,12 @@ class Dashboard(ABC):
     def receive_at(self, host: str) -> None:
         """Set the address at which other hosts reach this one, for `receiver_for_hosts`. Called before `start`."""
 
+    def show_all_jobs(self) -> None:
+        """Let the user who starts this dashboard see their other jobs, too. `orch dashboard` calls it before `start`.
+
+        The job's token must still grant access to this job only.
+        """
+
     def alert_settings(self) -> str:
         """Return the text with which a dashboard on another host would send the same alerts. It may contain secrets.
 

@@ -10,6 +10,8 @@ ROOT = Path(__file__).parents[2]
 SOURCES = [path for folder in (ROOT / "orch_core", *ROOT.glob("plugins/*/orch_*")) for path in folder.rglob("*.py")]
 STRANGERS = {  # these files connect to something other than a process of the job
     "plugins/dashboard_panel/orch_dashboard_panel/notify.py": {"build_opener"},  # the web hooks that a user names
+    # the dashboard's own Panel server, through a Unix socket in a private folder
+    "plugins/dashboard_panel/orch_dashboard_panel/runs_proxy.py": {"open_unix_connection"},
     "plugins/launch_ray/orch_launch_ray/driver.py": {"create_connection"},  # probes the user's Ray cluster
     "plugins/launch_slurm/orch_launch_slurm/placement.py": {"create_connection"},  # probes the user's Slurm nodes
     "orch_core/testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
@@ -19,7 +21,7 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     "orch_core/testing/netns.py": {"socket"},  # asks the kernel for its interfaces
 }
 OPENS = {
-    *("create_connection", "open_connection", "sock_connect", "connect_ex"),
+    *("create_connection", "open_connection", "open_unix_connection", "sock_connect", "connect_ex"),
     *("create_server", "start_server", "sock_accept", "bind", "create_datagram_endpoint"),
     *("insecure_channel", "secure_channel", "add_insecure_port", "add_secure_port"),
     *("urlopen", "build_opener", "HTTPConnection", "HTTPSConnection", "HTTPServer", "ThreadingHTTPServer"),

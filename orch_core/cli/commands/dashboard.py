@@ -46,6 +46,7 @@ def command(job: str | None, port: int, host: str, url: str | None) -> None:
     )
     if dashboard is None:
         return
+    dashboard.show_all_jobs()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         click.echo(f"dashboard of job {path.name}: {dashboard.start()}")

@@ -32,7 +32,7 @@ FAILED = 1
 def main(argv: Sequence[str] | None = None) -> int:
     args = _parser().parse_args(argv)
     page = args.job_folder, args.host, args.port, args.rules, args.insecure, args.url, cache_folder()
-    settings = Settings(*page, receive_at=args.receive_at, stands_in=args.stand_in)
+    settings = Settings(*page, receive_at=args.receive_at, stands_in=args.stand_in, all_jobs=args.all_jobs)
     running = existing(args.job_folder) if args.job_folder.is_dir() else None
     if running is not None:
         _announce(asdict(running), args.announce_fd)
@@ -93,6 +93,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--stand-in", action="store_true", help="replace the dashboard of the submitting host; always ask for the token"
     )
+    parser.add_argument("--all-jobs", action="store_true", help="show this user all jobs on the Runs page")
     parser.add_argument(
         "--announce-fd", type=int, help="where to write the addresses, one line of JSON; default: stdout"
     )

@@ -12,12 +12,18 @@ The token is either the job's token or :func:`page_token`. Only the page token i
 browser histories and proxy logs, and the job's token would allow joining the job. Either is sent as ``Authorization:
 Bearer``, or once as ``?token=`` in a URL, which is exchanged for a cookie. The cookie holds a different keyed hash,
 because other servers on this host receive the cookie too.
+
+Those tokens show one job. The Runs page shows all jobs to their owner, who has the *owner's token*, which is random and
+is sent in the same ways. `orch dashboard` also recognizes its user by the socket of a direct local connection.
 """
 
 import hashlib
 import hmac
 import ipaddress
+import os
+import sys
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from http.cookies import CookieError, SimpleCookie
 from pathlib import Path
 from typing import Final
@@ -31,6 +37,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from orch_dashboard_panel.receiver import kind_of, refusal
 
 COOKIE = "orch_dashboard"
+IS_OWNER = "orch.is_owner"  # a key in the ASGI scope
 OPEN_PATHS = frozenset({"/healthz"})
 SAFE_METHODS = frozenset({"GET", "HEAD"})
 OTLP_PREFIX = "/v1/"
@@ -53,6 +60,8 @@ class Guard:
         names: frozenset[str] = frozenset(),
         url: str = "",
         is_private: bool = False,
+        owner_token: str = "",
+        knows_user: bool = False,
     ) -> None:
         """Wrap `app` with access control.
 
@@ -63,10 +72,16 @@ class Guard:
             names: Additional host names to treat like localhost.
             url: The dashboard's public URL behind a proxy, or "" if none is configured.
             is_private: Whether to ask for a token on loopback, too.
+            owner_token: The token that shows all jobs, or "" if there is none.
+            knows_user: Whether local connections of this process's user see all jobs without that token.
         """
         self._app = app
         self._cookie = cookie_name(token)
-        self._tokens, self._cookie_value = (token, page_token(token)), cookie_value(token)
+        self._owner_tokens, self._knows_user = [owner_token] if owner_token else [], knows_user
+        self._cookie_values = {  # by token
+            **dict.fromkeys((token, page_token(token)), cookie_value(token)),
+            **{one: cookie_value(one) for one in self._owner_tokens},
+        }
         self._is_open = is_loopback(host) and not url and not is_private
         self._names = LOCAL_NAMES | names
         self._url = url
@@ -77,7 +92,8 @@ class Guard:
             return
         answer = self._refusal(scope)
         if answer is None:
-            await self._app(scope, receive, send)
+            is_owner = scope["path"].startswith("/runs") and self._is_owner(scope)
+            await self._app({**scope, IS_OWNER: is_owner}, receive, send)
         elif scope["type"] == "websocket":
             await receive()
             await send({"type": "websocket.close", "code": POLICY_VIOLATION})  # before accept: HTTP 403
@@ -108,8 +124,16 @@ class Guard:
         reads = reads or scope["path"] in QUERIES
         if is_here and reads and not _asks_for_cookie(scope):
             return True
-        bearer = headers.get("authorization", "").removeprefix("Bearer ")
-        return _is_any(bearer, self._tokens) or _is_any(_cookie(headers, self._cookie), [self._cookie_value])
+        return self._has_any(headers, self._cookie_values)
+
+    def _has_any(self, headers: Headers, tokens: Collection[str]) -> bool:
+        bearer, cookie = headers.get("authorization", "").removeprefix("Bearer "), _cookie(headers, self._cookie)
+        return _is_any(bearer, tokens) or _is_any(cookie, [self._cookie_values[token] for token in tokens])
+
+    def _is_owner(self, scope: Scope) -> bool:
+        headers = Headers(scope=scope)
+        is_direct = self._is_open and _name(headers.get("host", "")) in self._names and "x-forwarded-for" not in headers
+        return self._has_any(headers, self._owner_tokens) or (self._knows_user and is_direct and _is_own_user(scope))
 
     def _given_in_address(self, scope: Scope, headers: Headers) -> Response | None:
         """Handle a valid `?token=...`: return a redirect to the URL without it that sets the cookie.
@@ -117,14 +141,14 @@ class Guard:
         Else return None.
         """
         query = _query(scope)
-        if not _asks_for_cookie(scope) or not _is_any(query["token"][0], self._tokens):
+        if not _asks_for_cookie(scope) or not _is_any(query["token"][0], self._cookie_values):
             return None
         rest = urlencode({key: values for key, values in query.items() if key != "token"}, doseq=True)
         path = "/" + scope["path"].lstrip("/")  # prevents an open redirect such as "//evil.example"
         answer = RedirectResponse(path + (f"?{rest}" if rest else ""), status_code=303)
         answer.set_cookie(
             self._cookie,
-            self._cookie_value,
+            self._cookie_values[query["token"][0]],
             path=None if path == "/" else "/",  # None: default to the page's path, under any proxy prefix
             secure=headers.get("x-forwarded-proto") == "https",
             httponly=True,
@@ -158,6 +182,18 @@ def cookie_name(token: str) -> str:
 
 def _derived(token: str, what: str) -> str:
     return hmac.new(token.encode(), f"orch dashboard {what}".encode(), hashlib.sha256).hexdigest()
+
+
+def _is_own_user(scope: Scope) -> bool:
+    """Return whether the other end of a connection to 127.0.0.1 is a socket of this process's user. See proc(5)."""
+    with suppress(OSError, ValueError, TypeError), open("/proc/net/tcp") as table:
+        ends = [
+            f"{int.from_bytes(ipaddress.IPv4Address(host).packed, sys.byteorder):08X}:{port:04X}"
+            for host, port in (scope["client"], scope["server"])
+        ]
+        established = [*ends, "01"]
+        return any(row[1:4] == established and int(row[7]) == os.geteuid() for row in map(str.split, table))
+    return False
 
 
 def _refused(code: int, sentence: str) -> Response:

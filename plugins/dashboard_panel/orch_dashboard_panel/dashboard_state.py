@@ -108,11 +108,11 @@ class Board:
         self._grouping.resume(self.alerts, kept_s)
 
     def logged_names(self) -> list[str]:
-        """Return the names of all values that the script has logged, in this run and in the runs that it resumed."""
+        """Return the names of all values that the script has logged, as far as telemetry has brought them."""
         return list(dict.fromkeys([*EarlierRuns(self.job.continued).logged_names(), *self.history.logged_names()]))
 
     def logged(self, start_s: float, end_s: float) -> Iterator[Logged]:
-        """Yield the logged values of each step that ended between `start_s` and `end_s`, including earlier runs."""
+        """Yield the values that telemetry has brought of each step between `start_s` and `end_s`, from all runs."""
         yield from EarlierRuns(self.job.continued).logged(start_s, end_s, self.history.first_logged())
         yield from self.history.logged(start_s, end_s)
 

@@ -59,6 +59,8 @@ class DashboardProcess(Dashboard):
             raise PluginError(f"the dashboard of job {self._job} has not started: {announcement['error']}")
         self.addresses = announcement
         self.note = str(announcement.get("note", ""))
+        if "--all-jobs" in self._options and (address := announcement.get("all_jobs")):
+            self.note = f"{self.note}\nall your jobs: {address}".lstrip()
         return str(announcement.get("visit") or announcement["page"])
 
     def receiver(self) -> str:
@@ -69,6 +71,9 @@ class DashboardProcess(Dashboard):
 
     def receive_at(self, host: str) -> None:
         self._options += ["--receive-at", host]
+
+    def show_all_jobs(self) -> None:
+        self._options.append("--all-jobs")
 
     def alert_settings(self) -> str:
         return last_valid_rules.read(self._folder)

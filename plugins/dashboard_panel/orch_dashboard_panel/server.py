@@ -9,19 +9,22 @@ import errno
 import fcntl
 import json
 import os
+import secrets
 import signal
 import socket
 import sys
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
+from urllib.parse import urljoin
 
 import uvicorn
 
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network import links
+from orch_dashboard_panel import recorded_curves
 from orch_dashboard_panel.access_control import Guard, is_loopback, page_token
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
@@ -30,6 +33,7 @@ from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp_ports import OtlpPorts
 from orch_dashboard_panel.pages import Site
 from orch_dashboard_panel.reverse_proxy import ReverseProxyMiddleware
+from orch_dashboard_panel.runs_proxy import RunsProxy
 from orch_dashboard_panel.sqlite_storage import FILE as HISTORY
 
 PORT = 8080
@@ -62,6 +66,7 @@ class Settings:
     cache: Path | None = None  # the folder that caches the rendered page
     receive_at: str = ""  # the address at which the job's other hosts reach this one, if known
     stands_in: bool = False  # for the dashboard of the submitting host
+    all_jobs: bool = False  # `orch dashboard` has started it, so its user sees all jobs
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +81,7 @@ class Addresses:
     version: int = 1
     otlp_hosts: str = ""  # for the job's processes on other hosts; "": there are none
     visit: str = ""  # the URL to open in a browser, including a token if one is needed
+    all_jobs: str = ""  # the URL of the Runs page with the owner's token
 
 
 async def serve(settings: Settings, announce: Any, ended: asyncio.Event) -> None:
@@ -90,7 +96,13 @@ async def serve(settings: Settings, announce: Any, ended: asyncio.Event) -> None
         ServeError, JobError, HistoryError, ConfigurationError: The dashboard cannot start.
     """
     job = Job(settings.job_folder, settings.receive_at, stands_in=settings.stands_in)
-    with _only_one(job.folder):
+    runs = RunsProxy(job.folder)
+    async with contextlib.AsyncExitStack() as opened:
+        opened.enter_context(_only_one(job.folder))
+        opened.push_async_callback(runs.close)
+        if settings.all_jobs:
+            with contextlib.suppress(OSError):  # the first visit tries again, and reports the error
+                await runs.start()
         if (job.folder / HISTORY).exists():  # loading history requires knowing whether, and when, the job ended
             asking = asyncio.create_task(job.ask(), name="ask")
             await _first(asking, ended)
@@ -98,16 +110,21 @@ async def serve(settings: Settings, announce: Any, ended: asyncio.Event) -> None
         os.nice(NICENESS)  # only now: at low priority, fetching the status would be slow on a busy machine
         board = Board(job, settings.rules)
         await asyncio.to_thread(board.load)
-        await serve_board(board, settings, announce, ended)
+        await serve_board(board, settings, announce, ended, runs)
 
 
-async def serve_board(board: Board, settings: Settings, announce: Any, ended: asyncio.Event) -> None:
+async def serve_board(
+    board: Board, settings: Settings, announce: Any, ended: asyncio.Event, runs: RunsProxy | None = None
+) -> None:
     """Serve an already loaded `board` until `ended` is set, then close it. `announce` is called with the addresses."""
     before = _addresses_in(board.job.folder) or Addresses()
     listening, note = _listen(settings.host, settings.port)
     site = Site(settings.cache)
     app = create_app(board)
     site.add_to(app)
+    runs = runs or RunsProxy(board.job.folder)
+    owner_token = "" if settings.stands_in else secrets.token_hex(16)
+    runs.add_to(app)
     priority = CpuPriority(own_session())
     guarded = Guard(
         priority.noticing(app),
@@ -115,6 +132,8 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
         host=settings.host,
         url=settings.url,
         is_private=settings.stands_in,
+        owner_token=owner_token,
+        knows_user=settings.all_jobs,
     )
     page = ReverseProxyMiddleware(guarded, settings.url)
     web = _Web(uvicorn.Config(page, log_config=None, access_log=False, lifespan="off", ws_max_size=MESSAGE_LIMIT,
@@ -122,6 +141,7 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
     tasks = [
         asyncio.create_task(board.run(), name="board"),
         asyncio.create_task(board.job.watch(), name="watch"),
+        asyncio.create_task(recorded_curves.feed(board.job, board.store), name="curves"),
     ]
     site.start()
     otlp = OtlpPorts(board.intake, board.job)
@@ -130,10 +150,13 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
         await otlp.open(settings.host if plainly else "127.0.0.1", before.otlp_grpc, before.otlp_hosts)
         serving = asyncio.create_task(web.serve(sockets=[listening]), name="web")
         addresses = _addresses(settings, listening.getsockname()[1], otlp, board.job.token, note)
+        if owner_token:
+            addresses = replace(addresses, all_jobs=urljoin(addresses.visit, f"runs?token={owner_token}"))
         board.sender.page = settings.url or addresses.page
         _write_private(board.job.folder / ADDRESSES, json.dumps(asdict(addresses)))
         announce(addresses)
-        tasks.append(asyncio.create_task(priority.run(lambda: _waiting(board)), name="share"))  # training starts now
+        sharing = priority.run(lambda: _waiting(board) + runs.viewers)
+        tasks.append(asyncio.create_task(sharing, name="share"))  # training starts now
         await _first(serving, ended)
         priority.hurry()
         web.should_exit = True
@@ -144,6 +167,7 @@ async def serve_board(board: Board, settings: Settings, announce: Any, ended: as
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await runs.close()
         await board.close()
         listening.close()
 

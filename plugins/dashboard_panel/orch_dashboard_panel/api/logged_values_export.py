@@ -1,21 +1,24 @@
 """The API route that exports the values that the script logged, one row per step, as CSV or JSON Lines."""
 
+import asyncio
 import difflib
+import math
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, takewhile
 from typing import Annotated, Any, Final, Literal
 
 from fastapi import APIRouter, HTTPException, Query
 from fastapi.responses import StreamingResponse
 
-from orch_dashboard_panel import export
+from orch_core.curves.file_format import FOLDER
+from orch_dashboard_panel import export, recorded_curves
 from orch_dashboard_panel.api.shared_types import LATEST_S, MISSING, Moment, seconds_or
 from orch_dashboard_panel.dashboard_state import Board
+from orch_jobs.table import order
 
 NAMES_LIMIT = 100
-NOTHING: Final = (
-    "no step has logged anything yet, or an earlier version of orch has recorded this job: then /api/v1/export has the"
-    " metrics"
-)
+NOTHING: Final = "no step has logged anything yet"
+OR_OLD: Final = ", or an earlier version of orch has recorded this job: then /api/v1/export has the metrics"
 TEXT: Final = {"schema": {"type": "string"}}
 TABLE: Final[dict[int | str, dict[str, Any]]] = {
     200: {"content": {"text/csv": TEXT, "application/x-ndjson": TEXT}},
@@ -37,8 +40,14 @@ def router(board: Board) -> APIRouter:
         bom: Mark = False,
     ) -> StreamingResponse:
         await board.keep_logged()
-        names = _chosen(board.logged_names(), metric)
-        found = board.logged(seconds_or(start, 0.0), seconds_or(end, LATEST_S))
+        recorded = (await asyncio.to_thread(recorded_curves.read, board.job)).steps
+        if not (known := [*dict.fromkeys([*board.logged_names(), *sorted(recorded, key=order)])]):
+            raise HTTPException(404, NOTHING + ("" if (board.job.folder / FOLDER).exists() else OR_OLD))
+        names = _chosen(known, metric)
+        period = seconds_or(start, 0.0), seconds_or(end, LATEST_S)
+        first = min((curve.step[0] for curve in recorded.values()), default=math.inf)
+        before = takewhile(lambda row: row.step < first, board.logged(*period))  # from a release without curves
+        found = chain(before, recorded_curves.logged(recorded, *period))
         headers = {"content-disposition": f'attachment; filename="{board.job.name}-steps.{format}"'}
         if format == "csv":
             pieces = marked(export.steps_as_csv(found, names), bom=bom)
@@ -56,8 +65,6 @@ def marked(pieces: Iterable[str], *, bom: bool) -> Iterator[str]:
 
 
 def _chosen(known: Sequence[str], wanted: Sequence[str]) -> Sequence[str]:
-    if not known:
-        raise HTTPException(404, NOTHING)
     for name in wanted:
         if name not in known:
             near = difflib.get_close_matches(name, known, 1)

@@ -1,4 +1,4 @@
-"""The dashboard's web page, which is rendered once without data and filled in by the browser.
+"""The dashboard's live pages: one web page, which is rendered once without data and filled in by the browser.
 
 Panel and Bokeh render the empty page (`render.py`, `charts.py`) when the wheel is built, or else in a child process
 when the dashboard starts. Every viewer gets the same bytes (`static_routes.py`), and the scripts in `static/` load the

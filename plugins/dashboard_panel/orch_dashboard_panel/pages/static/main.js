@@ -3,6 +3,7 @@ import { load, start, state } from "./feed.js"
 import { dress, ready } from "./draw.js"
 import { drawHeader } from "./header.js"
 import { listenToActs, say } from "./lists.js"
+import { listenToTheme } from "./theme.js"
 import * as overview from "./overview.js"
 import * as cluster from "./cluster.js"
 import * as incidents from "./incidents.js"
@@ -37,14 +38,7 @@ async function goOn() {
   setTimeout(goOn, Math.max(DRAW_MS, (performance.now() - began_ms) / SHARE))
 }
 const painted = () => new Promise(done => requestAnimationFrame(() => setTimeout(done)))
-function turn(theme) {
-  document.documentElement.dataset.theme = theme
-  document.getElementById("theme").textContent = theme === "dark" ? "Light" : "Dark"
-  localStorage.setItem("orch-theme", theme)
-  if (isReady) { dress(); draw() }
-}
-turn(new URLSearchParams(location.search).get("theme") ?? localStorage.getItem("orch-theme") ?? "dark")
-document.getElementById("theme").onclick = () => turn(document.documentElement.dataset.theme === "dark" ? "light" : "dark")
+listenToTheme(() => { if (isReady) { dress(); draw() } })
 document.getElementById("pause").onclick = event => {
   isPaused = !isPaused
   event.target.textContent = isPaused ? "Resume" : "Pause"

@@ -1,0 +1,80 @@
+"""The Panel server behind the dashboard's Runs page: `python -m orch_dashboard_panel.runs JOB_FOLDER SOCKET`.
+
+It listens on a Unix socket in a private folder, and leaves access control to the dashboard. ``/job`` shows the one job,
+and ``/all`` every job beside it. It prints a line when it is ready, and exits when its standard input closes.
+"""
+
+import asyncio
+import html
+import logging
+import os
+import sys
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import panel as pn
+from bokeh.settings import settings
+
+from orch_dashboard_panel.runs import plugin_tabs, style
+from orch_dashboard_panel.runs.page import RunsPage
+from orch_jobs import Catalog
+
+TEMPLATE: Final = (Path(__file__).parent / "template.html").read_text()
+UNUSED_MS = 20_000  # a session is freed this long after its tab has closed, or if its page takes that long to connect
+CHECK_MS = 2000
+
+logger = logging.getLogger("orch_dashboard_panel.runs")
+
+
+def _page(catalog: Catalog, job: str, only: str | None) -> pn.Template:
+    pn.config.theme = "default"  # whatever the URL says: see `style`
+    template = pn.Template(TEMPLATE, location=True)
+    template.add_variable("app_favicon", "")  # the template has its own
+    template.add_variable("scope", f"all jobs in {catalog.home.name}" if only is None else f"job {job}")
+    try:
+        page = RunsPage(catalog, [job], only)
+    except Exception as error:  # Panel would show the viewer a traceback
+        logger.exception("event=runs-page-failed")
+        template.add_panel("runs", style.text(f'<div class="error">{html.escape(str(error))}</div>'))
+    else:
+        pn.config.exception_handler = page.show_error  # for this session
+        template.add_panel("runs", page.layout)
+    return template
+
+
+async def _serve(folder: Path, socket: Path) -> None:
+    ready, job, catalog = os.dup(1), folder.name.partition("@")[0], Catalog(folder.parent)
+    os.dup2(2, 1)  # what users' panels print goes to the log
+    settings.resources.set_value("server")  # nothing is loaded from the internet
+    pn.extension("tabulator")
+    plugin_tabs.installed()
+    apps: dict[str, Any] = {"/all": lambda: _page(catalog, job, None), "/job": lambda: _page(catalog, job, job)}
+    server = pn.io.server.get_server(
+        apps,
+        unix_socket=str(socket),
+        title="Runs · orch",
+        unused_session_lifetime_milliseconds=UNUSED_MS,
+        check_unused_sessions_milliseconds=CHECK_MS,
+    )
+    server.start()
+    os.write(ready, b"ready\n")
+    await asyncio.Event().wait()
+
+
+def _exit_with_parent(socket: Path) -> None:
+    """Wait until standard input closes, and exit even if a user's panel keeps the main thread busy."""
+    while os.read(0, 4096):
+        pass
+    with suppress(OSError):
+        socket.unlink(missing_ok=True)
+        socket.parent.rmdir()
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s %(message)s")
+    job_folder, address = map(Path, sys.argv[1:])
+    threading.Thread(target=_exit_with_parent, args=(address,), name="parent", daemon=True).start()
+    asyncio.run(_serve(job_folder, address))

@@ -1,0 +1,125 @@
+"""The routes of the Runs page, which pass requests on to a Panel server in a child process.
+
+Under `orch run` the child starts with the first visit, so a page that nobody opens costs nothing. Only requests that
+have passed the dashboard's access control reach it, and this module alone decides whether they see one job or all.
+"""
+
+import asyncio
+import contextlib
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+from fastapi import FastAPI, HTTPException, Request, WebSocket, WebSocketDisconnect
+from fastapi.responses import HTMLResponse
+from starlette.requests import HTTPConnection
+from websockets.asyncio.client import ClientConnection, unix_connect
+from websockets.exceptions import WebSocketException
+from websockets.typing import Subprotocol
+
+from orch_dashboard_panel.access_control import IS_OWNER
+from orch_dashboard_panel.pages.static_routes import HEADERS
+
+LOG: Final = "runs.log"
+ANSWER_S = 120.0  # enough to import Panel and read all jobs on a busy machine
+
+
+class RunsProxy:
+    """The Runs page of the dashboard of the job in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._child: asyncio.subprocess.Process | None = None
+        self._socket: Path | None = None
+        self._is_ready = False
+        self._starting = asyncio.Lock()
+        self.viewers = 0
+
+    def add_to(self, app: FastAPI) -> None:
+        app.get("/runs", include_in_schema=False)(self._page)
+        app.websocket("/runs/ws")(self._relay)
+
+    async def start(self) -> None:
+        """Start the Panel server unless it is running, without waiting until it is ready. Raises OSError."""
+        if self._child is None or self._child.returncode is not None:
+            await self.close()
+            self._socket = Path(tempfile.mkdtemp(prefix="orch-runs-")) / "socket"
+            words = sys.executable, "-m", "orch_dashboard_panel.runs", str(self._folder), str(self._socket)
+            pipe = asyncio.subprocess.PIPE
+            with (self._folder / LOG).open("ab") as log:  # a session of its own: it only works while somebody waits
+                self._child = await asyncio.create_subprocess_exec(
+                    *words, stdin=pipe, stdout=pipe, stderr=log, start_new_session=True
+                )
+
+    async def close(self) -> None:
+        if self._child is not None:
+            with contextlib.suppress(ProcessLookupError):
+                self._child.kill()
+            await self._child.communicate(b"")
+        if self._socket is not None:
+            shutil.rmtree(self._socket.parent, ignore_errors=True)
+        self._child, self._socket, self._is_ready = None, None, False
+
+    async def _started(self) -> Path:
+        """Return the socket of the Panel server when that is ready. Raises OSError."""
+        async with self._starting:
+            await self.start()
+            assert self._child is not None and self._child.stdout is not None and self._socket is not None
+            self._is_ready = self._is_ready or bool(await self._child.stdout.readline())
+            if not self._is_ready:
+                raise OSError("its server has not started")
+            return self._socket
+
+    async def _page(self, request: Request) -> HTMLResponse:
+        target = f"{_app(request)}?{quote(request.scope['query_string'], safe='%&=+')}"
+        self.viewers += 1
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                reader, writer = await asyncio.open_unix_connection(await self._started())
+                with contextlib.closing(writer):
+                    writer.write(f"GET {target} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
+                    head, _, body = (await reader.read()).partition(b"\r\n\r\n")
+            if head.split()[1:2] != [b"200"]:
+                raise OSError("its server has failed")
+        except OSError as error:
+            why = str(error) or "its server does not answer"
+            raise HTTPException(503, f"the Runs page cannot be shown: {why}; see {self._folder / LOG}") from error
+        finally:
+            self.viewers -= 1
+        return HTMLResponse(body, headers={**HEADERS, "Cache-Control": "no-store"})  # it names a session
+
+    async def _relay(self, viewer: WebSocket) -> None:
+        """Pass the messages of Bokeh's protocol in both directions, until one side closes."""
+        protocols = [Subprotocol(name) for name in viewer.scope["subprotocols"]] or None
+        self.viewers += 1
+        try:
+            path, url = str(await self._started()), f"ws://localhost{_app(viewer)}/ws"
+            async with unix_connect(path, url, subprotocols=protocols, max_size=None, ping_interval=None) as server:
+                await viewer.accept(server.subprotocol)
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(_to_server(viewer, server))
+                    tasks.create_task(_to_viewer(server, viewer))
+        except* (OSError, ValueError, RuntimeError, WebSocketException, WebSocketDisconnect):
+            with contextlib.suppress(RuntimeError, WebSocketDisconnect):  # it is closed already
+                await viewer.close()
+        finally:
+            self.viewers -= 1
+
+
+def _app(connection: HTTPConnection) -> str:
+    return "/all" if connection.scope.get(IS_OWNER) else "/job"
+
+
+async def _to_server(viewer: WebSocket, server: ClientConnection) -> None:
+    while (message := await viewer.receive())["type"] == "websocket.receive":
+        await server.send(message["bytes"] if message.get("text") is None else message["text"])
+    raise WebSocketDisconnect
+
+
+async def _to_viewer(server: ClientConnection, viewer: WebSocket) -> None:
+    async for message in server:
+        await (viewer.send_text(message) if isinstance(message, str) else viewer.send_bytes(message))
+    raise WebSocketDisconnect

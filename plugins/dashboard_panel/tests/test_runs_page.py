@@ -1,0 +1,256 @@
+"""Tests of the Runs page: real jobs in a real browser, who sees which jobs, users' panels, and the Python API."""
+
+import csv
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tomllib
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import numpy as np
+import panel as pn
+import pytest
+from bokeh.models import ColumnDataSource
+from playwright.sync_api import Browser, Page, expect
+from websockets.exceptions import InvalidStatus
+from websockets.sync.client import connect
+
+import orch_jobs
+from browser import CHROMIUM, MISSING, Tab, chromium
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import JobName
+from orch_core.curves.file_format import run_folder
+from orch_core.curves.writer import CurveWriter
+from orch_core.testing.live import LiveJob, run_job
+from orch_dashboard_panel.access_control import page_token
+from orch_dashboard_panel.process import DashboardProcess
+from orch_dashboard_panel.runs import compare, series
+from proxy import NAME, Proxy, proxied
+from tests.support.recorded_jobs import STARTED_AT, finished_job
+
+TREE = Path(__file__).parents[3]
+SCRIPT = TREE / "tests" / "scripts" / "logs_values.py"
+TAG = "<img src=x onerror=console.error(1)><script>"
+DATA = "name => Bokeh.documents[0].get_model_by_name(name)?.data"
+LINES = f"""name => {{
+  const data = ({DATA})(name)
+  return Object.fromEntries(data.job.map((job, i) => [job, Array.from(data.xs[i], (x, j) => [x, data.ys[i][j]])]))
+}}"""
+BROKEN = """
+import panel as pn
+from orch_core.hookspecs import hookimpl
+
+@hookimpl
+def orch_make_panel(jobs):
+    if len(jobs) > 1:
+        raise ValueError("<b>too many</b>")
+    return pn.widgets.Button(label="Divide", on_click=lambda event: 1 / 0)
+"""
+needs_browser = pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with chromium("--ignore-certificate-errors") as opened:
+        yield opened
+
+
+@contextmanager
+def dashboard(home: Path, job: str, *options: str, **env: str) -> Iterator[tuple[str, str]]:
+    """Run `orch dashboard`, and yield the two addresses that it prints: the job's, and that of all jobs."""
+    words = [sys.executable, "-m", "orch_core.cli.main", "dashboard", "--job", job, "--port", "0", *options]
+    env = {**os.environ, "ORCH_HOME": str(home), **env}
+    with subprocess.Popen(words, env=env, stdout=subprocess.PIPE, text=True) as child:
+        try:
+            assert child.stdout is not None
+            yield child.stdout.readline().split()[-1], child.stdout.readline().split()[-1]
+        finally:
+            child.terminate()
+
+
+def select(page: Page, job: str) -> None:
+    page.locator(".tabulator-row", has_text=job).get_by_role("checkbox").click()
+    expect(page.locator("table.legend")).to_contain_text(job)
+
+
+def listed(page: Page):
+    return page.locator('.tabulator-cell[tabulator-field="job"]')
+
+
+def lines(page: Page, source: str, count: int) -> dict[str, list[list[float]]]:
+    """Wait until a chart's source has `count` lines, and return their points by job."""
+    page.wait_for_function(f"([name, count]) => ({DATA})(name)?.job.length === count", arg=[source, count])
+    return page.evaluate(LINES, source)
+
+
+def logged(folder: Path, job: str, name: str) -> list[list[float]]:
+    """Return the points that the script has noted by itself."""
+    rows = map(json.loads, (folder / f"{job}.logged").read_text().splitlines())
+    return sorted(map(list, {row["step"]: row[name] for row in rows if name in row}.items()))
+
+
+def get(address: str, **headers: str) -> str:
+    with urllib.request.urlopen(urllib.request.Request(address, headers=headers), timeout=100) as answer:
+        return answer.read().decode()
+
+
+@pytest.mark.live
+@pytest.mark.timeout(400)
+@needs_browser
+def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Browser, tmp_path: Path) -> None:
+    assert run_job(tmp_path, SCRIPT, "--lr", "0.001", name="low", workers=2, shards=2).code == 0
+    death = {"ORCH_FAILPOINTS": "outer-body:30:kill@w0.1"}
+    assert run_job(tmp_path, SCRIPT, "--lr=0.02", name="high", workers=2, shards=2, env=death).code == 0
+    middle = {"name": "middle", "workers": 2, "shards": 2}
+    with LiveJob(tmp_path, SCRIPT, "--lr", "0.004", env={"KILL_AGENT_AT": "60"}, **middle) as job:
+        assert job.finish().code != 0
+    killed = orch_jobs.load("middle", job.home)
+    assert (killed.state, killed.curves()["loss"].index[:60].tolist()) == ("killed", [*range(60)])
+    resumed = run_job(tmp_path, SCRIPT, "--lr", "0.004", options=["--resume"], **middle)
+    assert resumed.code == 0, resumed.output
+
+    with dashboard(job.home, "middle") as (address, _):
+        tab = Tab(page := browser.new_page(viewport={"width": 1400, "height": 900}), address)
+        tab.open()
+        tab.is_drawn("evaluated")
+        assert len(get(f"{address}api/v1/steps").splitlines()) == 101
+        page.get_by_role("link", name="Runs").click()
+        page.wait_for_selector("html[data-ready=yes] .bk-panel-models-layout-Column")
+        page.locator('.tabulator-col[tabulator-field="job"]').click()
+        expect(listed(page)).to_have_text(["high", "low", "middle"])
+        select(page, "low")
+        select(page, "high")
+        expect(page.locator("table.legend tr")).to_have_text(["job--lr", "middle0.004", "low0.001", "high0.02"])
+        for source in ("logged:loss", "logged:grad_norm", "smoothed:eval/loss", "smoothed:eval/accuracy"):
+            name = source.partition(":")[2]
+            assert lines(page, source, 3) == {job: logged(tmp_path, job, name) for job in ("middle", "low", "high")}
+        marks = page.evaluate(DATA, "marks:loss")
+        assert (marks["job"], marks["marker"]) == (["middle", "middle", "high"], ["x", "triangle", "x"])
+        assert marks["x"][1] == resumed.summary["resumed_at"]
+
+        page.get_by_role("button", name="grad_norm").click()
+        page.get_by_role("button", name="Training time").click()
+        page.get_by_role("button", name="Log scale").click()
+        page.wait_for_url(re.compile("log=1"))
+        page.locator("#theme").click()
+        page.reload()
+        expect(page.locator("html")).to_have_attribute("data-theme", "light")
+        page.wait_for_selector("html[data-ready=yes]")
+        assert lines(page, "logged:loss", 3)["low"][0] == [0.0, logged(tmp_path, "low", "loss")[0][1]]
+        assert page.evaluate("Bokeh.documents[0].get_model_by_name('chart:loss').y_scale.type") == "LogScale"
+        with page.expect_download() as download:
+            page.get_by_text("Download CSV").click()
+        rows = [*csv.DictReader(Path(download.value.path()).read_text().splitlines())]
+        assert [*rows[0]] == ["job", "step", "time", "loss", "eval/accuracy", "eval/loss"]
+        found = [[int(row["step"]), float(row["loss"])] for row in rows if row["job"] == "high" and row["loss"]]
+        assert found == logged(tmp_path, "high", "loss")
+        tab.close()
+
+
+def install_panels(site: Path) -> None:
+    """Install the example of the docs, a panel that raises and one that cannot be imported, as pip would."""
+    manual = (TREE / "docs" / "curves.md").read_text()
+    [code] = re.findall(r"```python\n# recent_loss.py\n(.*?)```", manual, re.DOTALL)
+    project = tomllib.loads(re.findall(r"```toml\n(.*?)```", manual, re.DOTALL)[0])["project"]
+    entries = {**project["entry-points"]["orch.panel"], "Broken": "broken", "Missing": "no_such_module"}
+    (info := site / "recent_loss-1.0.dist-info").mkdir(parents=True)
+    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {project['name']}\nVersion: 1.0\n")
+    (info / "entry_points.txt").write_text("[orch.panel]\n" + "".join(f"{a} = {b}\n" for a, b in entries.items()))
+    (site / "recent_loss.py").write_text(code)
+    (site / "broken.py").write_text(BROKEN)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@needs_browser
+def test_tokens_panels_odd_names_and_new_steps_behind_a_proxy(browser: Browser, tmp_path: Path) -> None:
+    home, prefix = tmp_path / "home", "/jobs/demo"
+    shared = finished_job(home, "shared", {"loss": [4.0, 2.0, 1.0]})
+    finished_job(home, TAG, {"loss": [1.0], TAG: [2.0], "=1+1": [3.0]}, f"--{TAG}", TAG, started_at=STARTED_AT + 1)
+    shutil.copytree(TREE / "tests" / "stored" / "f5a2894" / "old", home / "old")
+    install_panels(tmp_path / "site")
+    with socket.create_server(("127.0.0.1", 0)) as held:
+        site = held.getsockname()[1]
+    with proxied(Proxy(site, prefix, strips=True), tmp_path) as port:
+        url = f"https://{NAME}:{port}{prefix}/"
+        options = "--port", str(site), "--url", url
+        with dashboard(home, "shared", *options, PYTHONPATH=str(tmp_path / "site")) as (_, all_jobs):
+            guest = Tab(page := browser.new_page(), url)
+            page.goto(f"{url}runs?token={page_token('shared')}&job=old&job=shared")
+            expect(listed(page)).to_have_text(["shared"])
+            expect(page.locator("table.legend tr")).to_have_text(["job", "shared"])
+            CurveWriter(run_folder(shared, STARTED_AT), "w0.1").step(1, 3, {"loss": 0.5})
+            page.wait_for_function(f"({DATA})('logged:loss').xs[0].length === 4")
+            expect(page.locator('.tabulator-cell[tabulator-field="last0"]')).to_have_text("0.5")
+            guest.close()
+
+            owner = Tab(page := browser.new_page(), url)
+            page.goto(all_jobs)
+            expect(listed(page)).to_have_text([TAG, "shared", "old"])
+            page.locator(".bk-tab", has_text="Recent").click()
+            expect(page.get_by_text("1.875")).to_be_visible()
+            page.locator(".bk-tab", has_text="Missing").click()
+            expect(page.get_by_text("no_such_module")).to_be_visible()
+            page.locator(".bk-tab", has_text="Broken").click()
+            page.get_by_role("button", name="Divide").click()
+            expect(page.get_by_text("ZeroDivisionError")).to_be_visible()
+            select(page, TAG)
+            expect(page.get_by_text("<b>too many</b>")).to_be_visible()
+            page.locator(".bk-tab", has_text="Curves").click()
+            expect(page.get_by_text("This panel has failed").first).to_be_hidden()
+            expect(page.get_by_role("heading", name=TAG)).to_be_visible()
+            expect(page.get_by_role("button", name=TAG)).to_be_visible()
+            expect(page.locator(".tabulator-col-title", has_text=TAG)).to_have_count(2)  # last and best
+            expect(page.locator("img")).to_have_count(0)
+            with page.expect_download() as download:
+                page.get_by_text("Download CSV").click()
+            assert Path(download.value.path()).read_text().splitlines()[0] == f"job,step,time,loss,{TAG},'=1+1"
+            owner.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_owners", [True, False])
+def test_only_the_owner_sees_other_jobs_and_no_other_site_connects(is_owners: bool, tmp_path: Path) -> None:
+    shown = DashboardProcess(JobName("mine"), finished_job(tmp_path, "mine", {"loss": [1.0]}), 0)
+    if is_owners:
+        shown.show_all_jobs()
+    try:
+        address = f"{shown.start()}runs"
+        assert ("all jobs in" in get(address)) is is_owners
+        assert "all jobs in" not in get(address, Host="elsewhere.example", Authorization="Bearer mine")
+        assert "all jobs in" not in get(address, **{"X-Forwarded-For": "127.0.0.1"})
+        assert "all jobs in" in get(address, Authorization=f"Bearer {shown.addresses['all_jobs'].split('=')[1]}")
+        with pytest.raises(InvalidStatus, match="403"), connect(f"ws{address[4:]}/ws", origin="http://other.example"):
+            pass
+    finally:
+        shown.close()
+
+
+@pytest.mark.filterwarnings("ignore:The inplace keyword")  # of pandas, about Bokeh's code
+def test_the_page_is_a_panel_object(tmp_path: Path) -> None:
+    finished_job(tmp_path, "first", {"loss": [2.0, 1.0]})
+    pn.extension("tabulator")
+    model = compare("first", home=tmp_path).get_root()
+    assert model.select_one({"type": ColumnDataSource, "name": "logged:loss"}).data["ys"][0].tolist() == [2.0, 1.0]
+    with pytest.raises(ConfigurationError, match="no job called 'second'"):
+        compare("second", home=tmp_path)
+
+
+def test_the_outline_of_a_long_curve_keeps_spikes_and_gaps() -> None:
+    values = np.ones(100_003)
+    values[[17, 50_001, 99_000]] = 9.0, np.nan, -9.0
+    rows = series.outline(values, np.arange(len(values)), 1000)
+    assert len(rows) <= 1002
+    assert {0, 17, 50_001, 99_000, 100_002} <= set(rows.tolist())
+
+
+def test_smoothing_is_not_biased_at_the_start_and_recovers_after_a_gap() -> None:
+    smooth = series.smoothed(np.array([4.0, np.inf, 1.0]), 0.5)
+    np.testing.assert_allclose(smooth, [4.0, np.nan, 2.0])
