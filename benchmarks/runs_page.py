@@ -24,7 +24,7 @@ from browser import CHROMIUM, MISSING, Tab, chromium
 from tests.support.recorded_jobs import STARTED_AT, finished_job
 
 JOBS, SHORT_STEPS, LONG_STEPS = 200, 2000, 1_000_000
-FIRST_VISITS, FREED_S = 5, 26.0
+FIRST_VISITS, FREED_S = 5, 10.0
 READY_S, GROWTH = 5.0, 1.1
 
 

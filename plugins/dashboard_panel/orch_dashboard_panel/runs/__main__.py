@@ -22,13 +22,14 @@ from orch_dashboard_panel.runs.page import RunsPage
 from orch_jobs import Catalog
 
 TEMPLATE: Final = (Path(__file__).parent / "template.html").read_text()
-UNUSED_MS = 20_000  # a session is freed this long after its tab has closed, or if its page takes that long to connect
-CHECK_MS = 2000
+CONNECT_MS = 120_000  # a session is freed if its page takes longer to connect
+CHECK_MS = 2000  # and otherwise this soon after its tab has closed
 
 logger = logging.getLogger("orch_dashboard_panel.runs")
 
 
 def _page(catalog: Catalog, job: str, only: str | None) -> pn.Template:
+    pn.state.onload(_free_when_closed)
     pn.config.theme = "default"  # whatever the URL says: see `style`
     template = pn.Template(TEMPLATE, location=True)
     template.add_variable("app_favicon", "")  # the template has its own
@@ -44,6 +45,12 @@ def _page(catalog: Catalog, job: str, only: str | None) -> pn.Template:
     return template
 
 
+def _free_when_closed() -> None:
+    """Let Bokeh destroy the current session as soon as it has no connection."""
+    document: Any = pn.state.curdoc
+    document.session_context.session.request_expiration()
+
+
 async def _serve(folder: Path, socket: Path) -> None:
     ready, job, catalog = os.dup(1), folder.name.partition("@")[0], Catalog(folder.parent)
     os.dup2(2, 1)  # what users' panels print goes to the log
@@ -55,7 +62,7 @@ async def _serve(folder: Path, socket: Path) -> None:
         apps,
         unix_socket=str(socket),
         title="Runs · orch",
-        unused_session_lifetime_milliseconds=UNUSED_MS,
+        unused_session_lifetime_milliseconds=CONNECT_MS,
         check_unused_sessions_milliseconds=CHECK_MS,
     )
     server.start()
