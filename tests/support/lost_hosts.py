@@ -13,6 +13,7 @@ from itertools import pairwise
 
 import orch_jobs
 from orch_core.testing.netns import Host, Hosts
+from orch_jobs.job import read_curves
 from tests.support.launched import JOB, Launched, Status, members
 
 WORKERS, LONGEST_PAUSE_S = 3, 5.0
@@ -84,6 +85,8 @@ def lose_three_hosts(job: Launched, hosts: Hosts, submitting: Host, observer: Ho
     lost: set[str] = set()
     job.move_to(observer)
     job.wait_for(lambda status: is_whole(status, hosts, lost))
+    whole_at = job.wait_for(lambda status: status["step"])["step"]
+    job.until(lambda: received_steps(job) > whole_at + 1)  # all three hosts have the later ones
     power_off(hosts, lost, submitting)
     status = job.wait_for(lambda status: is_whole(status, hosts, lost))
     power_off(hosts, lost, host_at(next(row["address"] for row in status["coordinators"] if row["role"] == "leader")))
@@ -95,6 +98,12 @@ def lose_three_hosts(job: Launched, hosts: Hosts, submitting: Host, observer: Ho
     assert summary["views"][0]["number"] == 1
     assert longest_pause_s(job) <= LONGEST_PAUSE_S
     assert {"hello", "goodbye"} <= {line.rpartition(" | ")[2] for line in job.orch("logs").splitlines()}
+
+
+def received_steps(job: Launched) -> int:
+    """Return the number of steps that the submitting host has in its curves."""
+    losses = read_curves(job.folder / ".orch" / JOB).steps.get("loss")
+    return 0 if losses is None else len(losses.step)
 
 
 def finish(job: Launched, workers: int = WORKERS) -> Status:

@@ -1,6 +1,7 @@
 """The curves that a job has recorded in its folder, as a source for the live pages and the export of steps."""
 
 import asyncio
+import glob
 import logging
 import math
 from collections.abc import Iterator, Mapping
@@ -9,12 +10,11 @@ from datetime import datetime
 import numpy as np
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.curves import reader
 from orch_core.curves.reader import Curve, Curves
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.metric_names import Labels
 from orch_dashboard_panel.store import Logged, Store
-from orch_jobs import Catalog
+from orch_jobs.job import read_curves
 from orch_jobs.table import Table
 
 AGAIN_S = 2.0
@@ -26,10 +26,9 @@ logger = logging.getLogger(__name__)
 
 def read(job: Job) -> Curves:
     """Return the job's curves; none if they cannot be read. Blocks."""
-    resumes = bool(job.spec.get("resume") or job.spec.get("auto_resume"))
-    folders = [job.folder] if job.spec.get("cluster") else Catalog(job.folder.parent).folders().get(job.name)
+    parts = [path for path in job.folder.parent.glob(f"{glob.escape(job.name)}@*") if path != job.folder]
     try:
-        return reader.read(folders or [job.folder], job.started_s, resumes=resumes)
+        return read_curves(job.folder, parts)
     except ConfigurationError as error:
         logger.warning("event=curves-not-read error=%r", str(error))
         return Curves()

@@ -13,7 +13,7 @@ import numpy as np
 from orch_core.agent import folder
 from orch_core.cli.output import job_history, job_outcome
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.job import JobFile, JobStatus
+from orch_core.contracts.job import JobStatus
 from orch_core.curves import reader
 from orch_core.curves.reader import Curve, Curves
 from orch_jobs import settings
@@ -75,7 +75,7 @@ class Job:
 
     def arrays(self) -> dict[str, Curve]:
         """Read the columns of :meth:`curves` as NumPy arrays without gaps. Raises ConfigurationError."""
-        return columns(_recorded(self.folder, self.parts, folder.read_description(self.folder)))
+        return columns(read_curves(self.folder, self.parts))
 
     def json(self) -> dict[str, Any]:
         fields = {name: value for name, value in asdict(self).items() if name != "parts"}
@@ -92,7 +92,7 @@ def read(path: Path, parts: Sequence[Path] = ()) -> Job:
 
 def _read(path: Path, parts: tuple[Path, ...]) -> Job:
     described, summary = folder.read_description(path), job_outcome.read_summary(path)
-    recorded = _recorded(path, parts, described)
+    recorded = read_curves(path, parts)
     end = job_outcome.outcome(path, summary)
     state = end.how
     if summary is None or summary.get("left"):
@@ -121,10 +121,15 @@ def _read(path: Path, parts: tuple[Path, ...]) -> Job:
     )
 
 
-def _recorded(path: Path, parts: Sequence[Path], described: JobFile) -> Curves:
-    has_all = described.on and (folder.is_living(path) or not folder.is_unfinished(path))  # the hosts have sent them
+def read_curves(path: Path, parts: Sequence[Path] = ()) -> Curves:
+    """Return the curves of the job in the folder `path`, completed from its other hosts. Raises ConfigurationError."""
+    described = folder.read_description(path)
     resumes = bool(described.spec.resume) or described.spec.auto_resume
-    return reader.read([path] if has_all else [path, *parts], described.started_at, resumes=resumes)
+    if parts and described.on and (folder.is_living(path) or not folder.is_unfinished(path)):
+        sent = reader.read([path], described.started_at, resumes=resumes)
+        if any(len(curve.step) == curve.step[-1] + 1 for curve in sent.steps.values()):
+            return sent  # without a gap, so the copy of each host need not be read
+    return reader.read([path, *parts], described.started_at, resumes=resumes)
 
 
 @dataclass(frozen=True, slots=True)
