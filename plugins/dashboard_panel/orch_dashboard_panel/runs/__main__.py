@@ -30,7 +30,7 @@ logger = logging.getLogger("orch_dashboard_panel.runs")
 
 def _page(catalog: Catalog, job: str, only: str | None) -> pn.Template:
     pn.state.onload(_free_when_closed)
-    pn.config.theme = "default"  # whatever the URL says: see `style`
+    pn.config.theme = "default"  # type: ignore[misc]  # whatever the URL says: see `style`
     template = pn.Template(TEMPLATE, location=True)
     template.add_variable("app_favicon", "")  # the template has its own
     template.add_variable("scope", f"all jobs in {catalog.home.name}" if only is None else f"job {job}")
