@@ -1,9 +1,10 @@
-"""A small classifier that logs values in its passes, after its steps and in evaluations, and prints what it logs."""
+"""A small classifier that logs values in its passes, after its steps and in evaluations, and notes them in a file."""
 
 import argparse
 import json
 import os
 import signal
+import time
 from pathlib import Path
 
 import torch
@@ -32,6 +33,15 @@ def note(step: int, **values: float) -> None:
         file.write(json.dumps({"step": step, **values}) + "\n")
 
 
+def kill_job() -> None:
+    """Kill the agent and this worker as soon as there is a checkpoint to resume from."""
+    folder = Path(os.environ["ORCH_JOB_FOLDER"])
+    while not any('"kind": "checkpoint"' in file.read_text() for file in folder.glob("events.jsonl")):
+        time.sleep(0.01)
+    os.kill(json.loads((folder / "job.json").read_text())["agent_pid"], signal.SIGKILL)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 for _ in run.epochs(options.epochs):
     for batch in run.batches(train, batch_size=96, shuffle=True):
         for x, y in batch:
@@ -44,9 +54,7 @@ for _ in run.epochs(options.epochs):
         run.log(grad_norm=norm)
         note(batch.step, loss=batch.means["loss"], grad_norm=norm)
         if batch.step == int(os.environ.get("KILL_AGENT_AT", "-1")) and run.is_main:
-            agent = json.loads((Path(os.environ["ORCH_JOB_FOLDER"]) / "job.json").read_text())["agent_pid"]
-            os.kill(agent, signal.SIGKILL)
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_job()
     evaluation = run.evaluate(test, 200)
     for x, y in evaluation:
         run.log(loss=F.cross_entropy(model(x), y), accuracy=(model(x).argmax(1) == y).float().mean())

@@ -108,12 +108,12 @@ def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Brow
     assert run_job(tmp_path, SCRIPT, "--lr", "0.001", name="low", workers=2, shards=2).code == 0
     death = {"ORCH_FAILPOINTS": "outer-body:30:kill@w0.1"}
     assert run_job(tmp_path, SCRIPT, "--lr=0.02", name="high", workers=2, shards=2, env=death).code == 0
-    middle = {"name": "middle", "workers": 2, "shards": 2}
-    with LiveJob(tmp_path, SCRIPT, "--lr", "0.004", env={"KILL_AGENT_AT": "60"}, **middle) as job:
+    middle, saves = {"name": "middle", "workers": 2, "shards": 2}, ["--checkpoint-every", "40"]
+    with LiveJob(tmp_path, SCRIPT, "--lr", "0.004", env={"KILL_AGENT_AT": "60"}, options=saves, **middle) as job:
         assert job.finish().code != 0
     killed = orch_jobs.load("middle", job.home)
     assert (killed.state, killed.curves()["loss"].index[:60].tolist()) == ("killed", [*range(60)])
-    resumed = run_job(tmp_path, SCRIPT, "--lr", "0.004", options=["--resume"], **middle)
+    resumed = run_job(tmp_path, SCRIPT, "--lr", "0.004", options=["--resume", *saves], **middle)
     assert resumed.code == 0, resumed.output
 
     with dashboard(job.home, "middle") as (address, _):
@@ -186,7 +186,8 @@ def test_tokens_panels_odd_names_and_new_steps_behind_a_proxy(browser: Browser, 
             page.goto(f"{url}runs?token={page_token('shared')}&job=old&job=shared")
             expect(listed(page)).to_have_text(["shared"])
             expect(page.locator("table.legend tr")).to_have_text(["job", "shared"])
-            CurveWriter(run_folder(shared, STARTED_AT), "w0.1").step(1, 3, {"loss": 0.5})
+            CurveWriter(tmp_path / "later", "w0.1").step(1, 3, {"loss": 0.5})
+            shutil.move(next(tmp_path.glob("later/*.jsonl")), run_folder(shared, STARTED_AT))
             page.wait_for_function(f"({DATA})('logged:loss').xs[0].length === 4")
             expect(page.locator('.tabulator-cell[tabulator-field="last0"]')).to_have_text("0.5")
             guest.close()
