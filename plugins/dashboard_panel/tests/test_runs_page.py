@@ -105,16 +105,17 @@ def get(address: str, **headers: str) -> str:
 @pytest.mark.timeout(400)
 @needs_browser
 def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Browser, tmp_path: Path) -> None:
-    assert run_job(tmp_path, SCRIPT, "--lr", "0.001", name="low", workers=2, shards=2).code == 0
+    same = {"workers": 2, "shards": 2, "options": ["--checkpoint-every", "40"]}
+    assert run_job(tmp_path, SCRIPT, "--lr", "0.001", name="low", **same).code == 0
     death = {"ORCH_FAILPOINTS": "outer-body:30:kill@w0.1"}
-    assert run_job(tmp_path, SCRIPT, "--lr=0.02", name="high", workers=2, shards=2, env=death).code == 0
-    middle, saves = {"name": "middle", "workers": 2, "shards": 2}, ["--checkpoint-every", "40"]
-    with LiveJob(tmp_path, SCRIPT, "--lr", "0.004", env={"KILL_AGENT_AT": "60"}, options=saves, **middle) as job:
+    assert run_job(tmp_path, SCRIPT, "--lr=0.02", name="high", env=death, **same).code == 0
+    with LiveJob(tmp_path, SCRIPT, "--lr", "0.004", name="middle", env={"KILL_AGENT_AT": "60"}, **same) as job:
         assert job.finish().code != 0
     killed = orch_jobs.load("middle", job.home)
     assert (killed.state, killed.curves()["loss"].index[:60].tolist()) == ("killed", [*range(60)])
-    resumed = run_job(tmp_path, SCRIPT, "--lr", "0.004", options=["--resume", *saves], **middle)
-    assert resumed.code == 0, resumed.output
+    same["options"].append("--resume")
+    resumed = run_job(tmp_path, SCRIPT, "--lr", "0.004", name="middle", **same)
+    assert (resumed.code, resumed.summary["resumed_at"]) == (0, 40), resumed.output
 
     with dashboard(job.home, "middle") as (address, _):
         tab = Tab(page := browser.new_page(viewport={"width": 1400, "height": 900}), address)
@@ -133,7 +134,7 @@ def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Brow
             assert lines(page, source, 3) == {job: logged(tmp_path, job, name) for job in ("middle", "low", "high")}
         marks = page.evaluate(DATA, "marks:loss")
         assert (marks["job"], marks["marker"]) == (["middle", "middle", "high"], ["x", "triangle", "x"])
-        assert marks["x"][1] == resumed.summary["resumed_at"]
+        assert marks["x"][1] == 40
 
         page.get_by_role("button", name="grad_norm").click()
         page.get_by_role("button", name="Training time").click()
