@@ -60,12 +60,13 @@ def main() -> int:
         with subprocess.Popen(words, env={**os.environ, "ORCH_HOME": home}, stdout=subprocess.PIPE, text=True) as child:
             try:
                 assert child.stdout is not None
-                address = child.stdout.readline().split()[-1]
+                link = next(line for line in child.stdout if line.startswith("all your jobs:")).split()[-1]
                 for count in (FIRST_VISITS, options.visits):
                     for _ in range(count):
-                        tab = Tab(browser.new_page(), f"{address}runs")
+                        tab = Tab(browser.new_page(), link)
                         began = time.monotonic()
-                        tab.open()
+                        tab.page.goto(link)
+                        tab.page.wait_for_selector("html[data-ready=yes]")
                         ready_s.append(time.monotonic() - began)
                         tab.close()
                         print(f"ready after {ready_s[-1]:.2f} s", file=sys.stderr, flush=True)

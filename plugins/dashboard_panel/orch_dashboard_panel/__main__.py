@@ -7,22 +7,14 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_dashboard_panel.job_client import JobError
-from orch_dashboard_panel.pages.page_cache import cache_folder
-from orch_dashboard_panel.server import (
-    PORT,
-    ServeError,
-    Settings,
-    end_with_signals,
-    existing,
-    serve,
-)
-from orch_dashboard_panel.sqlite_storage import HistoryError
+from orch_dashboard_panel.process import PORT
+from orch_dashboard_panel.runs_process import RunsProcess
 
 LOG = "dashboard.log"
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
@@ -31,26 +23,40 @@ FAILED = 1
 
 def main(argv: Sequence[str] | None = None) -> int:
     args = _parser().parse_args(argv)
+    with ExitStack() as started:
+        runs = None
+        if args.all_jobs:
+            with suppress(OSError):  # the first visit tries again, and reports the error
+                runs = started.enter_context(closing(RunsProcess(args.job_folder, reads_ahead=True)))
+        return _run(args, runs)
+
+
+def _run(args: argparse.Namespace, runs: RunsProcess | None) -> int:
+    """Serve the dashboard and return the exit code. Its imports take seconds, during which `runs` does its own."""
+    from orch_dashboard_panel.job_client import JobError
+    from orch_dashboard_panel.pages.page_cache import cache_folder
+    from orch_dashboard_panel.server import ServeError, Settings, end_with_signals, existing, serve
+    from orch_dashboard_panel.sqlite_storage import HistoryError
+
+    async def until_ended() -> None:
+        ended = asyncio.Event()
+        end_with_signals(ended, with_stdin=args.until_stdin_closes)
+        await serve(settings, lambda addresses: _announce(asdict(addresses), args.announce_fd), ended, runs)
+
     page = args.job_folder, args.host, args.port, args.rules, args.insecure, args.url, cache_folder()
-    settings = Settings(*page, receive_at=args.receive_at, stands_in=args.stand_in, all_jobs=args.all_jobs)
+    settings = Settings(*page, receive_at=args.receive_at, stands_in=args.stand_in)
     running = existing(args.job_folder) if args.job_folder.is_dir() else None
     if running is not None:
         _announce(asdict(running), args.announce_fd)
         return 0
     _log_to(args.job_folder)
     try:
-        asyncio.run(_serve(settings, args))
+        asyncio.run(until_ended())
     except (JobError, HistoryError, ServeError, ConfigurationError) as error:
         logging.getLogger(__name__).exception("event=failed")
         _announce({"error": str(error)}, args.announce_fd)
         return FAILED
     return 0
-
-
-async def _serve(settings: Settings, args: argparse.Namespace) -> None:
-    ended = asyncio.Event()
-    end_with_signals(ended, with_stdin=args.until_stdin_closes)
-    await serve(settings, lambda addresses: _announce(asdict(addresses), args.announce_fd), ended)
 
 
 def _announce(message: dict[str, Any], descriptor: int | None) -> None:
@@ -93,7 +99,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--stand-in", action="store_true", help="replace the dashboard of the submitting host; always ask for the token"
     )
-    parser.add_argument("--all-jobs", action="store_true", help="show this user all jobs on the Runs page")
+    parser.add_argument("--all-jobs", action="store_true", help="prepare the Runs page for all jobs at once")
     parser.add_argument(
         "--announce-fd", type=int, help="where to write the addresses, one line of JSON; default: stdout"
     )

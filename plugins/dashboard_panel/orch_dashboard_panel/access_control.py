@@ -14,16 +14,13 @@ Bearer``, or once as ``?token=`` in a URL, which is exchanged for a cookie. The 
 because other servers on this host receive the cookie too.
 
 Those tokens show one job. The Runs page shows all jobs to their owner, who has the *owner's token*, which is random and
-is sent in the same ways. `orch dashboard` also recognizes its user by the socket of a direct local connection.
+is sent in the same ways. It is needed on loopback too, where a forwarder can make any visitor look local.
 """
 
 import hashlib
 import hmac
 import ipaddress
-import os
-import sys
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from http.cookies import CookieError, SimpleCookie
 from pathlib import Path
 from typing import Final
@@ -61,7 +58,6 @@ class Guard:
         url: str = "",
         is_private: bool = False,
         owner_token: str = "",
-        knows_user: bool = False,
     ) -> None:
         """Wrap `app` with access control.
 
@@ -73,11 +69,10 @@ class Guard:
             url: The dashboard's public URL behind a proxy, or "" if none is configured.
             is_private: Whether to ask for a token on loopback, too.
             owner_token: The token that shows all jobs, or "" if there is none.
-            knows_user: Whether local connections of this process's user see all jobs without that token.
         """
         self._app = app
         self._cookie = cookie_name(token)
-        self._owner_tokens, self._knows_user = [owner_token] if owner_token else [], knows_user
+        self._owner_tokens = [owner_token] if owner_token else []
         self._cookie_values = {  # by token
             **dict.fromkeys((token, page_token(token)), cookie_value(token)),
             **{one: cookie_value(one) for one in self._owner_tokens},
@@ -92,7 +87,7 @@ class Guard:
             return
         answer = self._refusal(scope)
         if answer is None:
-            is_owner = scope["path"].startswith("/runs") and self._is_owner(scope)
+            is_owner = scope["path"].startswith("/runs") and self._has_any(Headers(scope=scope), self._owner_tokens)
             await self._app({**scope, IS_OWNER: is_owner}, receive, send)
         elif scope["type"] == "websocket":
             await receive()
@@ -129,11 +124,6 @@ class Guard:
     def _has_any(self, headers: Headers, tokens: Collection[str]) -> bool:
         bearer, cookie = headers.get("authorization", "").removeprefix("Bearer "), _cookie(headers, self._cookie)
         return _is_any(bearer, tokens) or _is_any(cookie, [self._cookie_values[token] for token in tokens])
-
-    def _is_owner(self, scope: Scope) -> bool:
-        headers = Headers(scope=scope)
-        is_direct = self._is_open and _name(headers.get("host", "")) in self._names and "x-forwarded-for" not in headers
-        return self._has_any(headers, self._owner_tokens) or (self._knows_user and is_direct and _is_own_user(scope))
 
     def _given_in_address(self, scope: Scope, headers: Headers) -> Response | None:
         """Handle a valid `?token=...`: return a redirect to the URL without it that sets the cookie.
@@ -182,18 +172,6 @@ def cookie_name(token: str) -> str:
 
 def _derived(token: str, what: str) -> str:
     return hmac.new(token.encode(), f"orch dashboard {what}".encode(), hashlib.sha256).hexdigest()
-
-
-def _is_own_user(scope: Scope) -> bool:
-    """Return whether the other end of a connection to 127.0.0.1 is a socket of this process's user. See proc(5)."""
-    with suppress(OSError, ValueError, TypeError), open("/proc/net/tcp") as table:
-        ends = [
-            f"{int.from_bytes(ipaddress.IPv4Address(host).packed, sys.byteorder):08X}:{port:04X}"
-            for host, port in (scope["client"], scope["server"])
-        ]
-        established = [*ends, "01"]
-        return any(row[1:4] == established and int(row[7]) == os.geteuid() for row in map(str.split, table))
-    return False
 
 
 def _refused(code: int, sentence: str) -> Response:

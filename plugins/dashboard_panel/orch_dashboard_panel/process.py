@@ -17,6 +17,7 @@ from orch_core.contracts.exporter import Dashboard
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel import last_valid_rules
 
+PORT = 8080
 START_S = 60.0  # enough for imports and for fetching the job's status on a busy machine
 END_S = 30.0  # enough to save the history on a busy machine
 

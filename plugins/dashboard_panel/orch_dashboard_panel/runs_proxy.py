@@ -6,11 +6,7 @@ have passed the dashboard's access control reach it, and this module alone decid
 
 import asyncio
 import contextlib
-import shutil
-import sys
-import tempfile
 from pathlib import Path
-from typing import Final
 from urllib.parse import quote
 
 from fastapi import FastAPI, HTTPException, Request, WebSocket, WebSocketDisconnect
@@ -22,58 +18,43 @@ from websockets.typing import Subprotocol
 
 from orch_dashboard_panel.access_control import IS_OWNER
 from orch_dashboard_panel.pages.static_routes import HEADERS
+from orch_dashboard_panel.runs_process import LOG, RunsProcess
 
-LOG: Final = "runs.log"
+LOOK_S = 0.02
 ANSWER_S = 120.0  # enough to import Panel and read all jobs on a busy machine
 
 
 class RunsProxy:
-    """The Runs page of the dashboard of the job in `folder`."""
+    """The Runs page of the dashboard of the job in `folder`. `process` is its server, if that has been started."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._child: asyncio.subprocess.Process | None = None
-        self._socket: Path | None = None
-        self._is_ready = False
-        self._starting = asyncio.Lock()
+    def __init__(self, folder: Path, process: RunsProcess | None = None) -> None:
+        self._folder, self._process = folder, process
         self.viewers = 0
 
     def add_to(self, app: FastAPI) -> None:
         app.get("/runs", include_in_schema=False)(self._page)
         app.websocket("/runs/ws")(self._relay)
 
-    async def start(self) -> None:
-        """Start the Panel server unless it is running, without waiting until it is ready. Raises OSError."""
-        if self._child is None or self._child.returncode is not None:
-            await self.close()
-            self._socket = Path(tempfile.mkdtemp(prefix="orch-runs-")) / "socket"
-            words = sys.executable, "-m", "orch_dashboard_panel.runs", str(self._folder), str(self._socket)
-            pipe = asyncio.subprocess.PIPE
-            with (self._folder / LOG).open("ab") as log:  # a session of its own: it only works while somebody waits
-                self._child = await asyncio.create_subprocess_exec(
-                    *words, stdin=pipe, stdout=pipe, stderr=log, start_new_session=True
-                )
-
-    async def close(self) -> None:
-        if self._child is not None:
-            with contextlib.suppress(ProcessLookupError):
-                self._child.kill()
-            await self._child.communicate(b"")
-        if self._socket is not None:
-            shutil.rmtree(self._socket.parent, ignore_errors=True)
-        self._child, self._socket, self._is_ready = None, None, False
+    def close(self) -> None:
+        if self._process is not None:
+            self._process.close()
+            self._process = None
 
     async def _started(self) -> Path:
-        """Return the socket of the Panel server when that is ready. Raises OSError."""
-        async with self._starting:
-            await self.start()
-            assert self._child is not None and self._child.stdout is not None and self._socket is not None
-            self._is_ready = self._is_ready or bool(await self._child.stdout.readline())
-            if not self._is_ready:
+        """Start the Panel server unless it is running, and return its socket when that is ready. Raises OSError."""
+        if self._process is None or self._process.has_exited():
+            self.close()
+            self._process = RunsProcess(self._folder)
+        process = self._process
+        while not process.socket.exists():
+            if process.has_exited():
                 raise OSError("its server has not started")
-            return self._socket
+            await asyncio.sleep(LOOK_S)
+        return process.socket
 
     async def _page(self, request: Request) -> HTMLResponse:
+        if _is_embedded_elsewhere(request):
+            raise HTTPException(403, "requests of other sites are refused")
         target = f"{_app(request)}?{quote(request.scope['query_string'], safe='%&=+')}"
         self.viewers += 1
         try:
@@ -107,6 +88,12 @@ class RunsProxy:
                 await viewer.close()
         finally:
             self.viewers -= 1
+
+
+def _is_embedded_elsewhere(request: Request) -> bool:
+    """Return whether another site loads the page as an image, a frame or the like. Following a link is allowed."""
+    site, destination = request.headers.get("sec-fetch-site"), request.headers.get("sec-fetch-dest")
+    return site in ("cross-site", "same-site") and destination != "document"
 
 
 def _app(connection: HTTPConnection) -> str:

@@ -32,11 +32,12 @@ from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp_ports import OtlpPorts
 from orch_dashboard_panel.pages import Site
+from orch_dashboard_panel.process import PORT
 from orch_dashboard_panel.reverse_proxy import ReverseProxyMiddleware
+from orch_dashboard_panel.runs_process import RunsProcess
 from orch_dashboard_panel.runs_proxy import RunsProxy
 from orch_dashboard_panel.sqlite_storage import FILE as HISTORY
 
-PORT = 8080
 PORTS_TRIED = 100
 LOCK, ADDRESSES = "dashboard.lock", "dashboard.json"
 NICENESS = 10  # a tenth of a busy core on kernels without autogroups; for the others, see `cpu_priority`
@@ -66,7 +67,6 @@ class Settings:
     cache: Path | None = None  # the folder that caches the rendered page
     receive_at: str = ""  # the address at which the job's other hosts reach this one, if known
     stands_in: bool = False  # for the dashboard of the submitting host
-    all_jobs: bool = False  # `orch dashboard` has started it, so its user sees all jobs
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,25 +84,20 @@ class Addresses:
     all_jobs: str = ""  # the URL of the Runs page with the owner's token
 
 
-async def serve(settings: Settings, announce: Any, ended: asyncio.Event) -> None:
+async def serve(settings: Settings, announce: Any, ended: asyncio.Event, runs: RunsProcess | None = None) -> None:
     """Load a job's history and serve its dashboard until `ended` is set.
 
     Args:
         settings: The job folder and the server's options.
         announce: Called with the `Addresses` once all ports are listening.
         ended: Set this event to shut down.
+        runs: The server of the Runs page, if it has been started in advance.
 
     Raises:
         ServeError, JobError, HistoryError, ConfigurationError: The dashboard cannot start.
     """
     job = Job(settings.job_folder, settings.receive_at, stands_in=settings.stands_in)
-    runs = RunsProxy(job.folder)
-    async with contextlib.AsyncExitStack() as opened:
-        opened.enter_context(_only_one(job.folder))
-        opened.push_async_callback(runs.close)
-        if settings.all_jobs:
-            with contextlib.suppress(OSError):  # the first visit tries again, and reports the error
-                await runs.start()
+    with _only_one(job.folder):
         if (job.folder / HISTORY).exists():  # loading history requires knowing whether, and when, the job ended
             asking = asyncio.create_task(job.ask(), name="ask")
             await _first(asking, ended)
@@ -114,7 +109,7 @@ async def serve(settings: Settings, announce: Any, ended: asyncio.Event) -> None
 
 
 async def serve_board(
-    board: Board, settings: Settings, announce: Any, ended: asyncio.Event, runs: RunsProxy | None = None
+    board: Board, settings: Settings, announce: Any, ended: asyncio.Event, started: RunsProcess | None = None
 ) -> None:
     """Serve an already loaded `board` until `ended` is set, then close it. `announce` is called with the addresses."""
     before = _addresses_in(board.job.folder) or Addresses()
@@ -122,7 +117,7 @@ async def serve_board(
     site = Site(settings.cache)
     app = create_app(board)
     site.add_to(app)
-    runs = runs or RunsProxy(board.job.folder)
+    runs = RunsProxy(board.job.folder, started)
     owner_token = "" if settings.stands_in else secrets.token_hex(16)
     runs.add_to(app)
     priority = CpuPriority(own_session())
@@ -133,7 +128,6 @@ async def serve_board(
         url=settings.url,
         is_private=settings.stands_in,
         owner_token=owner_token,
-        knows_user=settings.all_jobs,
     )
     page = ReverseProxyMiddleware(guarded, settings.url)
     web = _Web(uvicorn.Config(page, log_config=None, access_log=False, lifespan="off", ws_max_size=MESSAGE_LIMIT,
@@ -167,7 +161,7 @@ async def serve_board(
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await runs.close()
+        runs.close()
         await board.close()
         listening.close()
 

@@ -26,13 +26,13 @@ class Proxy:
     """
 
     def __init__(self, port: int, prefix: str, *, strips: bool, host: str = "") -> None:
-        self._port, self._prefix, self._strips, self._host = port, prefix, strips, host
+        self.port, self._prefix, self._strips, self._host = port, prefix, strips, host
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forward one request, then relay bytes in both directions until the connection closes."""
         with suppress(OSError, asyncio.IncompleteReadError):
             head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
-            site_reader, site_writer = await asyncio.open_connection("127.0.0.1", self._port, limit=LIMIT)
+            site_reader, site_writer = await asyncio.open_connection("127.0.0.1", self.port, limit=LIMIT)
             site_writer.write(self._passed_on(head).encode("latin-1"))
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(_copy(reader, site_writer))

@@ -5,7 +5,6 @@ import json
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import tomllib
@@ -13,6 +12,9 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
+from urllib.error import HTTPError
+from urllib.parse import urlsplit
 
 import numpy as np
 import panel as pn
@@ -27,11 +29,10 @@ from browser import CHROMIUM, MISSING, Tab, chromium
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
 from orch_core.curves.file_format import run_folder
-from orch_core.curves.writer import CurveWriter
 from orch_core.testing.live import LiveJob, run_job
 from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.process import DashboardProcess
-from orch_dashboard_panel.runs import compare, series
+from orch_dashboard_panel.runs import compare, series, snapshot
 from proxy import NAME, Proxy, proxied
 from tests.support.recorded_jobs import STARTED_AT, finished_job
 
@@ -43,6 +44,11 @@ LINES = f"""name => {{
   const data = ({DATA})(name)
   return Object.fromEntries(data.job.map((job, i) => [job, Array.from(data.xs[i], (x, j) => [x, data.ys[i][j]])]))
 }}"""
+HIDE = """hidden => {
+  Object.defineProperty(document, "hidden", { value: hidden, configurable: true })
+  document.dispatchEvent(new Event("visibilitychange"))
+  return [...Bokeh.documents[0].all_models].find(model => model.tags?.includes("is-hidden")).active
+}"""
 BROKEN = """
 import panel as pn
 from orch_core.hookspecs import hookimpl
@@ -70,7 +76,8 @@ def dashboard(home: Path, job: str, *options: str, **env: str) -> Iterator[tuple
     with subprocess.Popen(words, env=env, stdout=subprocess.PIPE, text=True) as child:
         try:
             assert child.stdout is not None
-            yield child.stdout.readline().split()[-1], child.stdout.readline().split()[-1]
+            address = child.stdout.readline().split()[-1]
+            yield address, next(line for line in child.stdout if line.startswith("all your jobs:")).split()[-1]
         finally:
             child.terminate()
 
@@ -117,12 +124,16 @@ def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Brow
     resumed = run_job(tmp_path, SCRIPT, "--lr", "0.004", name="middle", **same)
     assert (resumed.code, resumed.summary["resumed_at"]) == (0, 40), resumed.output
 
-    with dashboard(job.home, "middle") as (address, _):
-        tab = Tab(page := browser.new_page(viewport={"width": 1400, "height": 900}), address)
-        tab.open()
-        tab.is_drawn("evaluated")
+    with dashboard(job.home, "middle") as (address, all_jobs):
+        live = Tab(browser.new_page(), address)
+        live.open()
+        live.is_drawn("evaluated")
+        expect(live.page.get_by_role("link", name="Runs")).to_have_attribute("href", "runs")
+        assert "job middle only" in get(f"{address}runs")  # although the same user asks, on loopback
+        live.close()  # leaving it by the link could abort a request, which is an error in the console
         assert len(get(f"{address}api/v1/steps").splitlines()) == 101
-        page.get_by_role("link", name="Runs").click()
+        tab = Tab(page := browser.new_page(viewport={"width": 1400, "height": 900}), address)
+        page.goto(all_jobs)
         page.wait_for_selector("html[data-ready=yes] .bk-panel-models-layout-Column")
         page.locator('.tabulator-col[tabulator-field="job"]').click()
         expect(listed(page)).to_have_text(["high", "low", "middle"])
@@ -177,18 +188,19 @@ def test_tokens_panels_odd_names_and_new_steps_behind_a_proxy(browser: Browser, 
     finished_job(home, TAG, {"loss": [1.0], TAG: [2.0], "=1+1": [3.0]}, f"--{TAG}", TAG, started_at=STARTED_AT + 1)
     shutil.copytree(TREE / "tests" / "stored" / "f5a2894" / "old", home / "old")
     install_panels(tmp_path / "site")
-    with socket.create_server(("127.0.0.1", 0)) as held:
-        site = held.getsockname()[1]
-    with proxied(Proxy(site, prefix, strips=True), tmp_path) as port:
+    with proxied(proxy := Proxy(0, prefix, strips=True), tmp_path) as port:
         url = f"https://{NAME}:{port}{prefix}/"
-        options = "--port", str(site), "--url", url
-        with dashboard(home, "shared", *options, PYTHONPATH=str(tmp_path / "site")) as (_, all_jobs):
+        with dashboard(home, "shared", "--url", url, PYTHONPATH=str(tmp_path / "site")) as (_, all_jobs):
+            proxy.port = urlsplit(json.loads((shared / "dashboard.json").read_text())["page"]).port
             guest = Tab(page := browser.new_page(), url)
             page.goto(f"{url}runs?token={page_token('shared')}&job=old&job=shared")
             expect(listed(page)).to_have_text(["shared"])
             expect(page.locator("table.legend tr")).to_have_text(["job", "shared"])
-            CurveWriter(tmp_path / "later", "w0.1").step(1, 3, {"loss": 0.5})
-            shutil.move(next(tmp_path.glob("later/*.jsonl")), run_folder(shared, STARTED_AT))
+            page.wait_for_selector("html[data-ready=yes]")
+            assert [page.evaluate(HIDE, hidden) for hidden in (True, False)] == [True, False]
+            row = {"version": 1, "kind": "step", "view": 1, "step": [3], "time": [STARTED_AT + 1]}
+            (tmp_path / "later").write_text(json.dumps({**row, "values": {"loss": [0.5]}}) + "\n")
+            (tmp_path / "later").rename(run_folder(shared, STARTED_AT) / "open-later.jsonl")
             page.wait_for_function(f"({DATA})('logged:loss').xs[0].length === 4")
             expect(page.locator('.tabulator-cell[tabulator-field="last0"]')).to_have_text("0.5")
             guest.close()
@@ -218,16 +230,17 @@ def test_tokens_panels_odd_names_and_new_steps_behind_a_proxy(browser: Browser, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_owners", [True, False])
-def test_only_the_owner_sees_other_jobs_and_no_other_site_connects(is_owners: bool, tmp_path: Path) -> None:
+@pytest.mark.timeout(400)
+def test_only_the_owners_token_shows_other_jobs_and_no_other_site_connects(tmp_path: Path) -> None:
     shown = DashboardProcess(JobName("mine"), finished_job(tmp_path, "mine", {"loss": [1.0]}), 0)
-    if is_owners:
-        shown.show_all_jobs()
     try:
         address = f"{shown.start()}runs"
-        assert ("all jobs in" in get(address)) is is_owners
-        assert "all jobs in" not in get(address, Host="elsewhere.example", Authorization="Bearer mine")
-        assert "all jobs in" not in get(address, **{"X-Forwarded-For": "127.0.0.1"})
+        with pytest.raises(HTTPError, match="403") as refused:
+            get(address, **{"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "image"})
+        refused.value.close()
+        assert not (tmp_path / "mine" / "runs.log").exists()  # its server has not been started
+        assert "job mine only" in get(address, **{"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"})
+        assert "job mine only" in get(address, Authorization="Bearer mine")
         assert "all jobs in" in get(address, Authorization=f"Bearer {shown.addresses['all_jobs'].split('=')[1]}")
         with pytest.raises(InvalidStatus, match="403"), connect(f"ws{address[4:]}/ws", origin="http://other.example"):
             pass
@@ -243,6 +256,23 @@ def test_the_page_is_a_panel_object(tmp_path: Path) -> None:
     assert model.select_one({"type": ColumnDataSource, "name": "logged:loss"}).data["ys"][0].tolist() == [2.0, 1.0]
     with pytest.raises(ConfigurationError, match="no job called 'second'"):
         compare("second", home=tmp_path)
+
+
+def test_viewers_share_readings_and_their_cpu_time_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, used, readings = 0, 0, []
+
+    def work(*_: object) -> list:
+        nonlocal used
+        used += 1
+        return []
+
+    monkeypatch.setattr(snapshot, "time", SimpleNamespace(monotonic=lambda: now, thread_time=lambda: used))
+    shared = snapshot.Snapshot(SimpleNamespace(jobs=lambda only: readings.append(now) or work()))
+    for now in range(100):
+        shown = [shared.jobs] * 3
+        for before in shown:  # viewers, who draw when there is a new reading
+            shared.follow(lambda before=before: shared.jobs is before or work())
+    assert readings == [0, 84]  # 1 s of reading and 3 s of drawing are 5 % of 80 s
 
 
 def test_the_outline_of_a_long_curve_keeps_spikes_and_gaps() -> None:

@@ -1,10 +1,12 @@
 """The Panel server behind the dashboard's Runs page: `python -m orch_dashboard_panel.runs JOB_FOLDER SOCKET`.
 
 It listens on a Unix socket in a private folder, and leaves access control to the dashboard. ``/job`` shows the one job,
-and ``/all`` every job beside it. It prints a line when it is ready, and exits when its standard input closes.
+and ``/all`` every job beside it. The socket appears when it is ready, and it exits when its standard input closes.
+With ``--read-ahead``, it does most of the work for the first visit of ``/all`` before that.
 """
 
 import asyncio
+import gc
 import html
 import logging
 import os
@@ -18,7 +20,10 @@ import panel as pn
 from bokeh.settings import settings
 
 from orch_dashboard_panel.runs import plugin_tabs, style
+from orch_dashboard_panel.runs.job_table import JobTable
 from orch_dashboard_panel.runs.page import RunsPage
+from orch_dashboard_panel.runs.series import Selected
+from orch_dashboard_panel.runs.snapshot import Snapshot
 from orch_jobs import Catalog
 
 TEMPLATE: Final = (Path(__file__).parent / "template.html").read_text()
@@ -28,14 +33,14 @@ CHECK_MS = 2000  # and otherwise this soon after its tab has closed
 logger = logging.getLogger("orch_dashboard_panel.runs")
 
 
-def _page(catalog: Catalog, job: str, only: str | None) -> pn.Template:
+def _page(snapshot: Snapshot, job: str, scope: str) -> pn.Template:
     pn.state.onload(_free_when_closed)
     pn.config.theme = "default"  # type: ignore[misc]  # whatever the URL says: see `style`
     template = pn.Template(TEMPLATE, location=True)
     template.add_variable("app_favicon", "")  # the template has its own
-    template.add_variable("scope", f"all jobs in {catalog.home.name}" if only is None else f"job {job}")
+    template.add_variable("scope", scope)
     try:
-        page = RunsPage(catalog, [job], only)
+        page = RunsPage(snapshot, [job])
     except Exception as error:  # Panel would show the viewer a traceback
         logger.exception("event=runs-page-failed")
         template.add_panel("runs", style.text(f'<div class="error">{html.escape(str(error))}</div>'))
@@ -51,22 +56,39 @@ def _free_when_closed() -> None:
     document.session_context.session.request_expiration()
 
 
-async def _serve(folder: Path, socket: Path) -> None:
-    ready, job, catalog = os.dup(1), folder.name.partition("@")[0], Catalog(folder.parent)
+def _read_ahead(snapshot: Snapshot, job: str) -> Selected | None:
+    """Read all jobs and the curves of `job`, which visits reuse for as long as the caller keeps the result."""
+    JobTable(lambda _: None)  # imports what Panel imports for its first table
+    with suppress(Exception):  # the first visit shows the error
+        snapshot.read()
+        return Selected.of(snapshot.jobs[job], style.GREY)
+    return None
+
+
+async def _serve(folder: Path, socket: Path, *, reads_ahead: bool) -> None:
+    job, catalog = folder.name.partition("@")[0], Catalog(folder.parent)
     os.dup2(2, 1)  # what users' panels print goes to the log
     settings.resources.set_value("server")  # nothing is loaded from the internet
     pn.extension("tabulator")
     plugin_tabs.installed()
-    apps: dict[str, Any] = {"/all": lambda: _page(catalog, job, None), "/job": lambda: _page(catalog, job, job)}
+    every, one = Snapshot(catalog), Snapshot(catalog, job)
+    apps: dict[str, Any] = {
+        "/all": lambda: _page(every, job, f"all jobs in {catalog.home.name}"),
+        "/job": lambda: _page(one, job, f"job {job} only: orch dashboard prints the link to all your jobs"),
+    }
+    _kept = _read_ahead(every, job) if reads_ahead else None
+    gc.freeze()
+    gc.enable()
+    bound = socket.with_suffix(".new")
     server = pn.io.server.get_server(
         apps,
-        unix_socket=str(socket),
+        unix_socket=str(bound),
         title="Runs · orch",
         unused_session_lifetime_milliseconds=CONNECT_MS,
         check_unused_sessions_milliseconds=CHECK_MS,
     )
     server.start()
-    os.write(ready, b"ready\n")
+    bound.rename(socket)  # only now does it accept connections
     await asyncio.Event().wait()
 
 
@@ -75,13 +97,14 @@ def _exit_with_parent(socket: Path) -> None:
     while os.read(0, 4096):
         pass
     with suppress(OSError):
-        socket.unlink(missing_ok=True)
+        for file in (socket, socket.with_suffix(".new")):
+            file.unlink(missing_ok=True)
         socket.parent.rmdir()
     os._exit(0)
 
 
 if __name__ == "__main__":
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s %(message)s")
-    job_folder, address = map(Path, sys.argv[1:])
+    job_folder, address = map(Path, sys.argv[1:3])
     threading.Thread(target=_exit_with_parent, args=(address,), name="parent", daemon=True).start()
-    asyncio.run(_serve(job_folder, address))
+    asyncio.run(_serve(job_folder, address, reads_ahead="--read-ahead" in sys.argv[3:]))

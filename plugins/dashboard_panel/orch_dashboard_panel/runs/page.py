@@ -3,7 +3,7 @@
 import html
 import io
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import cycle
 from typing import Any
@@ -16,6 +16,7 @@ from orch_dashboard_panel.runs import plugin_tabs, style
 from orch_dashboard_panel.runs.chart import Chart
 from orch_dashboard_panel.runs.job_table import JobTable
 from orch_dashboard_panel.runs.series import AXES, STEP, Selected
+from orch_dashboard_panel.runs.snapshot import Snapshot
 from orch_jobs import Catalog, Job, export, settings
 from orch_jobs.catalog import Home
 from orch_jobs.table import Table, order
@@ -43,23 +44,23 @@ def compare(*jobs: str, home: Home = None) -> pn.viewable.Viewable:
     known = [*catalog.folders()]
     if missing := [name for name in jobs if name not in known]:
         raise ConfigurationError(f"there is no job called {missing[0]!r} in {catalog.home}: orch jobs lists them")
-    return RunsPage(catalog, jobs or known[:1]).layout
+    return RunsPage(Snapshot(catalog), jobs or known[:1]).layout
 
 
 class RunsPage:
-    """One viewer's Runs page for the jobs in `catalog`, or for the job `only`.
+    """One viewer's Runs page for the jobs in `snapshot`.
 
     In a server it follows running jobs, and keeps its state in the URL, which takes precedence over `selected`.
     """
 
-    def __init__(self, catalog: Catalog, selected: Sequence[str], only: str | None = None) -> None:
-        self._catalog, self._only = catalog, only
+    def __init__(self, snapshot: Snapshot, selected: Sequence[str]) -> None:
+        self._snapshot = snapshot
         is_served = pn.state.curdoc is not None and pn.state.curdoc.session_context is not None
         self._location = pn.state.location if is_served else None
         query = parse_qs("" if self._location is None else self._location.search.lstrip("?"), keep_blank_values=True)
         self._names = [*dict.fromkeys(query.get("job", selected))]
         self._chosen_metrics = query.get("metric")  # None: the first few
-        self._jobs: dict[str, Job] = {}
+        self._jobs: Mapping[str, Job] = {}
         self._selected: list[Selected] = []
         self._charts: dict[tuple[str, str, bool], Chart] = {}
         self._is_updating = False
@@ -72,15 +73,12 @@ class RunsPage:
         self._tabs = pn.Tabs(*tabs, **style.widget(sizing_mode="stretch_width"))
         self._tabs.param.watch(lambda _: self._show_tab(), "active")
         body = self._tabs if self._plugins else curves
-        self.layout = _stack(self._table.card, pn.Column(self._legend, **style.card()), body)
-        self.refresh()
+        self._is_hidden = pn.widgets.Checkbox(visible=False, tags=["is-hidden"])  # runs.js sets it for a hidden tab
+        self.layout = _stack(self._table.card, pn.Column(self._legend, **style.card()), body, self._is_hidden)
+        snapshot.read()
+        self._show_snapshot()
         if is_served:
-            pn.state.add_periodic_callback(self.refresh, REFRESH_MS)
-
-    def refresh(self) -> None:
-        """Read what has changed on disk, and show it."""
-        self._jobs = {job.name: job for job in self._catalog.jobs(self._only)}
-        self._show_selection()
+            pn.state.add_periodic_callback(self._follow, REFRESH_MS)
 
     def show_error(self, error: Exception) -> None:
         """Show an exception that a widget's callback has raised, in the tab that the viewer is using."""
@@ -114,6 +112,10 @@ class RunsPage:
 
     # ---- callbacks
 
+    def _follow(self) -> None:
+        if not self._is_hidden.value:
+            self._snapshot.follow(self._show_snapshot)
+
     def _select(self, names: list[str]) -> None:
         self._names = names
         self._show_selection()
@@ -144,6 +146,11 @@ class RunsPage:
         return io.BytesIO(b"".join(text.encode() for text in export.compared_as_csv(tables)))
 
     # ---- drawing
+
+    def _show_snapshot(self) -> None:
+        if self._jobs is not self._snapshot.jobs:
+            self._jobs = self._snapshot.jobs
+            self._show_selection()
 
     def _show_selection(self) -> None:
         jobs = [self._jobs[name] for name in self._names if name in self._jobs]

@@ -8,5 +8,9 @@ const waiting = setInterval(() => {
   if (!app?.is_idle) return
   clearInterval(waiting)
   app.on_event("connection_lost", () => { document.getElementById("connection").textContent = "not connected: reload the page" })
+  const isHidden = [...app.all_models].find(model => model.tags?.includes("is-hidden"))
+  const tellServer = () => isHidden?.setv({ active: document.hidden }) // it does not update a hidden tab
+  document.addEventListener("visibilitychange", tellServer)
+  tellServer()
   document.documentElement.dataset.ready = "yes"
 }, 50)
