@@ -19,9 +19,9 @@ width, steps = map(int, sys.argv[1:])
 record, spent_s = CurveRecorder.step, list[float]()
 
 
-def timed(*arguments: Any) -> None:
+def timed(*arguments: Any, **options: Any) -> None:
     began = time.thread_time()
-    record(*arguments)
+    record(*arguments, **options)
     ended = time.thread_time()
     spent_s.append(ended - began - (time.thread_time() - ended))  # less one reading of the clock
 

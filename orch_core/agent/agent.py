@@ -160,7 +160,7 @@ class Agent:
         events = EventLog(folder.path / "events.jsonl", display.announce)
         is_watched = (part is not None and part.is_watched) or (cluster is not None and cluster.is_watched)
         self._event_reporter = EventReporter(job, events, self._id, self._submits if is_watched else None)
-        sends = display.announce if cluster is not None and cluster.prints_records else None
+        sends = display.offer if cluster is not None and cluster.prints_records else None
         self._curves = CurveKeeper(run_folder(folder.path, job.started_at), sends)
         self._duties = None if cluster is None else ClusterDuties(folder, job, cluster, self._coordinators, self)
         self._retires_until: float | None = None  # the submitting host leaves the job, at the latest at this time

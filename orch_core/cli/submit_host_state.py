@@ -23,6 +23,7 @@ from orch_core.local.atomic import write_atomically
 
 FILE = "submission.json"
 MESSAGES = "messages"  # what the submitting host's agent has to tell the user, one line each
+MERGED_FILES = 16  # of curves, by one command, so that it does not wait for the output of days
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +108,6 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
             outputs = RemoteLogs(path / folder.OUTPUTS, lambda name: path / folder.LOGS / f"{name}.out", job.started_at)
             while outputs.read():
                 pass
-            curve_keeper.compact_all(path / file_format.FOLDER)
             if (record := outputs.record) is not None and record.revision > job.revision:
                 job = saved_state.moved(job, record.coordinators, record.revision)
                 write_atomically(path / DESCRIPTION, codec.encode(job), mode=0o600)
@@ -119,6 +119,7 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
             raise ConfigurationError(f"the output of job {job.job} cannot be fetched: {error}") from error
         finally:
             launcher.detach()
+        curve_keeper.compact_all(path / file_format.FOLDER, MERGED_FILES)
 
 
 def _end(path: Path, summary: Summary) -> None:

@@ -9,9 +9,10 @@ from orch_core.curves.file_format import MERGED, OPEN, Block, encode, merge, rea
 from orch_core.local.atomic import write_atomically
 
 STEPS_PER_FILE = 4096
-FILES_AT_ONCE = 16
+FILES_AT_ONCE = 8
+REWRITTEN_BYTES = 512 * 1024  # a larger merged file gets no more rows, which bounds the cost of one merge
 SIZE_LIMIT = 256 * 1024 * 1024  # bytes of all runs in one job folder
-FEW_ROWS = 16  # a block of this size is not thinned out, which protects rare values such as evaluations
+FEW_ROWS, FEW_NUMBERS = 16, 256  # so small a block is not thinned out, which protects rare values such as evaluations
 
 
 def full_files(run: Path) -> list[Path]:
@@ -40,10 +41,18 @@ def _merge_files(files: Sequence[Path]) -> None:
             for number in range(block.step[0] // STEPS_PER_FILE, block.step[-1] // STEPS_PER_FILE + 1):
                 parts[run, number * STEPS_PER_FILE].append(block)
     for (run, first), blocks in parts.items():
-        target = run / f"steps-{first:012d}.jsonl"
+        target = _target(run, first)
         _replace(target, _within(merge([*read_file(target), *blocks]), first))
     for file in files:
         file.unlink(missing_ok=True)
+
+
+def _target(run: Path, first: int) -> Path:
+    """Return the merged file that takes new rows for the steps from `first` on."""
+    files = sorted(run.glob(f"steps-{first:012d}-*.jsonl"))
+    if files and files[-1].stat().st_size < REWRITTEN_BYTES:
+        return files[-1]
+    return run / f"steps-{first:012d}-{len(files):06d}.jsonl"
 
 
 def _within(blocks: Iterable[Block], first: int) -> Iterator[Block]:
@@ -65,11 +74,15 @@ def _thin_out(curves: Path, size_limit: int) -> None:
         total += size
     while total > size_limit and old:
         file = max(reversed(old), key=old.__getitem__)
-        halved = (sliced(one, slice(None, None, 2)) if len(one.step) > FEW_ROWS else one for one in read_file(file))
-        before, size = old.pop(file), _replace(file, halved)
+        before, size = old.pop(file), _replace(file, map(_halved, read_file(file)))
         total -= before - size
         if size < before:
             old[file] = size
+
+
+def _halved(block: Block) -> Block:
+    is_small = len(block.step) <= FEW_ROWS and len(block.step) * len(block.values) <= FEW_NUMBERS
+    return block if is_small else sliced(block, slice(None, None, 2))
 
 
 def _replace(file: Path, blocks: Iterable[Block]) -> int:

@@ -2,8 +2,8 @@
 
 ::
 
-    curves/RUN/open-WRITER-000000.jsonl     appended to by one process; the unused rest is NUL bytes
-    curves/RUN/steps-000000004096.jsonl     4096 steps from that one on; only ever replaced atomically
+    curves/RUN/open-WRITER-000000.jsonl            appended to by one process
+    curves/RUN/steps-000000004096-000000.jsonl     rows of the 4096 steps from that one on; replaced atomically
 
 RUN is the id of one start of the job, as in the names of its checkpoints. Neither the files' nor the lines' order has a
 meaning, and a row may occur any number of times. So every operation on these files can be interrupted and repeated.
@@ -34,11 +34,12 @@ class Block(msgspec.Struct, omit_defaults=True, gc=False):
 
     version: int
     kind: Kind
-    view: int  # of two rows for the same step, the one with the higher view counts, and then the later one
+    view: int
     step: list[int]  # ascending; of a step, its number from 0, otherwise the number of steps that had been applied
     time: list[float]  # Unix time, seconds
     values: dict[str, list[float]]
     checkpoint: str = ""  # of a resume: the checkpoint that a worker has restored
+    leads: bool = False  # of a step: the view's first member has logged the values
 
 
 class _Versioned(msgspec.Struct):
@@ -97,24 +98,25 @@ def read_file(path: Path) -> Iterator[Block]:
 
 
 def merge(blocks: Iterable[Block]) -> list[Block]:
-    """Return as few blocks as possible with the same content, in which each row occurs once."""
-    rows: dict[tuple[int, Kind, str], tuple[int, float, dict[str, float]]] = {}
+    """Return fewer blocks with the same content, in which each row occurs once per view and set of names.
+
+    Of repeated evaluations the earliest counts; otherwise the row of the first member, and then the latest.
+    """
+    rows: dict[tuple[int, Kind, int, str, tuple[str, ...]], tuple[bool, float, list[float]]] = {}
     for block in blocks:
         names = tuple(block.values)
         for step, at, *numbers in zip(block.step, block.time, *block.values.values(), strict=True):
-            key, row = (step, block.kind, block.checkpoint), (block.view, at, dict(zip(names, numbers, strict=True)))
-            if (known := rows.get(key)) is not None:
-                earlier, later = (row, known) if row[:2] < known[:2] else (known, row)
-                row = later[0], later[1], earlier[2] | later[2]
-            rows[key] = row
+            known = rows.get(key := (step, block.kind, block.view, block.checkpoint, names))
+            if known is None or (at < known[1] if block.kind == EVALUATION else (block.leads, at) > known[:2]):
+                rows[key] = block.leads, at, numbers
     merged: dict[object, Block] = {}
-    for (step, kind, checkpoint), (view, at, values) in sorted(rows.items()):
-        if (found := merged.get(group := (kind, view, checkpoint, *values))) is None:
-            found = merged[group] = Block(VERSION, kind, view, [], [], {name: [] for name in values}, checkpoint)
+    for (step, kind, view, checkpoint, names), (leads, at, numbers) in sorted(rows.items()):
+        if (found := merged.get(group := (kind, view, checkpoint, leads, names))) is None:
+            found = merged[group] = Block(VERSION, kind, view, [], [], {name: [] for name in names}, checkpoint, leads)
         found.step.append(step)
         found.time.append(at)
-        for name, value in values.items():
-            found.values[name].append(value)
+        for column, number in zip(found.values.values(), numbers, strict=True):
+            column.append(number)
     return [*merged.values()]
 
 

@@ -1,9 +1,10 @@
 """Reading of a job's curves as arrays, across its hosts, its deaths and the runs that it has resumed."""
 
+import math
 from array import array
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 
@@ -44,36 +45,38 @@ class Curves:
     resumes: tuple[Resume, ...] = ()  # oldest first
 
 
-def read(folders: Sequence[Path], started_at: float, *, resumes: bool) -> Curves:
+def read(folders: Sequence[Path], started_at: float, *, asked: Mapping[str, int] | None = None) -> Curves:
     """Return the curves of a run, preceded by those of the runs whose checkpoints have led to it.
 
     Args:
         folders: The job's folders. A job on several hosts may have one for each.
         started_at: The start of the run, as in ``job.json``.
-        resumes: Whether the run was asked to resume. If so, and until it records anything, the last run stands in.
+        asked: The checkpoints from which the run was asked to resume, oldest first, with their steps. They count if it
+            has not recorded which one it has restored.
 
     Raises:
         ConfigurationError: A file cannot be read, or has a later version of the format.
     """
     run = run_id(started_at)
-    runs: list[tuple[Curves, int]] = []  # the newest first, each with the step at which it left its predecessor
+    runs: dict[str, tuple[Curves, int]] = {}  # the newest first, each with the step at which it left its predecessor
     try:
-        recorded = {file.parent.name for folder in folders for file in folder.glob(f"{FOLDER}/*/*.jsonl")}
-        if resumes:
-            run = max((one for one in recorded if one <= run), default=run)
-        while run in recorded:
-            recorded.remove(run)
+        while run and run not in runs:
             own = _of_run([folder / FOLDER / run for folder in folders])
-            origin = next((one for one in reversed(own.resumes) if not one.checkpoint.startswith(run)), None)
-            runs.append((own, 0 if origin is None else origin.step))
-            run = "" if origin is None else origin.checkpoint.partition("-")[0]
+            began = min((int(curve.step[0]) for curve in own.steps.values()), default=math.inf)
+            # Workers may have read different checkpoints. The newest counts, unless the run has gone back before it.
+            read_ones = {one.checkpoint: one.step for one in sorted(own.resumes, key=lambda one: one.step)}
+            offered = {name: step for name, step in read_ones.items() if not name.startswith(run)} or asked or {}
+            origin = next((name for name in reversed([*offered]) if offered[name] <= began), "")
+            resumes = tuple(one for one in own.resumes if one.checkpoint == origin or one.checkpoint.startswith(run))
+            runs[run] = replace(own, resumes=resumes), offered.get(origin, 0)
+            run, asked = origin.partition("-")[0], None
     except OSError as error:
         raise ConfigurationError(f"the curves in {folders[0]} cannot be read: {error}") from error
     found = Curves()
-    for own, first in reversed(runs):
+    for own, first in reversed(runs.values()):
         found = Curves(
-            _continued(found.steps, first, own.steps),
-            _continued(found.evaluations, first + 1, own.evaluations),
+            _joined(_before(found.steps, first), own.steps),
+            _joined(own.evaluations, _before(found.evaluations, first + 1)),
             (*found.resumes, *own.resumes),
         )
     return found
@@ -89,14 +92,18 @@ def _of_run(folders: Sequence[Path]) -> Curves:
     """Return the curves of one run, from its folders on all hosts."""
     columns: defaultdict[tuple[str, str], _Columns] = defaultdict(_Columns)
     resumes: dict[str, Resume] = {}
+    began: dict[int, int] = {}  # the first recorded step of each view
     for block in chain.from_iterable(map(_blocks, folders)):
+        if block.kind == STEP:
+            began[block.view] = min(block.step[0], began.get(block.view, block.step[0]))
         if block.kind == RESUME:
             new = Resume(block.step[-1], block.time[-1], block.checkpoint)
             resumes[new.checkpoint] = max(new, resumes.get(new.checkpoint, new), key=lambda one: one.time)
         for name in block.values:
             columns[block.kind, name].add(block, name)
+    curves = {key: found.curve(began, earliest=key[0] == EVALUATION) for key, found in sorted(columns.items())}
     steps, evaluations = (
-        {name: found.curve() for (kind, name), found in sorted(columns.items()) if kind == wanted}
+        {name: curve for (kind, name), curve in curves.items() if kind == wanted and len(curve.step)}
         for wanted in (STEP, EVALUATION)
     )
     return Curves(steps, evaluations, tuple(sorted(resumes.values(), key=lambda one: one.time)))
@@ -107,24 +114,39 @@ class _Columns:
 
     def __init__(self) -> None:
         self._view, self._step, self._time, self._value = array("q"), array("q"), array("d"), array("d")
+        self._leads = array("b")
 
     def add(self, block: Block, name: str) -> None:
         self._view.extend(array("q", [block.view]) * len(block.step))
+        self._leads.extend(array("b", [block.leads]) * len(block.step))
         self._step.fromlist(block.step)
         self._time.fromlist(block.time)
         self._value.fromlist(block.values[name])
 
-    def curve(self) -> Curve:
-        found = Curve(np.asarray(self._step), np.asarray(self._time), np.asarray(self._value))
+    def curve(self, began: Mapping[int, int], *, earliest: bool) -> Curve:
+        """Return one point per step, without those that a later view has abandoned by beginning before them.
+
+        The `earliest` of repeated rows counts, or else that of the latest view and its first member.
+        """
+        found, view = Curve(*map(np.asarray, (self._step, self._time, self._value))), np.asarray(self._view)
+        views = sorted(began)
+        limits = np.minimum.accumulate([math.inf, *(began[one] for one in reversed(views))])[::-1]
+        is_kept = found.step <= limits[np.searchsorted(views, view, side="right")]
+        found, view, leads = found[is_kept], view[is_kept], np.asarray(self._leads)[is_kept]
         if (np.diff(found.step) > 0).all():
             return found
-        return _last_of_each_step(found[np.lexsort((found.time, np.asarray(self._view), found.step))])
+        rank = (-found.time, -view) if earliest else (found.time, leads, view)
+        return _last_of_each_step(found[np.lexsort((*rank, found.step))])
 
 
-def _continued(earlier: Mapping[str, Curve], until: int, later: Mapping[str, Curve]) -> dict[str, Curve]:
-    """Join the points of `earlier` before the step `until` with all of `later`, which count where both have one."""
-    found = {name: curve[curve.step < until] for name, curve in earlier.items() if curve.step[0] < until}
-    for name, curve in later.items():
+def _before(curves: Mapping[str, Curve], until: int) -> dict[str, Curve]:
+    return {name: curve[curve.step < until] for name, curve in curves.items() if curve.step[0] < until}
+
+
+def _joined(others: Mapping[str, Curve], preferred: Mapping[str, Curve]) -> dict[str, Curve]:
+    """Join two sets of curves. Where both have a point, the `preferred` one counts."""
+    found = dict(others)
+    for name, curve in preferred.items():
         if (head := found.get(name)) is not None:
             both = Curve(np.r_[head.step, curve.step], np.r_[head.time, curve.time], np.r_[head.value, curve.value])
             curve = _last_of_each_step(both[np.argsort(both.step, kind="stable")])

@@ -1,23 +1,33 @@
 """Appending of rows to a run's curves.
 
-A row is copied into a mapped file, which takes no system call and survives the death of the process. Every worker
-records, so no duty has to move when one dies. To save the cost of writing each step once per worker, the workers of a
-host share a small table in which they mark the steps that they have written.
+A row is appended with one system call, so it survives the death of the process. No file is mapped: a page fault would
+wait for the disk with the GIL held, and would be fatal on a full one. Every worker records, so no duty has to move when
+one dies. To save the cost of writing each step once per worker, the workers of a host mark written steps in a table.
 """
 
 import logging
-import mmap
 import os
 import time
+import weakref
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
-from orch_core.curves.file_format import EVALUATION, RESUME, STEP, VERSION, Block, Kind, encode
+from orch_core.curves.file_format import EVALUATION, RESUME, STEP, VERSION, Block, encode
 
 FILE_BYTES = 256 * 1024  # a writer then begins its next file, and the agent merges the full one
-TABLE, SLOTS = "written", 64
+TABLE, SLOTS, MARK_BYTES = "written", 64, 8
 
 logger = logging.getLogger(__name__)
+
+
+class _File:
+    """A descriptor that is closed with this object. The file and its folder are created. Raises OSError."""
+
+    def __init__(self, path: Path, flags: int) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        self.fd = os.open(path, flags | os.O_CREAT, 0o600)
+        weakref.finalize(self, os.close, self.fd).atexit = False
 
 
 class OpenFiles:
@@ -25,16 +35,19 @@ class OpenFiles:
 
     def __init__(self, folder: Path, name: str) -> None:
         self._folder, self._name = folder, name
-        self._memory: mmap.mmap | None = None
-        self._number, self._room = 0, 0
+        self._file: _File | None = None
+        self._number, self._size = 0, 0
+        self._is_torn = False  # the file may end within a line
 
     def append(self, lines: bytes) -> None:
         """Append whole lines. Raises OSError, after which the next call can still succeed."""
-        if self._memory is None or len(lines) > self._room:
-            size = max(FILE_BYTES, len(lines))
-            self._memory = _mapped(self._folder / f"open-{self._name}-{self._number:06d}.jsonl", size)
-            self._number, self._room = self._number + 1, size
-        self._room -= self._memory.write(lines)
+        if self._file is None or self._size >= FILE_BYTES:
+            path = self._folder / f"open-{self._name}-{self._number:06d}.jsonl"
+            self._file, self._number, self._size = _File(path, os.O_WRONLY | os.O_APPEND), self._number + 1, 0
+        rest, self._is_torn = b"\n" + lines if self._is_torn else lines, True
+        while rest:
+            rest = rest[os.write(self._file.fd, rest) :]
+        self._size, self._is_torn = self._size + len(lines), False
 
 
 class CurveWriter:
@@ -42,51 +55,50 @@ class CurveWriter:
 
     def __init__(self, folder: Path, worker: str) -> None:
         self._files = OpenFiles(folder, f"{worker}-{os.getpid()}")
-        self._written = _shared_table(folder)
+        self._table: _File | None = None  # without it, every worker writes
+        with suppress(OSError):
+            self._table = _File(folder / TABLE, os.O_RDWR)
+        self._resumes = b""  # not written yet; they link this run to earlier ones, so each write tries again
         self._has_warned = False
 
-    def step(self, view: int, step: int, values: Mapping[str, float]) -> None:
-        """Record the values of a training step, unless another worker of this host has recorded them."""
+    def step(self, view: int, step: int, values: Mapping[str, float], *, leads: bool = False) -> None:
+        """Record the values of a training step, unless another worker of this host has recorded these names.
+
+        The worker that `leads` the view always records, and its values count where workers differ.
+        """
+        if not values:
+            return
         key = hash((view, step, *values))  # all workers have the same PYTHONHASHSEED
-        if values and self._written[key % SLOTS] != key and self._write(STEP, view, step, values):
-            self._written[key % SLOTS] = key  # only now: a death in between leaves a duplicate, not a gap
+        mark, offset = key.to_bytes(MARK_BYTES, "little", signed=True), key % SLOTS * MARK_BYTES
+        with suppress(OSError):
+            if not leads and self._table is not None and os.pread(self._table.fd, MARK_BYTES, offset) == mark:
+                return
+        line = encode(Block(VERSION, STEP, view, [step], [time.time()], _columns(values), leads=leads))
+        if self._write(step, line) and self._table is not None:
+            with suppress(OSError):
+                os.pwrite(self._table.fd, mark, offset)  # only now: a death in between leaves a duplicate, not a gap
 
     def evaluation(self, view: int, steps: int, values: Mapping[str, float]) -> None:
         """Record values that describe the weights after `steps` steps."""
         if values:
-            self._write(EVALUATION, view, steps, values)
+            self._write(steps, encode(Block(VERSION, EVALUATION, view, [steps], [time.time()], _columns(values))))
 
     def resume(self, steps: int, checkpoint: str) -> None:
         """Record that this worker has restored `checkpoint`, which has the state after `steps` steps."""
-        self._write(RESUME, 0, steps, {}, checkpoint)
+        self._resumes += encode(Block(VERSION, RESUME, 0, [steps], [time.time()], {}, checkpoint))
+        self._write(steps, b"")
 
-    def _write(self, kind: Kind, view: int, step: int, values: Mapping[str, float], checkpoint: str = "") -> bool:
-        columns = {name: [value] for name, value in values.items()}
+    def _write(self, step: int, line: bytes) -> bool:
         try:
-            self._files.append(encode(Block(VERSION, kind, view, [step], [time.time()], columns, checkpoint)))
+            self._files.append(self._resumes + line)
         except OSError as error:
             if not self._has_warned:
                 self._has_warned = True
                 logger.warning("event=curves-not-recorded step=%d why=%r", step, str(error))
             return False
+        self._resumes = b""
         return True
 
 
-def _shared_table(folder: Path) -> memoryview:
-    """Map the host's table of written steps. If that fails, return a private one, with which every worker writes."""
-    try:
-        return memoryview(_mapped(folder / TABLE, 8 * SLOTS)).cast("q")
-    except OSError:
-        return memoryview(bytearray(8 * SLOTS)).cast("q")
-
-
-def _mapped(path: Path, size: int) -> mmap.mmap:
-    """Map a file of `size` bytes, which are zeros if it is new. Raises OSError."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        while (missing := size - os.lseek(file, 0, os.SEEK_END)) > 0:
-            os.write(file, bytes(missing))  # with a hole instead, a full disk would raise SIGBUS later
-        return mmap.mmap(file, size)
-    finally:
-        os.close(file)
+def _columns(values: Mapping[str, float]) -> dict[str, list[float]]:
+    return {name: [value] for name, value in values.items()}

@@ -111,6 +111,11 @@ class Printer:
     def announce(self, sentence):
         print("orch:", sentence, flush=True)
 
+    def offer(self, lines):
+        for line in lines:
+            self.announce(line)
+        return True
+
 
 def main():
     home, name, scenario = sys.argv[1], sys.argv[2], json.loads(sys.argv[3])

@@ -11,27 +11,32 @@ import re
 import secrets
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+
+import msgspec
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.curves import compaction, file_format
-from orch_core.curves.file_format import OPEN
+from orch_core.curves.file_format import OPEN, Block
 from orch_core.curves.writer import OpenFiles
 from orch_core.local.priority import lower_priority
 
 SEND_S, FLUSH_S = 0.5, 10.0
 CLOSE_S = 10.0  # how long shutdown waits for the disk; files that are not merged can be read all the same
-NUMBERS_PER_LINE = 150  # keeps lines below the 4 KiB that a pipe passes on in one piece
+LINE_BYTES, NUMBER_BYTES = 3700, 25  # keep lines below the 4 KiB that a pipe passes on in one piece
 LINE = re.compile(rb"^orch: curves ([0-9a-f]+) (.*?)\r?\n", re.MULTILINE)
 
 logger = logging.getLogger(__name__)
 
 
 class CurveKeeper:
-    """The thread that looks after the curves in the folder `run`. `send` prints a message for the submitting host."""
+    """The thread that looks after the curves in the folder `run`.
 
-    def __init__(self, run: Path, send: Callable[[str], None] | None = None) -> None:
+    `send` prints messages for the submitting host, or returns False if it has no room for them yet.
+    """
+
+    def __init__(self, run: Path, send: Callable[[Sequence[str]], bool] | None = None) -> None:
         self._run, self._send = run, send
         self._sent: dict[Path, int] = {}  # bytes of each open file
         self._checkpoints: Sequence[str] = ()
@@ -70,8 +75,11 @@ class CurveKeeper:
 
     def _look(self, *, is_last: bool) -> None:
         full = compaction.full_files(self._run)  # before sending, so that no row is merged unsent
-        if self._send is not None:
-            self._send_new_rows(self._send)
+        while self._send is not None and not self._send_new_rows(self._send):
+            if not is_last:
+                full = []
+                break
+            time.sleep(SEND_S)
         if is_last:
             compact_all(self._run.parent)
         elif time.monotonic() >= self._flush_at:
@@ -81,20 +89,42 @@ class CurveKeeper:
                 with file.open("rb") as opened:
                     os.fdatasync(opened)
 
-    def _send_new_rows(self, send: Callable[[str], None]) -> None:
+    def _send_new_rows(self, send: Callable[[Sequence[str]], bool]) -> bool:
+        """Send the rows that have not been sent, and return whether that was possible."""
         new, sent = b"", {}
         for file in self._run.glob(OPEN):
             with file.open("rb") as opened:
                 begin = opened.seek(self._sent.get(file, 0))
-                lines, newline, _ = opened.read().partition(b"\0")[0].rpartition(b"\n")
+                lines, newline, _ = opened.read().rpartition(b"\n")
             new, sent[file] = new + lines + newline, begin + len(lines + newline)
+        blocks = (part for block in file_format.merge(file_format.decode(new)) for part in _short_blocks(block))
+        texts = [_text(json.loads(file_format.encode(block))) for block in blocks]
+        if texts and not send([f"curves {self._run.name} {text}" for text in texts]):
+            return False
         self._sent = sent
-        for block in file_format.merge(file_format.decode(new)):
-            rows = max(1, NUMBERS_PER_LINE // (2 + len(block.values)))
-            for first in range(0, len(block.step), rows):
-                line = file_format.encode(file_format.sliced(block, slice(first, first + rows)))
-                text = json.dumps(json.loads(line), separators=(",", ":")).replace(" ", "\\u0020")  # for any display
-                send(f"curves {self._run.name} {text}")
+        return True
+
+
+def _text(value: object) -> str:
+    """Return JSON without spaces or other characters that a display might change."""
+    return json.dumps(value, separators=(",", ":")).replace(" ", "\\u0020")
+
+
+def _short_blocks(block: Block) -> Iterator[Block]:
+    """Split a block by columns and by rows into blocks that each fit on a line."""
+    groups: list[dict[str, list[float]]] = [{}]
+    sizes = [0]  # of each group's names
+    for name, column in block.values.items():
+        size = len(_text(name)) + len(":[],")
+        if groups[-1] and sizes[-1] + size + NUMBER_BYTES * (3 + len(groups[-1])) > LINE_BYTES:
+            groups.append({})
+            sizes.append(0)
+        groups[-1][name] = column
+        sizes[-1] += size
+    for values, size in zip(groups, sizes, strict=True):
+        rows = max(1, (LINE_BYTES - size) // (NUMBER_BYTES * (2 + len(values))))
+        for first in range(0, len(block.step), rows):
+            yield file_format.sliced(msgspec.structs.replace(block, values=values), slice(first, first + rows))
 
 
 class ReceivedCurves:
@@ -104,11 +134,20 @@ class ReceivedCurves:
         self._run, self._files = run, OpenFiles(run, f"received-{secrets.token_hex(4)}")
 
     def take(self, output: bytes) -> None:
-        """Record the rows in whole lines of an agent's output. Raises OSError."""
+        """Record the rows in whole lines of an agent's output. A failure is logged, and leaves a gap."""
         if lines := [line + b"\n" for run, line in LINE.findall(output) if run.decode() == self._run.name]:
-            self._files.append(b"".join(lines))
+            try:
+                self._files.append(b"".join(lines))
+            except OSError as error:
+                logger.warning("event=curves-not-kept why=%r", str(error))
 
 
-def compact_all(curves: Path) -> None:
-    """Merge all open files in a job's folder of curves, also those of killed runs. Raises like `compaction.compact`."""
-    compaction.compact(sorted(curves.glob(f"*/{OPEN}")))
+def compact_all(curves: Path, limit: int | None = None) -> None:
+    """Merge the open files in a job's folder of curves, also those of killed runs; at most `limit` of them.
+
+    A failure is only logged, because files that are not merged can be read all the same.
+    """
+    try:
+        compaction.compact(sorted(curves.glob(f"*/{OPEN}"))[:limit])
+    except (OSError, ConfigurationError) as error:
+        logger.warning("event=curves-not-kept why=%r", str(error))

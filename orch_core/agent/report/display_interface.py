@@ -1,5 +1,6 @@
 """The interface through which the agent shows a job to the user, for example on a terminal."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -28,7 +29,7 @@ class JobSnapshot:
 class JobDisplay(Protocol):
     """A receiver of a job's worker output, snapshots and messages, which shows them to the user.
 
-    No method may block. `output` and `announce` are called from background threads.
+    No method may block. `output`, `announce` and `offer` are called from background threads.
     """
 
     def output(self, worker: str, text: str) -> None: ...
@@ -36,3 +37,6 @@ class JobDisplay(Protocol):
     def show(self, snapshot: JobSnapshot) -> None: ...
 
     def announce(self, sentence: str) -> None: ...
+
+    def offer(self, lines: Sequence[str]) -> bool:
+        """Print `lines` like messages and drop none, or return False if earlier ones are still waiting."""

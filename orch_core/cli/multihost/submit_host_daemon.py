@@ -45,6 +45,11 @@ class Messages:
         with contextlib.suppress(OSError):
             os.write(2, f"{' '.join(sentence.split())}\n".encode(errors="replace"))
 
+    def offer(self, lines: Sequence[str]) -> bool:
+        for line in lines:
+            self.announce(line)
+        return True
+
     def output(self, worker: str, text: str) -> None:
         pass
 

@@ -59,6 +59,7 @@ class Display:
         self._waiting = 0  # characters in `_output`
         self._left_out: Counter[str] = Counter()  # worker -> lines
         self._messages: deque[str] = deque(maxlen=10_000)
+        self._offered: Sequence[str] = ()
         self._snapshot: JobSnapshot | None = None
         self._formatter = StatusFormatter(since)
         self._plain_at = time.monotonic() + PLAIN_S / 2
@@ -92,6 +93,14 @@ class Display:
             self._messages.append(_one_line(sentence))
             self._work.notify()
 
+    def offer(self, lines: Sequence[str]) -> bool:
+        with self._work:
+            if self._offered:
+                return False
+            self._offered = lines
+            self._work.notify()
+            return True
+
     # ---------------------------------------------------------------------------------- called by `orch run`
 
     def start(self) -> None:
@@ -117,16 +126,17 @@ class Display:
         lower_priority()
         while True:
             with self._work:
-                if not (self._output or self._messages or self._closing):
+                if not (self._output or self._messages or self._offered or self._closing):
                     self._work.wait(REFRESH_S)
                 output, self._output = self._output, deque()
                 self._waiting = 0
                 left_out, self._left_out = self._left_out, Counter()
-                messages = [self._messages.popleft() for _ in range(len(self._messages))]
+                messages, self._offered = [*self._offered, *self._messages], ()
+                self._messages.clear()
                 snapshot, closing = self._snapshot, self._closing
             news = self._formatter.new_messages(snapshot) if snapshot is not None else []
             self._write(output, left_out, [*news, *messages])
-            if closing and not (self._output or self._messages):
+            if closing and not (self._output or self._messages or self._offered):
                 self._erase()
                 self._own.write(self._final_text)
                 return

@@ -182,7 +182,7 @@ class BatchLoop:
             return
         steps, self._is_reported = self._steps, True
         logged = steps.history.means | steps.history.outer
-        steps.curves.step(GlobalStep(steps.made - 1), logged)
+        steps.curves.step(GlobalStep(steps.made - 1), logged, leads=bool(steps.is_first))
         steps.report_post_backward()
         self._watch.end_step(
             leads=bool(steps.is_first),

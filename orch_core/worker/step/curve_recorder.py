@@ -4,6 +4,7 @@ A worker that is catching up runs the script's code without the state that the m
 did. The members have recorded those values, so such a worker records nothing.
 """
 
+from collections import Counter
 from collections.abc import Mapping
 
 from orch_core.contracts.ids import GlobalStep
@@ -22,18 +23,26 @@ class CurveRecorder:
         with bridge as stepper:
             self._stepper: Stepper = stepper
         self._writer: CurveWriter | None = None
+        self._evaluated_at = GlobalStep(0)
+        self._evaluated: Counter[str] = Counter()  # how often each name has had a value at that step
         if settings.folder is not None:
             self._writer = CurveWriter(run_folder(settings.folder, settings.started_at), settings.worker)
 
-    def step(self, step: GlobalStep, values: Mapping[str, float]) -> None:
-        """Record the values of a step whose post-backward code has ended."""
+    def step(self, step: GlobalStep, values: Mapping[str, float], *, leads: bool) -> None:
+        """Record the values of a step whose post-backward code has ended. The first member `leads`."""
+        self._evaluated.clear()
         if self._writer is not None and (plan := self._stepper.plan) is not None:
-            self._writer.step(plan.view.number, step, values)
+            self._writer.step(plan.view.number, step, values, leads=leads)
 
     def evaluation(self, steps: GlobalStep, values: Mapping[str, float]) -> None:
-        """Record values that describe the weights after `steps` steps."""
+        """Record values that describe the weights after `steps` steps. A repeated name becomes ``NAME#2`` and so on."""
         if self._writer is None:
             return
+        if steps != self._evaluated_at:
+            self._evaluated_at, self._evaluated = steps, Counter()
+        counts = self._evaluated
+        counts.update(values.keys())
+        values = {name if counts[name] == 1 else f"{name}#{counts[name]}": value for name, value in values.items()}
         if (plan := self._stepper.plan) is not None:
             self._writer.evaluation(plan.view.number, steps, values)
         elif self._stepper.applied is None and not self._bridge.job_runs():  # before the job's first view
