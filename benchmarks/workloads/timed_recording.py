@@ -26,7 +26,7 @@ def timed(*arguments: Any, **options: Any) -> None:
     spent_s.append(ended - began - (time.thread_time() - ended))  # less one reading of the clock
 
 
-CurveRecorder.step = timed  # type: ignore[method-assign, assignment]
+CurveRecorder.step = timed  # type: ignore[method-assign]
 run = orch.init()
 data = TensorDataset(torch.randn(9600, 64), torch.randint(0, 10, (9600,)))
 model = torch.nn.Sequential(torch.nn.Linear(64, width), torch.nn.ReLU(), torch.nn.Linear(width, 10))

@@ -1,6 +1,7 @@
 """Reading of a job's curves as arrays, across its hosts, its deaths and the runs that it has resumed."""
 
 import math
+import re
 from array import array
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -45,14 +46,14 @@ class Curves:
     resumes: tuple[Resume, ...] = ()  # oldest first
 
 
-def read(folders: Sequence[Path], started_at: float, *, asked: Mapping[str, int] | None = None) -> Curves:
+def read(folders: Sequence[Path], started_at: float, *, asked: Sequence[str] = ()) -> Curves:
     """Return the curves of a run, preceded by those of the runs whose checkpoints have led to it.
 
     Args:
         folders: The job's folders. A job on several hosts may have one for each.
         started_at: The start of the run, as in ``job.json``.
-        asked: The checkpoints from which the run was asked to resume, oldest first, with their steps. They count if it
-            has not recorded which one it has restored.
+        asked: The checkpoints from which the run was asked to resume, oldest first. They count if it has not
+            recorded which one it has restored.
 
     Raises:
         ConfigurationError: A file cannot be read, or has a later version of the format.
@@ -65,11 +66,12 @@ def read(folders: Sequence[Path], started_at: float, *, asked: Mapping[str, int]
             began = min((int(curve.step[0]) for curve in own.steps.values()), default=math.inf)
             # Workers may have read different checkpoints. The newest counts, unless the run has gone back before it.
             read_ones = {one.checkpoint: one.step for one in sorted(own.resumes, key=lambda one: one.step)}
-            offered = {name: step for name, step in read_ones.items() if not name.startswith(run)} or asked or {}
+            offered = {name: step for name, step in read_ones.items() if not name.startswith(run)}
+            offered = offered or {name: int(at[1]) for name in asked if (at := re.search(r"-step-(\d+)-", name))}
             origin = next((name for name in reversed([*offered]) if offered[name] <= began), "")
             resumes = tuple(one for one in own.resumes if one.checkpoint == origin or one.checkpoint.startswith(run))
             runs[run] = replace(own, resumes=resumes), offered.get(origin, 0)
-            run, asked = origin.partition("-")[0], None
+            run, asked = origin.partition("-")[0], ()
     except OSError as error:
         raise ConfigurationError(f"the curves in {folders[0]} cannot be read: {error}") from error
     found = Curves()

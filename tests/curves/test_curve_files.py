@@ -28,7 +28,7 @@ def write(job: Path, steps: range, value: float, *, started_at=1.0, view=1, work
     return writer
 
 
-def losses(job: Path, started_at=1.0, *, asked=None) -> list[tuple[int, float]]:
+def losses(job: Path, started_at=1.0, *, asked=()) -> list[tuple[int, float]]:
     curve = reader.read([job], started_at, asked=asked).steps.get("loss")
     return [] if curve is None else [*zip(curve.step.tolist(), curve.value.tolist(), strict=True)]
 
@@ -91,8 +91,8 @@ def test_a_resumed_run_continues_the_run_of_its_checkpoint(tmp_path, settle):
     write(tmp_path, range(20), 0.25, started_at=2.0)  # began anew
     assert losses(tmp_path, 2.0) == points(range(20), 0.25)
     assert losses(tmp_path, 3.0) == []
-    assert losses(tmp_path, 3.0, asked={manifests.name_of(1.0, 5, 1): 5}) == points(range(5), 0.0)
-    assert losses(tmp_path, 3.0, asked={manifests.name_of(0.5, 5, 1): 5}) == [], "of another job"
+    assert losses(tmp_path, 3.0, asked=[manifests.name_of(1.0, 5, 1)]) == points(range(5), 0.0)
+    assert losses(tmp_path, 3.0, asked=[manifests.name_of(0.5, 5, 1)]) == [], "of another job"
     write(tmp_path, range(5, 7), 0.5, started_at=3.0).resume(5, manifests.name_of(1.0, 5, 1))
     settle()
     assert losses(tmp_path, 3.0) == points(range(5), 0.0) + points(range(5, 7), 0.5)

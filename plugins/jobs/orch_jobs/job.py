@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import numpy as np
 
 from orch_core.agent import folder
-from orch_core.checkpoints import manifests
 from orch_core.cli.output import job_history, job_outcome
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobStatus
@@ -125,7 +124,7 @@ def _read(path: Path, parts: tuple[Path, ...]) -> Job:
 def read_curves(path: Path, parts: Sequence[Path] = ()) -> Curves:
     """Return the curves of the job in the folder `path`, completed from its other hosts. Raises ConfigurationError."""
     described = folder.read_description(path)
-    asked = {name: step for name in described.spec.resume if (step := manifests.step_of(name)) is not None}
+    asked = described.spec.resume
     if parts and described.on and (folder.is_living(path) or not folder.is_unfinished(path)):
         sent, summary = reader.read([path], described.started_at, asked=asked), job_outcome.read_summary(path)
         gapless = {len(curve.step) for curve in sent.steps.values() if len(curve.step) == curve.step[-1] + 1}
