@@ -3,6 +3,7 @@
 This module imports only the standard library, so that the child can start while the dashboard is still importing.
 """
 
+import asyncio
 import shutil
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 LOG: Final = "runs.log"
+LOOK_S = 0.02
 # Like `-m`, but without garbage collection, which would take a third of the imports' time. The server turns it on.
 MAIN: Final = "import gc, runpy; gc.disable(); runpy.run_module('orch_dashboard_panel.runs', run_name='__main__')"
 
@@ -33,6 +35,13 @@ class RunsProcess:
                 stderr=log,
                 start_new_session=True,  # at normal priority, because most of its work is for somebody who waits
             )
+
+    async def ready(self) -> None:
+        """Wait until the socket accepts connections. Raises OSError if the process exits first."""
+        while not self.socket.exists():
+            if self.has_exited():
+                raise OSError("its server has not started")
+            await asyncio.sleep(LOOK_S)
 
     def has_exited(self) -> bool:
         return self._child.poll() is not None

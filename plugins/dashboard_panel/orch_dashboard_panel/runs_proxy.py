@@ -20,7 +20,6 @@ from orch_dashboard_panel.access_control import IS_OWNER
 from orch_dashboard_panel.pages.static_routes import HEADERS
 from orch_dashboard_panel.runs_process import LOG, RunsProcess
 
-LOOK_S = 0.02
 ANSWER_S = 120.0  # enough to import Panel and read all jobs on a busy machine
 
 
@@ -46,10 +45,7 @@ class RunsProxy:
             self.close()
             self._process = RunsProcess(self._folder)
         process = self._process
-        while not process.socket.exists():
-            if process.has_exited():
-                raise OSError("its server has not started")
-            await asyncio.sleep(LOOK_S)
+        await process.ready()
         return process.socket
 
     async def _page(self, request: Request) -> HTMLResponse:

@@ -48,6 +48,7 @@ NOT_ENCRYPTED = (
 )
 MESSAGE_LIMIT = 64 * 1024  # bytes of a WebSocket message from a viewer
 END_S = 2
+RUNS_START_S = 4.0  # how long the addresses are held back for a Runs page that is still starting
 
 
 class ServeError(Exception):
@@ -105,6 +106,9 @@ async def serve(settings: Settings, announce: Any, ended: asyncio.Event, runs: R
         os.nice(NICENESS)  # only now: at low priority, fetching the status would be slow on a busy machine
         board = Board(job, settings.rules)
         await asyncio.to_thread(board.load)
+        if runs is not None:
+            with contextlib.suppress(OSError):  # also a timeout: the first visit waits on, or reports the error
+                await asyncio.wait_for(runs.ready(), RUNS_START_S)
         await serve_board(board, settings, announce, ended, runs)
 
 
