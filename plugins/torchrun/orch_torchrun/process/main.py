@@ -47,7 +47,7 @@ def _run_rank(order: RankOrder) -> None:
         stacks.write_on_signal(stacks.path_of(folder, worker))
     _observe_steps(order)
     pid, path = os.getpid(), os.environ.get("TORCHELASTIC_ERROR_FILE", "")
-    failed: list[bool] = []
+    failed: list[Exception] = []
     atexit.register(_limit_shutdown, failed)  # the first one that is registered is the last one that runs
     with plugins.exporting_if_possible(spec, worker, "worker"):
         try:
@@ -55,7 +55,7 @@ def _run_rank(order: RankOrder) -> None:
             preloading.forget_shadowed(sys.path[0])
             run()
         except Exception as error:  # noqa: BLE001 - whatever the script raises ends here
-            failed.append(True)
+            failed.append(error)  # as in Python, its frames and their models are freed only after the exit handlers
             _drop_own_frames(error)
             if os.getpid() == pid:
                 message, text = f"{type(error).__name__}: {error}", "".join(traceback.format_exception(error))
@@ -64,7 +64,7 @@ def _run_rank(order: RankOrder) -> None:
             sys.exit(1)
 
 
-def _limit_shutdown(failed: list[bool]) -> None:
+def _limit_shutdown(failed: list[Exception]) -> None:
     """Have the kernel end a failed rank that deadlocks while it frees its process group, as gloo sometimes does.
 
     The other ranks would wait for it in their collective. The error file tells the agent why it has failed.
