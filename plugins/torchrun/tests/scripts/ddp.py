@@ -91,6 +91,8 @@ def train():
         data = b"".join(weight.detach().numpy().tobytes() for weight in model.parameters())
         Path("weights.txt").write_text(hashlib.sha256(data).hexdigest())
     dist.barrier()
+    sys.stdout.flush()
+    os._exit(0)  # on a busy machine, freeing the model and its gloo process group can deadlock with gloo's threads
 
 
 if args.interface:
