@@ -41,11 +41,15 @@ class Child:
     def alive(self) -> bool:
         return self.exit_code is None
 
-    def watch(self, done: Callable[["Child"], None]) -> None:
-        """Arrange for the child to be reaped and `done` to be called once, in the event loop, as soon as it exits."""
+    def watch(self, done: Callable[["Child"], None], *, kills_group: bool = True) -> None:
+        """Arrange for the child to be reaped and `done` to be called once, in the event loop, as soon as it exits.
+
+        With `kills_group`, the rest of its process group is killed at that moment.
+        """
 
         def reap() -> None:
-            self._end_group()
+            if kills_group:
+                self._end_group()
             self.exit_code = self._wait()
             done(self)
 

@@ -40,6 +40,9 @@ class ProcessGroup:
 
     `started(child)` and `exited(child)` are called once for each process, and `failed(name, error)` instead for one
     that cannot be created. The caller decides what the exit of one process means for the others.
+
+    The rest of a process's group is killed when it exits. With `keeps_descendants`, the caller must end them instead,
+    and then call :meth:`Spawner.forget`.
     """
 
     def __init__(
@@ -50,8 +53,9 @@ class ProcessGroup:
         started: Callable[[Child], None],
         exited: Callable[[Child], None],
         failed: Callable[[str, ConfigurationError], None],
+        keeps_descendants: bool = False,
     ) -> None:
-        self._spawner, self._fork_server = spawner, fork_server
+        self._spawner, self._fork_server, self._keeps_descendants = spawner, fork_server, keeps_descendants
         self._on_start, self._on_exit, self._on_failure = started, exited, failed
         self._forks: dict[str, tuple[PendingFork, int]] = {}  # with the descriptor for the output
         self._children: dict[str, Child] = {}
@@ -79,7 +83,7 @@ class ProcessGroup:
                 return
             finally:
                 os.close(output)
-            child.watch(self._exited)
+            child.watch(self._exited, kills_group=not self._keeps_descendants)
             logger.info("event=process-started name=%s pid=%d", name, child.pid)
             self._on_start(child)
 
@@ -118,7 +122,8 @@ class ProcessGroup:
             os.close(output)
 
     def _exited(self, child: Child) -> None:
-        self._spawner.forget(child)
+        if not self._keeps_descendants:
+            self._spawner.forget(child)
         del self._children[child.name]
         logger.info("event=process-ended name=%s exit_code=%s", child.name, child.exit_code)
         self._on_exit(child)

@@ -65,7 +65,7 @@ class HostReport:
     is_warm: bool = False  # it can start processes without waiting for imports
     store_port: int = 0  # of a store that no generation has used; 0: there is none at the moment
     generation: int = 0  # the newest that it has seen, even if it is no member
-    is_busy: bool = False  # a rank is alive or is being forked
+    is_busy: bool = False  # a rank is being forked, or it or one of its descendants is alive
     ranks: tuple[RankReport, ...] = ()
     evidence: StartEvidence | None = None  # known once its first rank has begun a step
     job_started_at: float = 0.0  # as the agent's job file has it

@@ -5,7 +5,6 @@ import time
 from collections.abc import Mapping
 
 from orch_core.agent.report.step_telemetry_export import Journals
-from orch_core.agent.spawn import guardian
 from orch_core.agent.spawn.fork_client import ForkServer
 from orch_core.agent.spawn.process import Child
 from orch_core.agent.spawn.process_group import ProcessGroup
@@ -15,6 +14,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
 from orch_core.protocol.agent.children import Process
 from orch_torchrun.agent import environment
+from orch_torchrun.agent.descendants import Descendants
 from orch_torchrun.agent.log_files import ERROR_FILE, LogFolder
 from orch_torchrun.agent.rank import Rank
 from orch_torchrun.agent.weight_history import WeightHistory
@@ -38,13 +38,31 @@ class LocalGeneration:
         self._host, self._generation, self._member = host, generation, member
         self._journals, self._history = journals, history
         self.group = ProcessGroup(
-            host.spawner, fork_server, started=self._started, exited=self._exited, failed=self._not_started
+            host.spawner,
+            fork_server,
+            started=self._started,
+            exited=self._exited,
+            failed=self._not_started,
+            keeps_descendants=True,
         )
+        self._descendants = Descendants(host, self._gone)
         ranks = [Rank(host, generation.worker(rank), rank, rank - member.first_rank) for rank in member.ranks]
         self.ranks: Mapping[str, Rank] = {rank.worker: rank for rank in ranks}
         self.evidence: StartEvidence | None = None
         self._asked_at: float | None = None  # Unix time
         self._exited_at: dict[str, float] = {}  # monotonic time
+
+    @property
+    def busy(self) -> bool:
+        """Whether a rank is being forked or is alive, or a process that it has started may be."""
+        return self.group.busy or self._descendants.busy
+
+    @property
+    def succeeded_at(self) -> float | None:
+        """The monotonic time of the last exit, if all ranks have exited with code 0 and nobody has ended them."""
+        if self.group.busy or self.group.is_ending or any(process.exit_code for process in self.processes):
+            return None
+        return max(self._exited_at.values(), default=None)
 
     @property
     def reports(self) -> tuple[RankReport, ...]:
@@ -93,13 +111,15 @@ class LocalGeneration:
 
     def end(self, now: float, grace_s: float, number: int) -> float | None:
         """End the processes like :meth:`ProcessGroup.end`. From now on their exit codes mean nothing."""
-        self._asked_at = self._asked_at or time.time()
+        self._ask()
+        self._descendants.end(grace_s, number)
         return self.group.end(now, grace_s, number)
 
     def kill(self) -> None:
         """Kill the processes at once."""
-        self._asked_at = self._asked_at or time.time()
+        self._ask()
         self.group.kill()
+        self._descendants.kill()
 
     def close(self) -> None:
         """Kill the processes and release their files. Idempotent."""
@@ -107,6 +127,12 @@ class LocalGeneration:
         for rank in self.ranks.values():
             self._journals.ended(rank.worker)
             rank.close()
+
+    def _ask(self) -> None:
+        self._asked_at = self._asked_at or time.time()
+        if self.succeeded_at is not None and self._descendants.busy:  # an upload that is cut short is no success
+            for rank in self.ranks.values():
+                rank.interrupted()
 
     def _look_for_evidence(self, rank: Rank) -> None:
         if self.evidence is None and rank.local_rank == 0 and rank.report is not None and rank.report.steps:
@@ -131,6 +157,11 @@ class LocalGeneration:
             self._history.add(self._generation.number, rank.counters())
         rank.close()
         self._journals.ended(rank.worker)
-        host.pump.ended(rank.worker)
-        host.supervisor.in_background(guardian.sweep, str(host.folder.path), rank.worker)
+        self._descendants.add(child)
+        if not self.group.busy:
+            self._descendants.limit(host.job.spec.grace_s)
         host.supervisor.changed()
+
+    def _gone(self, child: Child) -> None:
+        self._host.pump.ended(child.name)  # not earlier: a descendant would die of SIGPIPE
+        self._host.supervisor.changed()

@@ -22,6 +22,7 @@ from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.protocol.agent.children import Intent, Process
 from orch_core.protocol.leader.failure_detector import STALE_S
 from orch_torchrun.agent import environment
+from orch_torchrun.agent.cut_off import CutOff
 from orch_torchrun.agent.generation import LocalGeneration
 from orch_torchrun.agent.log_files import LogFolder
 from orch_torchrun.agent.stores import Stores
@@ -47,7 +48,7 @@ class LocalRanks:
         self._logs, self._history = LogFolder(self._settings, host.folder.path), WeightHistory()
         self.journals = Journals(host.job.job, host.job.started_at)
         self._local: LocalGeneration | None = None  # of the generation `_seen`, if this host has started it
-        self._seen = 0
+        self._seen, self._cut_off = 0, CutOff(self._settings.patience_s)
         self._ends_at: float | None = None  # when the leader's order to end `_seen` takes effect
         self._signal: int = signal.SIGTERM
         self._is_warm = self._handles_signals = self._is_replaced = False
@@ -60,18 +61,17 @@ class LocalRanks:
 
     @property
     def busy(self) -> bool:
-        return self._local is not None and (self._local.group.busy or time.monotonic() < self._held_until)
+        return self._local is not None and (self._local.busy or time.monotonic() < self._held_until)
 
     @property
     def _held_until(self) -> float:
-        """The time until which the leader is not told that all ranks have completed the script."""
-        local = self._local
-        if local is None or local.group.busy or local.group.is_ending or any(p.exit_code for p in local.processes):
-            return 0.0
-        return max((process.exited_at or 0.0 for process in local.processes), default=0.0) + HOLD_S
+        """The earliest time at which the leader is told that all ranks have completed the script."""
+        succeeded_at = None if self._local is None else self._local.succeeded_at
+        return 0.0 if succeeded_at is None else succeeded_at + HOLD_S
 
     def refresh(self, now: float) -> None:
         passed_s, self._refreshed_at = min(now - self._refreshed_at, STALE_S), now  # this agent may have been stopped
+        self._cut_off.advance(passed_s)
         if self._local is not None:
             self._local.refresh(passed_s)
 
@@ -89,7 +89,7 @@ class LocalRanks:
     def reconcile(self, situation: Situation, now: float) -> float | None:
         self._handle_signals()
         cluster_state, dues = self._own(situation.cluster_state), [self._held_until if now < self._held_until else None]
-        self._kill_if_cut_off(situation, now)
+        self._kill_if_cut_off(situation)
         continues = situation.intent is Intent.RUN and not (cluster_state is not None and cluster_state.is_ending)
         generation = None if cluster_state is None else state_of(cluster_state).generation
         if generation is not None and generation.number > self._seen and not self.busy:
@@ -121,18 +121,11 @@ class LocalRanks:
             self._host.supervisor.failed(Failure(WorkerId("agent"), "host", message), own=True)
         return None
 
-    def _kill_if_cut_off(self, situation: Situation, now: float) -> None:
-        """Kill the ranks if no leader is heard and they cannot train, before one overwrites a newer checkpoint.
-
-        A single coordinator on a submitting host may be away for hours, so its silence alone says nothing.
-        """
-        state, local, limit_s = situation.cluster_state, self._local, self._settings.patience_s
-        if state is None or state.job.cluster is None or local is None or now - (situation.heard_at or now) < limit_s:
+    def _kill_if_cut_off(self, situation: Situation) -> None:
+        self._cut_off.hear(situation.heard_at)
+        if (local := self._local) is None or not local.group.busy or local.group.is_ending:
             return
-        is_replaceable = len(state.coordinators) > 1 or not state.job.cluster.backend
-        has_failed = any(rank.exit is not None and rank.exit.code != 0 for rank in local.reports)
-        is_stalled = all(rank.stalled_s >= limit_s for rank in local.reports if rank.exit is None)
-        if local.group.busy and not local.group.is_ending and (has_failed or (is_replaceable and is_stalled)):
+        if self._cut_off.must_kill(situation.cluster_state, local.reports):
             self._host.supervisor.announce(
                 "no leader answers and the script makes no steps, so its processes are killed"
             )
@@ -215,7 +208,8 @@ class LocalRanks:
                 recovery_spans.export(recovery, job.job, job.started_at, end_ns, leads=report.rank == 0)
 
     def _report(self) -> HostReport:
-        local, is_held = self._local, time.monotonic() < self._held_until
+        local, is_busy = self._local, self.busy
+        is_held = is_busy and local is not None and local.succeeded_at is not None
         ranks = () if local is None else local.reports
         return HostReport(
             boot=self._boot,
@@ -225,7 +219,7 @@ class LocalRanks:
             is_warm=self._is_warm,
             store_port=self._stores.port,
             generation=self._seen,
-            is_busy=is_held or (local is not None and local.group.busy),
+            is_busy=is_busy,
             ranks=tuple(replace(rank, exit=None) for rank in ranks) if is_held else ranks,
             evidence=None if local is None else local.evidence,
             job_started_at=self._host.job.started_at,

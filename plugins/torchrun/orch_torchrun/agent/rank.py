@@ -98,6 +98,11 @@ class Rank:
         ended = log_files.read_exit(self.folder, code, time.time(), asked_at)
         self.report = replace(self._counted(self.report), stack=None, exit=ended)
 
+    def interrupted(self) -> None:
+        """Record that the process's exit code means nothing, because its descendants are ended before their time."""
+        if self.report is not None and self.report.exit is not None:
+            self.report = replace(self.report, exit=replace(self.report.exit, was_asked=True))
+
     def close(self) -> None:
         """Release the pipes and the shared memory. Idempotent."""
         while self.pipes:
