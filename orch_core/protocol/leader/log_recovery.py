@@ -67,7 +67,7 @@ class Memory:
         if not self.alone or knows(mark(own), mark(cluster_state)) or cluster_state.had_ended(own.started_at):
             return
         mine, theirs = ((job.script, job.args, job.mode_settings) for job in (own.job, cluster_state.job))
-        if own.job.mode and mine != theirs:
+        if own.job.mode and (mine != theirs or (cluster_state.status.final and own.view is None)):
             return  # the previous command of a job script has used the same endpoint
         if own.view is None or dict(mark(own)).keys() & dict(mark(cluster_state)).keys():
             self._since = self._since if self._known else now

@@ -55,7 +55,11 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
 
 def _take_requests(draft: Draft) -> None:
     """Record an agent's request to stop the job, and a failure that only an agent can report."""
-    statuses = [heard.status for heard in draft.observed.agents.values()]
+    statuses = [  # not those of an earlier job's agents, which fail when they find this job at their endpoint
+        heard.status
+        for agent, heard in draft.observed.agents.items()
+        if agent in draft.reports or not heard.status.mode_report
+    ]
     if how := next((status.stop for status in statuses if status.stop), ""):
         draft.cluster = commands.stop(draft.cluster, how, draft.wall)
     if draft.cluster.failure is None:

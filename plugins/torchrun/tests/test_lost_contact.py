@@ -1,0 +1,88 @@
+"""Tests of agents that hear no leader, or that find the next job at their endpoint."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.job import ClusterSpec, JobStatus
+from orch_core.contracts.status import AgentStatus
+from orch_core.protocol.leader import log_recovery
+from orch_core.protocol.leader.decision import initial_cluster_state
+from orch_core.protocol.leader.failure_detector import Observed, hear
+from orch_torchrun.agent.cut_off import CutOff
+from orch_torchrun.reports import Exit, HostReport, RankReport
+from simulated_job import started
+
+TRAINING = RankReport(0, 1, 0.0)
+STALLED, FAILED = replace(TRAINING, stalled_s=10.0), replace(TRAINING, exit=Exit(1, 0.0))
+
+
+def silent_for(seconds):
+    cut_off = CutOff(10.0)
+    cut_off.hear(1.0)
+    cut_off.advance(seconds)
+    cut_off.hear(1.0)
+    return cut_off
+
+
+@pytest.mark.parametrize(
+    ("backend", "ranks", "kills"),
+    [
+        ("", [STALLED, STALLED], True),
+        ("", [STALLED, TRAINING], False),
+        ("", [FAILED, TRAINING], True),
+        ("slurm", [STALLED, STALLED], False),  # without its only coordinator, nothing replaces this host
+        ("slurm", [FAILED, STALLED], True),
+    ],
+)
+def test_an_agent_without_a_leader_kills_ranks_that_cannot_train(backend, ranks, kills):
+    state = started().cluster
+    state = replace(state, job=replace(state.job, cluster=ClusterSpec(backend)))
+    assert silent_for(10).must_kill(state, ranks) == kills
+    assert not silent_for(9).must_kill(state, ranks)
+
+
+def test_a_leader_that_is_heard_again_ends_the_silence():
+    cut_off = silent_for(10)
+    cut_off.hear(2.0)
+    assert not cut_off.must_kill(started().cluster, [STALLED])
+
+
+@pytest.mark.parametrize(
+    ("change", "status", "is_recalled"),
+    [
+        ({}, JobStatus.RUNNING, True),
+        ({"script": "stage2.py"}, JobStatus.RUNNING, False),
+        ({"args": ("--stage=2",)}, JobStatus.RUNNING, False),
+        ({}, JobStatus.FINISHED, False),
+    ],
+)
+def test_a_new_command_continues_only_an_unfinished_job_with_its_own_command_line(change, status, is_recalled):
+    old = replace(started().cluster, status=status, lineage=(("old", 0),))
+    own = replace(initial_cluster_state(replace(old.job, **change), -5.0), lineage=(("new", 0),))  # its clock is behind
+    memory = log_recovery.Memory(alone=True)
+    memory.hear("b", old, own, 0.0)
+    assert (memory.recall(own, Observed({}, {}), 10.0, 10.0, "x") is not None) == is_recalled
+
+
+def test_a_new_command_on_a_host_that_has_completed_the_script_runs_it_before_the_job_finishes():
+    job = started(steps=1000)
+    job.run_to(5)
+    job._train = lambda _: None
+    for rank in (0, 1):
+        job.exit(rank, 0)
+    job.run(lambda: job.generation.completed)
+    job.add("a")
+    for rank in (2, 3):
+        job.exit(rank, 0)
+    job.run(lambda: job.generation.number == 2)
+
+
+@pytest.mark.parametrize("request_", [{"stop": "interrupted"}, {"failure": Failure("agent", "host", "replaced")}])
+def test_an_agent_of_the_previous_job_cannot_end_the_next_one(request_):
+    job = started()
+    report = HostReport("boot", "old", 2, job_started_at=-60.0).encode()
+    job.heard["old"] = hear(None, AgentStatus("old", 1, "old", mode_report=report, **request_), job.now)
+    job.run(lambda: job.cluster.status.final)
+    assert job.cluster.status == "finished"
