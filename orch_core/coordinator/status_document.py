@@ -52,6 +52,7 @@ def status_json(
         "survives": _hosts_to_lose(cluster_state, consensus),
         "manager": _manager(cluster_state),
         "dashboard": None if cluster_state.dashboard is None else cluster_state.dashboard.agent,
+        "mode": job.spec.mode,
         "end": None,  # `orch status` fills this in when the job is over
     }
 

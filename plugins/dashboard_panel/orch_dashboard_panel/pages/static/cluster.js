@@ -1,5 +1,5 @@
 // The Cluster page: workers, coordinators, shard assignment, views and connectivity.
-import { finished, isFresh, isOver, latest, lines, now, orderedSteps, place, process, state } from "./feed.js"
+import { finished, isFresh, isOver, latest, lines, now, orderedSteps, place, process, state, unseen } from "./feed.js"
 import { drawBars, drawLines, legend, note } from "./draw.js"
 import { absent, asking } from "./asking.js"
 import { clock, count, esc, fill, lasted, none, table } from "./text.js"
@@ -61,7 +61,7 @@ function drawShards() {
   const ids = [...new Set(owners.map(([, id]) => id))].sort(natural), color = id => LINES[ids.indexOf(id) % LINES.length]
   const legend = ids.map(id => `<span><i style="--c:${color(id)}"></i>${esc(id)}: ${owners.filter(([, owner]) => owner === id).length}</span>`).join("")
   put("shards", owners.length ? `<div class="grid">${owners.map(([shard, id]) => `<span class="number" style="--c:${color(id)}" title="shard ${shard}: ${esc(id)}">${shard}</span>`).join("")}</div><div class="legend">${legend}</div>`
-    : none(isOver() ? OVER : "No worker has reported its shards yet."))
+    : none(isOver() ? OVER : unseen("shards", "No worker has reported its shards yet.")))
 }
 function drawViews() {
   const { value } = views()

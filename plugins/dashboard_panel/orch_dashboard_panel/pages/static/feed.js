@@ -20,6 +20,8 @@ export const state = {
 let newest_s = 0, arrived_ms = 0, socket = null, wait_ms = 500
 const OVER = new Set(["finished", "stopped", "failed", "interrupted"])
 export const isOver = () => OVER.has(state.job.status)
+// Return the text for an empty panel. Under `orch torchrun` the script trains by itself, so some panels stay empty.
+export const unseen = (what, otherwise) => state.job.mode ? `orch ${state.job.mode} does not see the script's ${what}.` : otherwise
 
 // Return the job's current time: its newest point plus the time since that arrived, or its end if it is over.
 export function now() {

@@ -1,5 +1,5 @@
 // The Incidents page: a card per recovery with the duration of each part, its replay on the timeline, and checkpoints.
-import { ask } from "./feed.js"
+import { ask, unseen } from "./feed.js"
 import { absent, asking } from "./asking.js"
 import { missing } from "./draw.js"
 import { bytes, clock, count, esc, fill, lasted, none, table } from "./text.js"
@@ -36,7 +36,7 @@ function drawCheckpoints() {
     <td class="number">${one.bytes == null ? "–" : bytes(one.bytes)}</td><td class="number">${taken(one.copy_s)}</td><td class="number">${taken(one.write_s)}</td><td class="dim">${esc(one.name)}</td></tr>`
   })
   const heads = ["at", "step", "state", "size", "training paused", "written in", "name"]
-  fill(document.getElementById("checkpoints"), rows.length ? table(heads, rows) : error ? none(error) : absent(value, "No checkpoint has been written yet."))
+  fill(document.getElementById("checkpoints"), rows.length ? table(heads, rows) : error ? none(error) : absent(value, unseen("checkpoints", "No checkpoint has been written yet.")))
 }
 function card(incident) {
   const named = Object.entries(PARTS).filter(([name]) => incident.parts[name])

@@ -1,5 +1,5 @@
 // The Overview page: the job's health, throughput and bottlenecks.
-import { bucketed, finished, isOver, latest, lines, now, orderedSteps, place, state } from "./feed.js"
+import { bucketed, finished, isOver, latest, lines, now, orderedSteps, place, state, unseen } from "./feed.js"
 import { drawArea, drawBars, drawLines, legend, note } from "./draw.js"
 import { bytes, count, duration, esc, fill, lasted, none, percent, short } from "./text.js"
 import { PHASES, STEP_PHASES, heat } from "./colors.js"
@@ -15,7 +15,7 @@ const HEAT_STEPS = 160, APART_STEPS = 4 // with fast steps, a worker reports onl
 
 export function draw() {
   const end_s = now(), start_s = Math.max(end_s - state.window_s, first())
-  const loss = bucketed("orch.train.loss"), throughput = bucketed("orch.train.samples", { sum: true, rate: true })
+  const loss = bucketed("orch.train.loss"), throughput = state.job.mode ? { times: [], values: [] } : bucketed("orch.train.samples", { sum: true, rate: true })
   const smooth = ema(loss.values), marks = flags()
   const found = evaluated(), losses = colored(found.filter(({ label }) => isLoss(label)))
   drawEnding()
@@ -26,9 +26,9 @@ export function draw() {
     { label: "loss", ...loss, color: "#4f9cf9", alpha: 0.35, width: 1 },
     { label: "loss, smoothed", times: loss.times, values: smooth, color: "#4f9cf9", width: 2.2 },
     ...losses.map(line => ({ ...line, label: `${line.label}, evaluated` })),
-  ], { start_s, end_s, flags: marks, marks: checkpoints(), absent: "No loss yet: log one with run.log(loss=loss)." })
+  ], { start_s, end_s, flags: marks, marks: checkpoints(), absent: unseen("loss", "No loss yet: log one with run.log(loss=loss).") })
   drawLines("throughput", [{ label: "samples/s", ...throughput, color: "#2dd4a7", width: 2 }],
-    { start_s, end_s, floor: 0, flags: marks.filter(({ hue }) => hue === "--bad"), absent: "No samples have been reported yet." })
+    { start_s, end_s, floor: 0, flags: marks.filter(({ hue }) => hue === "--bad"), absent: unseen("samples", "No samples have been reported yet.") })
   drawArea("throughput", throughput, start_s, end_s)
   drawShares()
   const step_s = median(orderedSteps().slice(-20).map(([, workers]) => span(workers))) || 0
@@ -93,9 +93,9 @@ function drawFigures(loss, smooth, throughput) {
   fill(document.getElementById("figures"), [
     figure("step", count(step), "", Number.isFinite(job.steps_per_s) ? `${short(job.steps_per_s)} steps/s${Number.isFinite(job.remaining_s) ? `, ${lasted(job.remaining_s)} left` : ""}` : `epoch ${job.epoch ?? 0}`),
     figure("loss (smoothed)", short(last(smooth), Math.abs(last(smooth)) < 0.01 ? 2 : 4), "", "all workers", "", spark(smooth, "#4f9cf9")),
-    figure("throughput", count(rate), "/s", members ? `${count(rate / members)} each` : "samples", "", spark(throughput.values, "#2dd4a7")),
+    job.mode ? figure("throughput", "–", "", "not measured") : figure("throughput", count(rate), "/s", members ? `${count(rate / members)} each` : "samples", "", spark(throughput.values, "#2dd4a7")),
     figure("step time p50", ...middle, "slowest worker", "", spark(taken, "#a974f5")),
-    figure("goodput", Object.keys(shares).length ? percent(useful) : "–", Object.keys(shares).length ? "%" : "", "of workers' time", useful < 0.7 ? "var(--warn)" : ""),
+    job.mode ? figure("goodput", "–", "", "not measured") : figure("goodput", Object.keys(shares).length ? percent(useful) : "–", Object.keys(shares).length ? "%" : "", "of workers' time", useful < 0.7 ? "var(--warn)" : ""),
     figure("workers", wanted === null ? String(members ?? "–") : `${members ?? "–"}/${wanted}`, "", `view ${job.view?.number ?? "–"}`, wanted !== null && members < wanted ? "var(--warn)" : ""),
     healed ? figure("last recovery", ...healed, `${job.lost_steps ?? 0} steps lost, ${ago(recovery.start_s)}`, "var(--ok)")
       : figure("last recovery", "none", "", "no worker has died"),
@@ -139,7 +139,8 @@ function drawShares() {
   const place = document.getElementById("shares")
   if (!names.length) return fill(place, none("No step has been reported yet."))
   const useful = 1 - (shares.wait ?? 0) - (shares.recovery ?? 0) - (shares.data ?? 0)
-  fill(place, `<span class="big">${percent(useful)}%</span> <small>of the workers' time is spent on training</small>
+  fill(place, `${state.job.mode ? "<small>forward includes loading the data, and backward includes waiting for other ranks</small>"
+    : `<span class="big">${percent(useful)}%</span> <small>of the workers' time is spent on training</small>`}
     <div class="share">${names.map(name => `<i style="--c:${PHASES[name]};flex:${(100 * shares[name]).toFixed(2)}" title="${name}"></i>`).join("")}</div>
     <div class="shares">${names.map(name => `<div><span class="key" style="--c:${PHASES[name]}"></span>${name}<span class="number">${percent(shares[name])}%</span></div>`).join("")}</div>`)
 }
