@@ -59,6 +59,20 @@ def test_a_script_that_always_fails_ends_the_job_with_its_traceback_and_a_warnin
         assert "ValueError: a bad batch" in json.loads(file.read_text())["message"]["message"]
 
 
+def test_a_rank_that_deadlocks_while_its_model_is_freed_after_an_exception_is_ended(tmp_path):
+    (tmp_path / "train.py").write_text(
+        "import signal\n"
+        "class Model:\n"
+        "    def __del__(self, pause=signal.pause):\n"
+        "        while True: pause()\n"
+        "def train(model): raise ValueError('a bad batch')\n"
+        "train(Model())\n"
+    )
+    code, output = run(OURS, tmp_path, "--max-restarts", "0", "train.py")
+    assert code == 1
+    assert "rank 0 raised ValueError: a bad batch" in output
+
+
 def test_status_logs_and_telemetry_show_the_ranks_and_stop_gives_the_script_its_grace_period(tmp_path):
     with Receiver() as receiver, Command(Here(), tmp_path, os.environ | receiver.environment("grpc")) as job:
         job.begin("--nproc-per-node", "2", "--telemetry", "otlp", DDP, "--until", "never", "--on-term")
