@@ -14,13 +14,19 @@ SHELL = ("--no-python", "bash", "-c")
 PATIENT = ("--shutdown-timeout", str(2 * PATIENCE_S))
 
 
+def started(name):
+    return f"until [ -e up-{name} ]; do sleep 0.1; done"
+
+
 def upload(name):
-    return f"bash -c 'until [ -e go ]; do sleep 0.1; done; echo sent {name}; touch {name}'"
+    return f"bash -c 'touch up-{name}; until [ -e go ]; do sleep 0.1; done; echo sent {name}; touch {name}'"
 
 
 def test_a_job_waits_for_uploads_in_the_background_and_shows_their_output(tmp_path):
     with Command(Here(), tmp_path) as job:
-        job.begin(*PATIENT, *SHELL, f"env -i {upload('in-group')} & setsid {upload('in-session')} &")
+        job.begin(
+            *PATIENT, *SHELL, f"env -i {upload('in-group')} & setsid {upload('in-session')} & {started('in-session')}"
+        )
         job.until(lambda: "for processes that w0.1 has started" in job.output())
         (tmp_path / "go").touch()
         assert job.end() == 0, job.output()
@@ -41,7 +47,7 @@ def test_a_process_that_outlasts_the_shutdown_timeout_is_killed_with_a_warning(t
 
 def test_a_job_that_is_stopped_during_an_upload_is_not_finished(tmp_path):
     with Command(Here(), tmp_path) as job:
-        job.begin(*PATIENT, *SHELL, f"setsid {upload('sent')} &")
+        job.begin(*PATIENT, *SHELL, f"setsid {upload('sent')} & {started('sent')}")
         job.until(lambda: "for processes that w0.1 has started" in job.output())
         job.orch("stop")
         job.end()

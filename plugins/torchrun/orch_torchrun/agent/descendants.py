@@ -19,6 +19,7 @@ from orch_core.agent.worker_interface import Host
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.25  # between two searches
 QUIET_S = 1.0  # helpers such as multiprocessing's resource tracker exit within this time, and are not mentioned
 NAMES_SHOWN = 3
+SEARCHES, SEARCH_PAUSE_S = 8, 0.04  # a process is invisible while it forks and exits, or executes another program
 
 
 class Descendants:
@@ -63,10 +64,10 @@ class Descendants:
             self._release(rank, kills=True)
 
     async def _wait(self, rank: Child) -> None:
-        folder, announce = str(self._host.folder.path), self._host.supervisor.announce
+        announce = self._host.supervisor.announce
         signaled: set[int] = set()
         pause_s, is_announced = FIRST_PAUSE_S, False
-        while found := await asyncio.to_thread(lambda: _find(folder, rank) or _find(folder, rank)):  # one may fork
+        while found := await self._search(rank):
             now, names = time.monotonic(), ", ".join(sorted({name for name, _ in found.values()})[:NAMES_SHOWN])
             if now >= self._kill_at:
                 announce(
@@ -84,6 +85,15 @@ class Descendants:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
         self._release(rank, kills=bool(found))
+
+    async def _search(self, rank: Child) -> dict[int, tuple[str, int]]:
+        """Return a rank's descendants. Search repeatedly before finding none, but only twice if a restart waits."""
+        for number in range(SEARCHES):
+            found = await asyncio.to_thread(_find, str(self._host.folder.path), rank)
+            if found or (number and self._signal is not None):
+                return found
+            await asyncio.sleep(SEARCH_PAUSE_S if number else FIRST_PAUSE_S)
+        return {}
 
     def _release(self, rank: Child, *, kills: bool) -> None:
         if kills:
