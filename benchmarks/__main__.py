@@ -50,7 +50,7 @@ class Benchmark:
 BENCHMARKS = (
     Benchmark("recovery", "recovery.py", "--kills 10", "--kills 3 --epochs 150"),
     Benchmark("failover", "failover.py", "--kills 5", "--kills 2 --epochs 100"),
-    Benchmark("detection", "detection.py", "--kills 10", "--kills 3"),
+    Benchmark("detection", "kill_detection.py", "--kills 10", "--kills 3"),
     Benchmark(
         "join",
         "join.py",

@@ -47,7 +47,7 @@ from throughput import HANG_S, TORCHRUN, run
 from orch_checkpoint_local.store import LocalStore
 from orch_core.checkpoints import manifests
 from orch_core.contracts.ids import ViewNumber, WorkerId
-from orch_core.protocol.checkpoint.parts import Writers
+from orch_core.protocol.checkpoint.part_writers import Writers
 from orch_core.testing.live import LiveJob
 from orch_core.worker.checkpoint.storage_format import Part, load, write
 

@@ -18,7 +18,7 @@ from throughput import HANG_S, TORCHRUN, run
 
 from orch_core.testing.live import LiveJob
 
-SCRIPT = Path(__file__).parent / "workloads" / "framework.py"
+SCRIPT = Path(__file__).parent / "workloads" / "gpt2_in_frameworks.py"
 FRAMEWORKS = ("trainer", "accelerate", "lightning")
 
 

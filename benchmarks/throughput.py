@@ -15,7 +15,7 @@
 All train the same model on the same data with the same global batch and one thread per worker
 (`workloads/plain_ddp_orch_loops.py`). A speed of 1.25 means 1.25 times the other contestant's steps per second. It is
 the median over the pairs, and `middle` is the interquartile range. A turn's speed is that of its median step. Memory is
-the ratio of a worker's peak usage. Contestants stay alive while they wait (`gate.py`), so orch's agents and
+the ratio of a worker's peak usage. Contestants stay alive while they wait (`take_turns.py`), so orch's agents and
 coordinators slow all of them equally.
 
 `--only` takes names of workloads and contestants. `orch run` tunes malloc for large models (GLIBC_TUNABLES). If you set
@@ -37,7 +37,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from gate import Gate, Turn
+from take_turns import Gate, Turn
 
 from orch_core.testing.die_with_parent import end_with_parent
 from orch_core.testing.live import LiveJob

@@ -32,7 +32,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
-from gate import Gate
+from take_turns import Gate
 from throughput import HANG_S, SCRIPT
 
 from orch_core.testing.live import marked

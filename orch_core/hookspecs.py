@@ -210,7 +210,7 @@ def orch_make_leader_rules() -> object | None:
     Called once in each coordinator of such a job. The types involved are internal, and may change in any release.
 
     Returns:
-        An ``orch_core.protocol.leader.rules.Rules``. None is an error.
+        An ``orch_core.protocol.leader.pluggable_rules.Rules``. None is an error.
     """
 
 

@@ -1,8 +1,8 @@
 """Rules that make one value out of the values that several parts of a batch have produced.
 
-No rule is assumed. :mod:`orch_core.adapters.batch_split_trial` computes a batch both whole and in parts, and keeps for
-each value the rules that reproduce the whole. A value is anything that a pass produces besides its gradient: a change
-of the script's objects, a logged number, an output of `training_step`.
+No rule is assumed. :mod:`orch_core.adapters.whole_vs_split_batch_trial` computes a batch both whole and in parts, and
+keeps for each value the rules that reproduce the whole. A value is anything that a pass produces besides its gradient:
+a change of the script's objects, a logged number, an output of `training_step`.
 """
 
 import functools

@@ -1,8 +1,8 @@
 """A script's own loop over a framework's batches, in which the code after the backward pass sees the whole batch.
 
 If the batch is divided, each pass is a run of the loop's body up to its backward pass, as with ``run.loader``.
-What the pass has changed is merged as in :mod:`orch_core.adapters.training`. So are the variables that the script reads
-after the backward pass, such as the loss and the logits.
+What the pass has changed is merged as in :mod:`orch_core.adapters.framework_training_step`. So are the variables that
+the script reads after the backward pass, such as the loss and the logits.
 
 If it is not divided, every worker runs the body on the whole batch, and one of them runs the backward pass. That needs
 no second run of the body, so it also works for loops that orch cannot repeat, such as those that call `next()`.
@@ -20,13 +20,13 @@ import torch
 from torch import Tensor
 
 from orch_core.adapters import object_changes, variable_liveness
+from orch_core.adapters.allowed_batch_splits import Division
+from orch_core.adapters.framework_training_step import MicroBatchLoader, Training, undoable
 from orch_core.adapters.object_changes import SENT_BYTES, Snapshot
 from orch_core.adapters.partial_batch_results import Outcome, Piece
 from orch_core.adapters.script_variables import SCALARS, Variables, scope_name, scopes_of, script_frames
-from orch_core.adapters.training import MicroBatchLoader, Training, undoable
-from orch_core.adapters.trial_results import Division
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_core.worker.internals import frames, loop_body_replay
+from orch_core.worker.internals import frame_variables, loop_body_replay
 from orch_core.worker.loops.loader_loop import Iterations, IterationStage, _Iteration
 
 Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
@@ -148,7 +148,7 @@ class OwnLoop(Iterations):
         if frame is not None:
             callers = script_frames(frame)
             is_loop = [
-                loop_body_replay.ITEMS in frames.seen(one, [loop_body_replay.ITEMS])
+                loop_body_replay.ITEMS in frame_variables.seen(one, [loop_body_replay.ITEMS])
                 if is_replay
                 else one is self._body.frame
                 for one in callers
@@ -157,7 +157,7 @@ class OwnLoop(Iterations):
                 is_loop = [one.f_code.co_name == "<module>" for one in callers]
             *helpers, loop = callers[: is_loop.index(True) + 1]
             if is_replay and loop.f_code.co_name != "<module>":
-                scopes = {scope_name(self._body.frame): frames.variables(loop)}
+                scopes = {scope_name(self._body.frame): frame_variables.variables(loop)}
             places = dict(self._read_later(loop, helpers))
         if not is_replay:
             self._places = places
@@ -174,7 +174,7 @@ class OwnLoop(Iterations):
         yield from _places("", loop, [access for access in accesses if access[0] in self._temporaries])
         known = {id(entry.value) for entry in self._before.table.entries.values()} if helpers else set()
         for frame in helpers:
-            own = frames.variables(frame)
+            own = frame_variables.variables(frame)
             others = {
                 name for name, value in own.items() if callable(value) or id(value) in known or _is_context(value)
             }
@@ -328,7 +328,7 @@ def _places(where: str, frame: FrameType, accesses: Sequence[variable_liveness.A
 
     A mutable mapping yields one triple for each item. `where` is appended to each name.
     """
-    known = frames.seen(frame, {access[0] for access in accesses}) if accesses else {}
+    known = frame_variables.seen(frame, {access[0] for access in accesses}) if accesses else {}
     is_module = frame.f_code.co_name == "<module>"
     local = {*frame.f_code.co_varnames, *frame.f_code.co_cellvars}
     for name, *keys in sorted(accesses, key=str):

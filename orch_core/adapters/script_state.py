@@ -16,7 +16,7 @@ from torch import Tensor
 from orch_core.adapters import object_changes
 from orch_core.adapters.object_changes import BIND, COPIED_BYTES, OVERWRITE, REMOVE, UNSENDABLE, Changes, Snapshot
 from orch_core.adapters.script_variables import COLLECTIONS, MANY, SCALARS, Entry, Kind, Path, ScriptObjects, shown
-from orch_core.worker.state.variables import LoopVariables
+from orch_core.worker.state.kept_local_variables import LoopVariables
 
 TEMPORARY_BYTES = 64 << 10  # the last loss is worth sending, the last logits are not
 NEW_VARIABLE_BYTES = 64 << 20  # for each value in a variable that did not exist when training began

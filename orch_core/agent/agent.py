@@ -1,8 +1,8 @@
 """The agent's main loop, which reconciles the processes that should run on this host with those that do.
 
 Events such as a death, an update from the leader or a signal only wake the loop;
-:func:`orch_core.protocol.agent.children.reconcile` decides what it does. Logs, events, hooks and the display have
-their own threads, so that a slow disk, terminal or plugin does not hold up the loop through them.
+:func:`orch_core.protocol.agent.worker_restart_rules.reconcile` decides what it does. Logs, events, hooks and the
+display have their own threads, so that a slow disk, terminal or plugin does not hold up the loop through them.
 
 `orch run` has one agent, which fills all slots and also runs the coordinators. `orch agent` runs a :class:`Part` of a
 job, and `orch worker` runs a part that is a single worker. The agent that `orch run --on` leaves on the submitting
@@ -26,8 +26,8 @@ from orch_core.agent.folder import HOST, JobFolder
 from orch_core.agent.leader_connection import Connect, LeaderConnection
 from orch_core.agent.report.curve_keeper import CurveKeeper
 from orch_core.agent.report.display_interface import JobDisplay, JobSnapshot
-from orch_core.agent.report.event_reporter import EventReporter
-from orch_core.agent.report.status import EventLog, Reporter, first_failure, stamped
+from orch_core.agent.report.event_delivery import EventReporter
+from orch_core.agent.report.status_and_summary import EventLog, Reporter, first_failure, stamped
 from orch_core.agent.spawn.environment import (
     COLD_START,
     environment,
@@ -48,8 +48,8 @@ from orch_core.contracts.status import Offer, Progress
 from orch_core.contracts.summary import Summary
 from orch_core.curves.file_format import run_folder
 from orch_core.local.priority import raise_priority
-from orch_core.protocol.agent.children import Intent, inherited
 from orch_core.protocol.agent.shutdown import Closing
+from orch_core.protocol.agent.worker_restart_rules import Intent, inherited
 from orch_core.protocol.job_summary import exit_code, summarize
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.rpc.leader_stream import LeaderStream

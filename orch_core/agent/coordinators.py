@@ -21,7 +21,7 @@ from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId, WorkerId
 from orch_core.filesystem import free_bytes
-from orch_core.protocol.exit_phrases import how_it_ended
+from orch_core.protocol.exit_code_descriptions import how_it_ended
 
 STEADY_S = 5.0  # a process that exits sooner than this counts as a failed start
 FIRST_DELAY_S, LONGEST_DELAY_S = 0.1, 5.0

@@ -9,7 +9,7 @@ from orch_core.contracts.device_messages import DeviceReport
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import WorkerId
 from orch_core.local.exit_report import ExitReport
-from orch_core.protocol.agent.devices import CHECK_S
+from orch_core.protocol.agent.device_assignment import CHECK_S
 
 CHECK_TIMEOUT = "ORCH_DEVICE_CHECK_TIMEOUT"
 

@@ -17,8 +17,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from orch_core.agent import previous_runs, saved_state
-from orch_core.agent.previous_runs import DESCRIPTION, SUMMARY
+from orch_core.agent import archive_previous_runs, cluster_state_files
+from orch_core.agent.archive_previous_runs import DESCRIPTION, SUMMARY
 from orch_core.contracts import codec
 from orch_core.contracts.address import joined, split
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
@@ -212,7 +212,7 @@ def claim(root: Path, name: JobName) -> JobFolder:
             )
         _sign(lock)
         made = [*(path / name for name in (*SUBFOLDERS, OUTPUTS)), *path.glob("coordinator-*")]
-        before = previous_runs.archive_last_run(path, LOCK, made)
+        before = archive_previous_runs.archive_last_run(path, LOCK, made)
         (path / SUMMARY).unlink(missing_ok=True)  # of a run that ended before its first event
         for each in SUBFOLDERS:
             (path / each).mkdir(mode=0o700)
@@ -333,8 +333,8 @@ def read_description(path: Path) -> JobFile:
 
 def _found_again(path: Path, described: JobFile) -> JobFile:
     if described.spec.coordinators_move:
-        saved = saved_state.newest(path, described, saved_state.RECENT)
-        return described if saved is None else saved_state.moved(described, saved.coordinators, saved.revision)
+        saved = cluster_state_files.newest(path, described, cluster_state_files.RECENT)
+        return described if saved is None else cluster_state_files.moved(described, saved.coordinators, saved.revision)
     if not described.whereabouts:
         return described
     from orch_core.network.hosts import read_list  # imported late, because it imports asyncio
@@ -444,12 +444,12 @@ def _try_lock(lock: int) -> bool:
 def bring_back(path: Path) -> None:
     """Restore checkpoints that an older release moved to ``previous/``, unless a running job has locked the folder."""
     with contextlib.suppress(OSError):
-        if not previous_runs.keeps_checkpoints(path):
+        if not archive_previous_runs.keeps_checkpoints(path):
             return
         lock = os.open(path / LOCK, os.O_RDWR | os.O_CLOEXEC)
         try:
             if _try_lock(lock):
-                previous_runs.bring_back(path)
+                archive_previous_runs.bring_back(path)
         finally:
             os.close(lock)
 

@@ -8,13 +8,13 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from typing import Protocol
 
-from orch_core.agent.report.status import Reporter
+from orch_core.agent.report.status_and_summary import Reporter
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import GlobalStep, Term
 from orch_core.contracts.status import AgentStatus, Progress
-from orch_core.protocol.agent.children import Process
+from orch_core.protocol.agent.worker_restart_rules import Process
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.rpc import leader_outage
 from orch_core.rpc.leader_outage import Absence, Back, Missed

@@ -9,8 +9,8 @@ from orch_core.agent.spawn.process import Child
 from orch_core.contracts.cluster_state import Stuck
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.status import Stacks
-from orch_core.local import stacks
-from orch_core.local.crash_note import read_note
+from orch_core.local import stack_dump_signal
+from orch_core.local.last_position_crash_note import read_note
 
 ANSWER_S = 1.0  # timeout; a stopped process or one in an uninterruptible call does not respond
 SETTLE_S = 0.05  # a dump is complete when its file has not grown for this long
@@ -57,22 +57,22 @@ class StackCollector:
         return due
 
     def _ask(self, entry: Stuck, child: Child, now: float) -> _Request:
-        size = stacks.size(stacks.path_of(self._folder, entry.worker))
-        if stacks.answers(child.pid):
-            child.signal(stacks.SIGNAL)
+        size = stack_dump_signal.size(stack_dump_signal.path_of(self._folder, entry.worker))
+        if stack_dump_signal.answers(child.pid):
+            child.signal(stack_dump_signal.SIGNAL)
         logger.info("event=worker-stuck worker=%s step=%d shard=%s", entry.worker, entry.step, entry.shard)
         return _Request(_identity(entry), now, size, size, now)
 
     def _is_answered(self, entry: Stuck, request: _Request, now: float) -> bool:
-        path = stacks.path_of(self._folder, entry.worker)
-        if (size := stacks.size(path)) != request.size:
+        path = stack_dump_signal.path_of(self._folder, entry.worker)
+        if (size := stack_dump_signal.size(path)) != request.size:
             request.size, request.grew_at = size, now
         settled = request.size > request.began and now - request.grew_at >= SETTLE_S
         if not settled and now - request.asked_at < ANSWER_S:
             return False
         request.answered = True
         note = read_note(self._folder / "notes" / entry.worker)
-        frame, text = stacks.read(path, request.began)
+        frame, text = stack_dump_signal.read(path, request.began)
         self._on_stacks(entry, Stacks(entry.step, entry.shard, note, frame, text))
         return True
 

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from orch_core.agent.folder import JobFolder
-from orch_core.agent.report.status import Reporter
+from orch_core.agent.report.status_and_summary import Reporter
 from orch_core.agent.report.step_telemetry_export import Journals
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Spawner
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.ids import AgentId, GlobalStep
 from orch_core.contracts.job import JobFile
-from orch_core.protocol.agent.children import Intent, Process
+from orch_core.protocol.agent.worker_restart_rules import Intent, Process
 
 
 class Supervisor(Protocol):
@@ -49,7 +49,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """The agent's inputs to one round of reconciliation; see :func:`orch_core.protocol.agent.children.reconcile`."""
+    """The agent's inputs to one round of reconciliation (`worker_restart_rules.reconcile`)."""
 
     cluster_state: ClusterState | None
     intent: Intent

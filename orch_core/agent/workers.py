@@ -1,6 +1,6 @@
 """The worker processes of one host: starting them, tracking their state, and collecting what they leave on exit.
 
-:func:`orch_core.protocol.agent.children.reconcile` decides which workers should run.
+:func:`orch_core.protocol.agent.worker_restart_rules.reconcile` decides which workers should run.
 """
 
 import logging
@@ -14,9 +14,9 @@ from typing import Any, assert_never
 
 from orch_core.agent.device_reports import DeviceReports, check_timeout_s
 from orch_core.agent.folder import JobFolder
-from orch_core.agent.report.status import ExitRecord, Reporter, read_failure
+from orch_core.agent.report.status_and_summary import ExitRecord, Reporter, read_failure
 from orch_core.agent.report.step_telemetry_export import Journals
-from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn import orphan_guardian
 from orch_core.agent.spawn.deathwatch import DeathWatch
 from orch_core.agent.spawn.environment import worker_environment
 from orch_core.agent.spawn.fork_client import ForkServer, PendingFork
@@ -32,15 +32,24 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Stacks
-from orch_core.local.crash_note import read_note, read_view
 from orch_core.local.death_detection_lock import VARIABLE as LIFELINE
 from orch_core.local.death_detection_lock import Lifeline
 from orch_core.local.exit_report import VARIABLE as EXIT_REPORT
 from orch_core.local.exit_report import ExitReport
+from orch_core.local.last_position_crash_note import read_note, read_view
 from orch_core.local.step_timing_ring_buffer import VARIABLE as JOURNAL
-from orch_core.protocol.agent.children import Action, Kill, Process, Signal, Start, observe, prune, reconcile
-from orch_core.protocol.agent.devices import free_device_for_main
-from orch_core.protocol.worker.leaderless import LeaderlessEnd
+from orch_core.protocol.agent.device_assignment import free_device_for_main
+from orch_core.protocol.agent.worker_restart_rules import (
+    Action,
+    Kill,
+    Process,
+    Signal,
+    Start,
+    observe,
+    prune,
+    reconcile,
+)
+from orch_core.protocol.worker.leaderless_timeouts import LeaderlessEnd
 
 UNKILLABLE_S = 60.0  # a worker that SIGKILL has not ended by then is blocked in the driver of its failed device
 
@@ -285,7 +294,7 @@ class Workers:
         self._spawner.forget(child)
         self._pump.ended(worker)
         del self._children[worker]
-        self._supervisor.in_background(guardian.sweep, str(self._folder.path), worker)
+        self._supervisor.in_background(orphan_guardian.sweep, str(self._folder.path), worker)
         logger.info("event=worker-ended worker=%s exit_code=%s", worker, child.exit_code)
         self._supervisor.changed()
 

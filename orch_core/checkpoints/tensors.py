@@ -18,7 +18,7 @@ from typing import IO, Any
 from orch_core.checkpoints import manifests
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.local.parameter_names import exported
+from orch_core.local.unwrapped_parameter_names import exported
 
 PIECE = 16 << 20  # bytes per read. For larger pieces the C library maps new memory each time
 AHEAD = 2  # pieces that are read ahead

@@ -99,7 +99,7 @@ def supervise(
 
     Returns None, without saving a summary, if the submitting host's agent exits while the job continues.
     """
-    from orch_core.agent.report.status import write_summary
+    from orch_core.agent.report.status_and_summary import write_summary
 
     exporter = plugins.make_exporter(job.spec, name, "agent")
     sys.setswitchinterval(SWITCH_S)

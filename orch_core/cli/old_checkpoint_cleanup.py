@@ -16,9 +16,9 @@ from orch_core.agent import folder
 from orch_core.checkpoints import manifests, runs
 from orch_core.checkpoints.runs import Run
 from orch_core.cli.options.run_options import RunOptions
-from orch_core.cli.output.progress import sized
-from orch_core.cli.resume import search
-from orch_core.cli.resume.search import Resumed, StoredRuns
+from orch_core.cli.output.checkpoint_read_progress import sized
+from orch_core.cli.resume import find_checkpoints
+from orch_core.cli.resume.find_checkpoints import Resumed, StoredRuns
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import OrchError
 
@@ -74,12 +74,16 @@ def _stored_runs(options: RunOptions) -> Iterator[StoredRuns]:
     root = folder.home()
     if options.job is not None:
         if options.asked.shares_place:
-            yield search.in_location(options.asked.checkpoint, options.job)
-        yield from search.of_folder(root / options.job)
+            yield find_checkpoints.in_location(options.asked.checkpoint, options.job)
+        yield from find_checkpoints.of_folder(root / options.job)
         return
-    same = (path for path in folder.newest_first(root) if search.is_of(path, options.asked.script, options.asked.args))
-    for path in islice((path for path in same if not folder.is_living(path)), search.JOBS_COMPARED):
-        for stored in search.of_folder(path):
+    same = (
+        path
+        for path in folder.newest_first(root)
+        if find_checkpoints.is_of(path, options.asked.script, options.asked.args)
+    )
+    for path in islice((path for path in same if not folder.is_living(path)), find_checkpoints.JOBS_COMPARED):
+        for stored in find_checkpoints.of_folder(path):
             if stored.runs.meant is not None and stored.runs.meant.has_finished:
                 return
             yield stored

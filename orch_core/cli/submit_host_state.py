@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_core.agent import folder, saved_state
-from orch_core.agent.previous_runs import DESCRIPTION, SUMMARY
+from orch_core.agent import cluster_state_files, folder
+from orch_core.agent.archive_previous_runs import DESCRIPTION, SUMMARY
 from orch_core.cli.options.shared import DASHBOARD_HOST
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Unreachable
@@ -70,7 +70,7 @@ def abandon(path: Path, *, answers: bool) -> None:
     `answers` is true if a coordinator does answer. Raises Unreachable if neither that nor the backend shows that this
     host can reach the job at all.
     """
-    from orch_core.agent.cluster.launchers import reaches
+    from orch_core.agent.cluster.launcher_factory import reaches
     from orch_core.coordinator.status_document import unheard
     from orch_core.protocol.job_summary import summarize
 
@@ -78,7 +78,7 @@ def abandon(path: Path, *, answers: bool) -> None:
         if found is None:
             return
         job, launcher = found
-        state = saved_state.newest(path, job)
+        state = cluster_state_files.newest(path, job)
         hosts = set() if state is None else state.hosts_in_use
         if not answers and not reaches(launcher, hosts):
             raise Unreachable(f"neither the coordinators nor the hosts of job {job.job} answer: check the network")
@@ -90,9 +90,9 @@ def abandon(path: Path, *, answers: bool) -> None:
 @contextlib.contextmanager
 def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
     """Collect an unattended job's output, and yield the job and its launcher unless it has ended."""
-    from orch_core.agent.cluster import launchers
+    from orch_core.agent.cluster import launcher_factory
     from orch_core.agent.report import curve_keeper
-    from orch_core.agent.report.remote_logs import RemoteLogs
+    from orch_core.agent.report.remote_output_reader import RemoteLogs
 
     if not is_unattended(path):
         yield None
@@ -102,14 +102,14 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
         if not is_unattended(path) or job.spec.cluster is None:
             yield None
             return
-        launcher = launchers.of_job(path, job, launchers.inherited_variables())
+        launcher = launcher_factory.of_job(path, job, launcher_factory.inherited_variables())
         try:
             launcher.collect()
             outputs = RemoteLogs(path / folder.OUTPUTS, lambda name: path / folder.LOGS / f"{name}.out", job.started_at)
             while outputs.read():
                 pass
             if (record := outputs.record) is not None and record.revision > job.revision:
-                job = saved_state.moved(job, record.coordinators, record.revision)
+                job = cluster_state_files.moved(job, record.coordinators, record.revision)
                 write_atomically(path / DESCRIPTION, codec.encode(job), mode=0o600)
             if record is not None and record.summary is not None:
                 _end(path, record.summary)
@@ -123,7 +123,7 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
 
 
 def _end(path: Path, summary: Summary) -> None:
-    from orch_core.agent.report.status import write_summary
+    from orch_core.agent.report.status_and_summary import write_summary
 
     write_summary(summary, path / SUMMARY)
     if copy := read(path).summary:

@@ -71,9 +71,10 @@ class Dashboard(ABC):
     def receiver_for_hosts(self) -> str:
         """Return the OTLP endpoint for processes on other hosts that `orch run --on` started, or "" for none.
 
-        An https://HOST:PORT endpoint requires a certificate of the job (:mod:`orch_core.network.authority`). An
-        http://HOST:PORT endpoint requires the job's token as ``authorization: Bearer``. If the job's coordinators move,
-        senders connect through a relay on their own host, so the certificate must also be valid for 127.0.0.1.
+        An https://HOST:PORT endpoint requires a certificate of the job
+        (:mod:`orch_core.network.certificate_authority`). An http://HOST:PORT endpoint requires the job's token as
+        ``authorization: Bearer``. If the job's coordinators move, senders connect through a relay on their own host, so
+        the certificate must also be valid for 127.0.0.1.
         """
         return ""
 

@@ -27,12 +27,12 @@ from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Status, WorkerStatus
 from orch_core.coordinator.election_monitor import Elections
-from orch_core.coordinator.membership import Membership
 from orch_core.coordinator.publish import Board
+from orch_core.coordinator.replica_group_changes import Membership
 from orch_core.coordinator.status_document import saved_at
-from orch_core.protocol.leader import decision
+from orch_core.protocol.leader import next_cluster_state
 from orch_core.protocol.leader.leader_state import HEARD_LIMIT, Clock, Judge
-from orch_core.protocol.leader.rules import Rules
+from orch_core.protocol.leader.pluggable_rules import Rules
 
 PROGRESS_S = 0.1  # progress is published at most this often
 HEARTBEAT_INTERVAL_S = 0.5  # ... and this often even if nothing has changed
@@ -73,7 +73,7 @@ class Leader:
         first: ClusterState | None = None,
     ) -> None:
         """Set up the role. `first` is the cluster state to begin with if the log has none, instead of a new job's."""
-        self._first = first or decision.initial_cluster_state(spec, started_at)
+        self._first = first or next_cluster_state.initial_cluster_state(spec, started_at)
         self._consensus = consensus
         self._spec = spec
         self._board = board
@@ -202,9 +202,9 @@ class _LeaderTerm:
         """Take over the existing cluster state, or else `first`, then commit and return it."""
         term, known = self._leadership.term, self._leadership.document
         cluster_state = first if known is None else codec.decode(ClusterState, known)
-        cluster_state = decision.next_run(cluster_state, spec, started_at) or cluster_state
+        cluster_state = next_cluster_state.next_run(cluster_state, spec, started_at) or cluster_state
         name = secrets.token_hex(4) if self._judge.alone else ""
-        return await self._commit(decision.took_over(cluster_state, term, self._wall(), name))
+        return await self._commit(next_cluster_state.took_over(cluster_state, term, self._wall(), name))
 
     async def run_loop(self) -> None:
         """Collect statuses, execute commands, commit decisions and publish progress until the term ends."""

@@ -13,7 +13,7 @@ from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import CoordinatorAddress, JobFile
 from orch_core.contracts.status import Progress, WorkerProgress
-from orch_core.protocol.leader.decision import initial_cluster_state
+from orch_core.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_core.protocol.time_estimate import remaining_s
 
 EVENTS_SHOWN = 10

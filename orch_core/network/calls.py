@@ -11,7 +11,7 @@ from orch_core import network
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network import links, tls
-from orch_core.network.authority import NAME, identity
+from orch_core.network.certificate_authority import NAME, identity
 from orch_core.network.hosts import leaves_host
 
 KEEPALIVE_MS = 2_000  # a host that is gone is noticed within twice this; also becomes TCP_USER_TIMEOUT

@@ -34,7 +34,7 @@ def configure(sock: socket.socket) -> None:
     """Make `sock` non-blocking and, if it is a TCP socket, enable TCP_NODELAY and keepalives.
 
     TCP_USER_TIMEOUT is not set, because it also ends a connection whose peer is alive but does not read, as a member
-    does during a long pass. `dataplane.wire.tcp.unreachable` checks connections with data in flight. An unresponsive
+    does during a long pass. `tcp_framing.unreachable` checks connections with data in flight. An unresponsive
     *process* is detected by its missing statuses.
     """
     sock.setblocking(False)

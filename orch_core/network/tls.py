@@ -1,4 +1,4 @@
-"""Mutual TLS 1.3 on a connected socket, with the job's certificates from :mod:`orch_core.network.authority`.
+"""Mutual TLS 1.3 on a connected socket, with the job's certificates from :mod:`.certificate_authority`.
 
 :class:`Sealed` has the methods of a socket, so other code need not know whether a connection is encrypted. A plain
 ``ssl.SSLSocket`` is not enough: asyncio refuses it, and it has no scatter/gather I/O.
@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self, cast
 
-from orch_core.network.authority import NAME, Identity, identity
+from orch_core.network.certificate_authority import NAME, Identity, identity
 from orch_core.network.hosts import stays_here
 
 HANDSHAKE_S = 2.0  # many concurrent handshakes may share a CPU

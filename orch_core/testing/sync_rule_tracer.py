@@ -29,7 +29,7 @@ from orch_core.contracts.sync import Bucket, Comm, GradientSync
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.strategy.comm import Request
-from orch_core.dataplane.tensors.layout import Layout
+from orch_core.dataplane.tensors.bucket_layout import Layout
 
 COMPARED_UP_TO = 1 << 12  # elements; for a larger tensor, only the version counter is compared
 DEEPEST = 4  # levels of objects and collections in an attribute

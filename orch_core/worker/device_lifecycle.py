@@ -1,7 +1,8 @@
 """A worker's care of its device: selecting it, checking it before use, and exiting when it has failed.
 
-The worker only reports to its agent, which decides about the device (:mod:`orch_core.protocol.agent.devices`). The
-agent also enforces the deadline of a check, because a driver that hangs may hold the GIL.
+The worker only reports to its agent, which decides about the device
+(:mod:`orch_core.protocol.agent.device_assignment`). The agent also enforces the deadline of a check, because a driver
+that hangs may hold the GIL.
 
 The check runs in ``orch.init()`` and not earlier, so that the script can still set the variables that CUDA reads when
 it starts. If it fails, the worker exits as soon as it needs the device. A script that keeps its model on the CPU never

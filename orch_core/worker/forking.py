@@ -23,7 +23,7 @@ import torch
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local import proc
-from orch_core.worker.internals.clone_parent import can_clone, clone, refresh_native_id
+from orch_core.worker.internals.fork_as_sibling import can_clone, clone, refresh_native_id
 
 PLACEHOLDER = b"ORCH_WORKER=nursery"  # followed by padding, so that any worker's id fits
 UNFIT = 3  # exit code: workers cannot be forked here, and retrying does not help
@@ -116,7 +116,7 @@ def _given_up(handshake: socket.socket) -> bool:
 def _initialize_worker(
     control: socket.socket, handshake: socket.socket, agent: int, fds: Sequence[int]
 ) -> WorkerRequest:
-    """Set up a newly forked process as :mod:`orch_core.agent.spawn.exec_child` and a new interpreter would.
+    """Set up a newly forked process as the agent's `die_with_parent_wrapper` and a new interpreter would.
 
     Returns the request once the agent has sent ``go``.
     """

@@ -21,7 +21,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.local import (
     death_detection_lock,
     setenv_race_workaround,
-    stacks,
+    stack_dump_signal,
     step_timing_ring_buffer,
 )
 from orch_core.local.shared_memory import attach
@@ -34,7 +34,7 @@ from orch_core.worker.script_loader import program
 from orch_core.worker.session import Session
 from orch_core.worker.settings import WorkerSettings, read_settings
 from orch_core.worker.view.control_thread import ControlThread, ignore_signal
-from orch_core.worker.view.thread_bridge import ControlBridge
+from orch_core.worker.view.shared_thread_state import ControlBridge
 
 LINGER_S = 5.0  # for threads and exporters that still run when the script has ended
 FLUSH_S = 0.2
@@ -128,7 +128,7 @@ def _show_stacks_on_signal(setting: WorkerSettings) -> None:
     if setting.folder is None:
         return
     try:
-        stacks.write_on_signal(stacks.path_of(setting.folder, setting.worker))
+        stack_dump_signal.write_on_signal(stack_dump_signal.path_of(setting.folder, setting.worker))
     except OSError as error:
         logger.warning("event=no-stacks why=%r", str(error))  # the agent sees that there is no handler
 

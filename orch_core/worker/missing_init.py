@@ -22,7 +22,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 import orch_core
 from orch_core import extras, plugins
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
-from orch_core.worker.internals.frames import callers
+from orch_core.worker.internals.frame_variables import callers
 from orch_core.worker.internals.import_hooks import KIND
 from orch_core.worker.session import Session
 

@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 import torch
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.worker.loops.epoch_and_batch_iterables import Batches, Epochs
 from orch_core.worker.loops.evaluation import Evaluation
-from orch_core.worker.loops.iterables import Batches, Epochs
 from orch_core.worker.loops.training_loader import TrainingLoader
 from orch_core.worker.session import Session
 from orch_core.worker.settings import read_settings

@@ -22,25 +22,25 @@ from orch_core.contracts.keep_best_metric import Metric
 from orch_core.contracts.status import Note
 from orch_core.dataplane.device.transport_selection import TransportOptions
 from orch_core.dataplane.step.reducer import GradientReducer
-from orch_core.dataplane.tensors.layout import Layout
+from orch_core.dataplane.tensors.bucket_layout import Layout
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
-from orch_core.local.crash_note import NoteWriter
+from orch_core.local.last_position_crash_note import NoteWriter
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.worker import accelerator, script_errors
 from orch_core.worker.checkpoint.save_file_once import FileSaver
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
 from orch_core.worker.device_lifecycle import DeviceGuard
-from orch_core.worker.loops.collectives import Gathering
+from orch_core.worker.loops.gather_map_once import Gathering
 from orch_core.worker.loops.loop_setup import ONE_TRAINING, Loops
 from orch_core.worker.seeds import fingerprint, seed_all
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.standalone import SummaryFile, standalone_bridge
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.kept_local_variables import LoopVariables, check_names
+from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.recurrent_state import Carried, CarriedValues, Values
-from orch_core.worker.state.variables import LoopVariables, check_names
 from orch_core.worker.step.curve_recorder import CurveRecorder
 from orch_core.worker.step.driver import StepDriver
-from orch_core.worker.view.thread_bridge import Announcement, ControlBridge
+from orch_core.worker.view.shared_thread_state import Announcement, ControlBridge
 
 FAILING_S = 10.0  # time limit for the checkpoint that is written when the script fails
 

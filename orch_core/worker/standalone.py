@@ -14,7 +14,7 @@ from orch_core.protocol.sharding.shard_assignment import Position
 from orch_core.protocol.worker.member import make_plan
 from orch_core.protocol.worker.stepper import Instructions
 from orch_core.worker.settings import WorkerSettings
-from orch_core.worker.view.thread_bridge import ControlBridge, Told
+from orch_core.worker.view.shared_thread_state import ControlBridge, Told
 
 REASON = "a job of one"
 

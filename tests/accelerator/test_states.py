@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.worker.state.capture import install
 from tests.worker.state.test_capture import captured, net, prepared, sent
 

@@ -234,7 +234,7 @@ def test_helpers_of_a_killed_worker_go_with_it(run):
 def test_a_killed_guardian_is_no_harm(run):
     job = run(worker=HELPERS + WAITS, leader="starts")
     job.wait_for_files("up-w0.1", "up-w1.1")
-    guardian = next(pid for pid, command in job.living().items() if "guardian.py" in command)
+    guardian = next(pid for pid, command in job.living().items() if "orphan_guardian.py" in command)
     os.kill(guardian, signal.SIGKILL)
     job.wait_until(lambda: proc.state(guardian) in ("Z", "X", ""), "the guardian stayed")
     os.kill(next(pid for pid in job.living() if worker_of(pid) == "w0.1"), signal.SIGKILL)

@@ -295,7 +295,7 @@ print(np.random.rand(), uuid.uuid4(), next(tempfile._get_candidate_names()),
 
 def test_what_a_worker_forks_is_known_by_its_id(bench):
     """The agent finds and kills a dead worker's helper processes by their environment in /proc."""
-    from orch_core.agent.spawn import guardian
+    from orch_core.agent.spawn import orphan_guardian
 
     async def run():
         await bench.decided()
@@ -305,10 +305,10 @@ def test_what_a_worker_forks_is_known_by_its_id(bench):
         child, _ = await bench.begin("w2.7", True, f"os.chdir({str(bench.folder)!r})\n{code}")
         await bench.until(lambda: len(list(bench.folder.glob("*.up"))) == 2)
         ids = {int(path.stem) for path in bench.folder.glob("*.up")}
-        assert set(guardian.members(str(bench.folder), "w2.7")) == ids
+        assert set(orphan_guardian.members(str(bench.folder), "w2.7")) == ids
         child.kill()
         await bench.end(child)
-        assert guardian.sweep(str(bench.folder), "w2.7") == 1
+        assert orphan_guardian.sweep(str(bench.folder), "w2.7") == 1
 
     bench.runner.run(run())
 

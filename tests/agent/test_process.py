@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn import orphan_guardian
 from orch_core.agent.spawn.process import Spawner
 from orch_core.local import syscalls
 
@@ -60,13 +60,13 @@ def test_a_childs_end_is_noticed_with_its_exit_code(spawner):
 def test_a_sweep_ends_the_jobs_processes_and_no_others(tmp_path, spawner):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
     with (
-        subprocess.Popen(["cat"], env={guardian.MARKER: str(tmp_path)}, **pipes) as its_own,
-        subprocess.Popen(["cat"], env={guardian.MARKER: "/elsewhere"}, **pipes) as another,
+        subprocess.Popen(["cat"], env={orphan_guardian.MARKER: str(tmp_path)}, **pipes) as its_own,
+        subprocess.Popen(["cat"], env={orphan_guardian.MARKER: "/elsewhere"}, **pipes) as another,
     ):
         for process in (its_own, another):  # Popen can return before /proc shows the environment
             process.stdin.write(b"x")
             assert process.stdout.read(1) == b"x"
-        assert guardian.sweep(str(tmp_path)) == 1
+        assert orphan_guardian.sweep(str(tmp_path)) == 1
         assert its_own.wait() == -signal.SIGKILL
         assert another.poll() is None
         another.kill()

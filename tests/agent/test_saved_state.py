@@ -7,10 +7,10 @@ from threading import Barrier
 
 import pytest
 
-from orch_core.agent import saved_state
+from orch_core.agent import cluster_state_files
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.job import SAVED_STATE, ClusterSpec, CoordinatorAddress, JobFile, JobSpec
-from orch_core.protocol.agent import revival
+from orch_core.protocol.agent import coordinator_restart_rule
 
 C0 = Replica("c0", "submitter", "login", "login:1", "login:2")
 C1 = Replica("c1", "n1-id", "n1", "n1:1", "n1:2")
@@ -35,11 +35,11 @@ def state_of(job, revision):
 
 def save(folder, state):
     folder.mkdir(parents=True, exist_ok=True)
-    saved_state.save(folder, state)
+    cluster_state_files.save(folder, state)
 
 
 def revived(state, host):
-    return revival.revived(state, host, host, (f"{host}:1", f"{host}:2"), 0.0)
+    return coordinator_restart_rule.revived(state, host, host, (f"{host}:1", f"{host}:2"), 0.0)
 
 
 def race(folder, befores, monkeypatch):
@@ -53,62 +53,62 @@ def race(folder, befores, monkeypatch):
     monkeypatch.setattr(os, "link", link_together)
     claims = [revived(before, f"x{index}") for index, before in enumerate(befores)]
     with ThreadPoolExecutor(len(befores)) as pool:
-        won = list(pool.map(lambda claim: saved_state.claim_revival(folder, claim), claims))
+        won = list(pool.map(lambda claim: cluster_state_files.claim_revival(folder, claim), claims))
     return [claim for claim, has_won in zip(claims, won, strict=True) if has_won]
 
 
 def test_the_newest_state_is_that_with_the_highest_revision_in_any_folder_of_this_run(folder, job):
-    assert saved_state.newest(folder, job) is None
+    assert cluster_state_files.newest(folder, job) is None
     save(folder.with_name("job@n1"), state_of(job, 9))
     save(folder, state_of(job, 3))
     save(folder.with_name("job@of-the-previous-run"), replace(state_of(job, 50), started_at=1.0))
     save(folder.with_name("job2@n1"), state_of(job, 60))
     save(folder.with_name("job@damaged"), state_of(job, 70))
     (folder.with_name("job@damaged") / SAVED_STATE).write_text("{")
-    assert saved_state.newest(folder, job) == state_of(job, 9)
+    assert cluster_state_files.newest(folder, job) == state_of(job, 9)
 
 
 def test_an_agent_with_another_home_also_reads_the_submitting_folder(folder, job):
     own = folder.parent / "elsewhere" / "job@n1"
     save(own, state_of(job, 3))
     save(folder, state_of(job, 4))
-    assert saved_state.newest(own, job) == state_of(job, 4)
+    assert cluster_state_files.newest(own, job) == state_of(job, 4)
 
 
 def test_one_of_two_racing_claims_wins(folder, job, monkeypatch):
     winners = race(folder, [state_of(job, 50)] * 2, monkeypatch)
-    assert winners == [saved_state.newest(folder, job)]
+    assert winners == [cluster_state_files.newest(folder, job)]
     assert len([*folder.iterdir()]) == 1
 
 
 def test_one_of_two_racing_claims_wins_although_they_have_read_different_states(folder, job, monkeypatch):
     winners = race(folder, [state_of(job, 50), state_of(job, 52)], monkeypatch)
-    assert winners == [saved_state.newest(folder, job)]
+    assert winners == [cluster_state_files.newest(folder, job)]
 
 
 def test_a_winner_that_dies_before_it_saves_anything_can_be_succeeded(folder, job):
     before = state_of(job, 50)
-    assert saved_state.claim_revival(folder, revived(before, "x"))
-    found = saved_state.newest(folder, job)
+    assert cluster_state_files.claim_revival(folder, revived(before, "x"))
+    found = cluster_state_files.newest(folder, job)
     assert found.hosts_in_use == {"x"}
-    assert saved_state.claim_revival(folder, revived(found, "y"))
-    assert [(one.id, one.host) for one in saved_state.newest(folder, job).coordinators] == [("c3", "y")]
+    assert cluster_state_files.claim_revival(folder, revived(found, "y"))
+    assert [(one.id, one.host) for one in cluster_state_files.newest(folder, job).coordinators] == [("c3", "y")]
 
 
 def test_a_revived_state_names_its_founder_until_that_has_committed(job):
     state = revived(state_of(job, 50), "x")
     job = replace(job, founder="")
-    assert saved_state.moved(job, state.coordinators, state.revision).founder == "c2"
-    assert saved_state.moved(job, state.coordinators, state.revision + 1).founder == ""
+    assert cluster_state_files.moved(job, state.coordinators, state.revision).founder == "c2"
+    assert cluster_state_files.moved(job, state.coordinators, state.revision + 1).founder == ""
 
 
 def test_a_description_never_goes_back_to_older_coordinators(job):
-    moved = saved_state.moved(job, (C1,), 8)
+    moved = cluster_state_files.moved(job, (C1,), 8)
     assert [one.address for one in moved.coordinators] == [C1.address]
-    assert saved_state.moved(moved, (C0,), 7) == moved
+    assert cluster_state_files.moved(moved, (C0,), 7) == moved
 
 
 def test_a_founder_never_founds_again_once_its_group_has_grown(job):
-    assert saved_state.moved(job, (C0,), 1).founder == "c0"
-    grown = saved_state.moved(job, (C0, C1), 2)
-    assert saved_state.moved(grown, (C0,), 3).founder == ""
+    assert cluster_state_files.moved(job, (C0,), 1).founder == "c0"
+    grown = cluster_state_files.moved(job, (C0, C1), 2)
+    assert cluster_state_files.moved(grown, (C0,), 3).founder == ""

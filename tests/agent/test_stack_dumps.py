@@ -7,8 +7,8 @@ from orch_core.agent.stack_dumps import ANSWER_S, SETTLE_S, StackCollector
 from orch_core.contracts.cluster_state import Stuck
 from orch_core.contracts.ids import Shard, Step, WorkerId
 from orch_core.contracts.status import Note
-from orch_core.local import stacks
-from orch_core.local.crash_note import NoteWriter
+from orch_core.local import stack_dump_signal
+from orch_core.local.last_position_crash_note import NoteWriter
 
 W = WorkerId("w1.1")
 ENTRY = Stuck(W, Step(4), Shard(1), 1000.0, 10.0)
@@ -34,7 +34,7 @@ def asked(tmp_path, child):
     """Provide a function that polls the collector at a given time, the list of received dumps, and the dump file."""
     heard = []
     one = StackCollector(tmp_path, lambda entry, told: heard.append((entry, told)))
-    path = stacks.path_of(tmp_path, W)
+    path = stack_dump_signal.path_of(tmp_path, W)
     path.parent.mkdir()
     path.write_text("of before")
 

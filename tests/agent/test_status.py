@@ -5,7 +5,7 @@ import time
 import pytest
 
 from orch_core import telemetry
-from orch_core.agent.report.status import (
+from orch_core.agent.report.status_and_summary import (
     EventLog,
     ExitRecord,
     Reporter,
@@ -20,7 +20,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId, ViewNumber, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Note, ProcessState
-from orch_core.protocol.agent.children import Process
+from orch_core.protocol.agent.worker_restart_rules import Process
 from orch_core.protocol.job_summary import summarize
 
 SPEC = JobSpec(name="job", workers=2, seed=7, shards=6)

@@ -8,7 +8,7 @@ import pytest
 from orch_checkpoint_local.store import LocalStore
 from orch_core.checkpoints import manifests
 from orch_core.cli.resume.checkpoint_choice import choose, listed
-from orch_core.cli.resume.search import find_in
+from orch_core.cli.resume.find_checkpoints import find_in
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.testing.checkpoint import MemoryStore, write_empty
 

@@ -11,7 +11,7 @@ from orch_core.cli.output import resume_command
 from orch_core.contracts.errors import Unreachable
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Note
-from orch_core.local.crash_note import NoteWriter
+from orch_core.local.last_position_crash_note import NoteWriter
 
 TYPED = ("run", "--resume", "--job", "mine", "--workers", "3", "train.py", "--lr", "0 .1")
 

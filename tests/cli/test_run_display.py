@@ -24,7 +24,7 @@ from orch_core.contracts.cluster_state import (
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress, WorkerProgress
-from orch_core.protocol.agent.children import Process
+from orch_core.protocol.agent.worker_restart_rules import Process
 from orch_core.protocol.job_summary import summarize
 
 SPEC = JobSpec(name="job", workers=2)

@@ -13,7 +13,7 @@ from orch_core.checkpoints import manifests
 from orch_core.cli.commands import run
 from orch_core.cli.options.run_options import parse_run
 from orch_core.cli.options.shared import location_of
-from orch_core.cli.resume.search import _parted, find_in, store_in
+from orch_core.cli.resume.find_checkpoints import _parted, find_in, store_in
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError, Unreachable

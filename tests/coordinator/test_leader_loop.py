@@ -21,10 +21,10 @@ from orch_core.coordinator import leader_loop
 from orch_core.coordinator.election_monitor import Elections
 from orch_core.coordinator.leader_loop import Leader
 from orch_core.coordinator.publish import Board
-from orch_core.protocol.leader import decision as cluster
 from orch_core.protocol.leader import leader_state
-from orch_core.protocol.leader.decision import NextClusterState, Observed
-from orch_core.protocol.leader.rules import Rules
+from orch_core.protocol.leader import next_cluster_state as cluster
+from orch_core.protocol.leader.next_cluster_state import NextClusterState, Observed
+from orch_core.protocol.leader.pluggable_rules import Rules
 from orch_core.testing.consensus_fake import FakeCluster
 from tests.support.control import until, worker_status
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from orch_core.agent.report.curve_keeper import CurveKeeper, compact_all
-from orch_core.agent.report.remote_logs import RemoteLogs
+from orch_core.agent.report.remote_output_reader import RemoteLogs
 from orch_core.checkpoints import manifests
 from orch_core.cli.output.display import Display
 from orch_core.contracts.errors import ConfigurationError

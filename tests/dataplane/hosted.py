@@ -9,7 +9,7 @@ from orch_core.contracts.cursor import Cursor
 from orch_core.dataplane.device.transport_selection import TransportOptions
 from orch_core.dataplane.step.barrier import MemberReport
 from orch_core.dataplane.step.reducer import GradientReducer
-from orch_core.dataplane.tensors.layout import Layout
+from orch_core.dataplane.tensors.bucket_layout import Layout
 from orch_core.testing.sync import connect, side_by_side
 from orch_sync_allreduce.strategy import AllReduce
 

@@ -12,7 +12,7 @@ from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane import Comm
 from orch_core.dataplane.device.transport_selection import Transport, TransportOptions
 from orch_core.dataplane.reduce.rounds import RoundContext
-from orch_core.dataplane.step.open_step import OpenStep
+from orch_core.dataplane.step.step_in_progress import OpenStep
 from orch_core.dataplane.strategy.bucket_rounds import BucketRounds
 from orch_core.dataplane.strategy.comm import ShardComm
 from orch_core.testing.sync import connect, side_by_side

@@ -12,7 +12,7 @@ from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane import Bucket, Comm, GradientSync
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Results
-from orch_core.dataplane.tensors.layout import Layout
+from orch_core.dataplane.tensors.bucket_layout import Layout
 from orch_core.testing.sync import SyncSuite, connect, side_by_side
 
 Reduce = Callable[[Bucket, Comm], Any]

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from orch_core.contracts.errors import MalformedMessage, ViewBroken
-from orch_core.dataplane.wire.group import Blob, Group, Link, LinkLost
-from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind, UnexpectedFrame, bytes_of
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group, Link, LinkLost
+from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, UnexpectedFrame, bytes_of
 from orch_core.network import tls
 from orch_core.testing.sync import connect, side_by_side
 

@@ -3,8 +3,8 @@ import torch
 from torch import Tensor, nn
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.dataplane.tensors import layout as layouts
-from orch_core.dataplane.tensors.layout import Layout
+from orch_core.dataplane.tensors import bucket_layout as layouts
+from orch_core.dataplane.tensors.bucket_layout import Layout
 
 
 def gathered(layout: Layout, grads: list[Tensor | None]) -> list[Tensor]:

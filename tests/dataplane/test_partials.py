@@ -5,7 +5,7 @@ import torch
 
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.reduce.partials import Partials
+from orch_core.dataplane.reduce.partial_sums import Partials
 from orch_core.dataplane.tensors.multi_tensor_flat_view import Scattered, within
 from orch_core.protocol.sharding.summation_tree import Subtree
 

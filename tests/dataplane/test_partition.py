@@ -11,8 +11,8 @@ import time
 
 import pytest
 
-from orch_core.dataplane.wire.group import Group, Link
-from orch_core.dataplane.wire.tcp import SILENCE_MS, Header, Key, Kind, is_quiet, unreachable
+from orch_core.dataplane.wire.peer_links_poll_loop import Group, Link
+from orch_core.dataplane.wire.tcp_framing import SILENCE_MS, Header, Key, Kind, is_quiet, unreachable
 from orch_core.network.links import configure
 from orch_core.testing.sync import side_by_side
 
@@ -20,8 +20,8 @@ pytestmark = pytest.mark.slow
 
 CUT = """
 import fcntl, socket, struct, sys
-from orch_core.dataplane.wire.group import Group, Link, LinkLost
-from orch_core.dataplane.wire.tcp import Header, Key, Kind
+from orch_core.dataplane.wire.peer_links_poll_loop import Group, Link, LinkLost
+from orch_core.dataplane.wire.tcp_framing import Header, Key, Kind
 
 def loopback(up):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -51,7 +51,7 @@ except LinkLost as error:
 """
 QUIET = """
 import fcntl, socket, struct, sys, time
-from orch_core.dataplane.wire.tcp import SILENCE_MS, is_quiet
+from orch_core.dataplane.wire.tcp_framing import SILENCE_MS, is_quiet
 from orch_core.network.links import configure
 
 def loopback(up):

@@ -21,12 +21,12 @@ from orch_core.dataplane.step.barrier import MemberReport
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.dataplane.strategy.comm import generator
-from orch_core.dataplane.tensors import layout as layouts
-from orch_core.dataplane.tensors.layout import Layout
+from orch_core.dataplane.tensors import bucket_layout as layouts
+from orch_core.dataplane.tensors.bucket_layout import Layout
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
-from orch_core.dataplane.wire import group as group_module
-from orch_core.dataplane.wire.group import Group
-from orch_core.dataplane.wire.tcp import Header, Kind
+from orch_core.dataplane.wire import peer_links_poll_loop as group_module
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
+from orch_core.dataplane.wire.tcp_framing import Header, Kind
 from orch_core.testing.sync import Cluster, connect, even, random_gradients, same_bits, side_by_side
 
 ShardAssignment = Sequence[Collection[int]]

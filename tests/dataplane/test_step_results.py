@@ -7,7 +7,7 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane.step.barrier import BarrierPart
 from orch_core.dataplane.step.step_results import Decision, Results
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 
 
 def results() -> Results:

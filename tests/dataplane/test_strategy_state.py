@@ -6,7 +6,7 @@ import torch
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.strategy.strategy_state import StateKey, StrategyState
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 
 
 def used() -> StrategyState:

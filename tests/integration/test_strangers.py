@@ -16,8 +16,8 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from orch_core.network import authority, tls
-from orch_core.network.authority import Identity, identity
+from orch_core.network import certificate_authority, tls
+from orch_core.network.certificate_authority import Identity, identity
 from orch_core.testing.live import HANG_S, POLL_S
 from orch_core.testing.netns import Host, Hosts, why_not
 
@@ -122,9 +122,11 @@ def expired() -> Identity:
     """Of somebody who once had the token, and now has only a certificate."""
     known = identity(TOKEN)
     key = load_pem_private_key(known.key, None).public_key()
-    name = x509.SubjectAlternativeName([x509.DNSName(authority.NAME)])
+    name = x509.SubjectAlternativeName([x509.DNSName(certificate_authority.NAME)])
     yesterday = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=1)
-    return known._replace(certificate=authority.sign(authority.authority_key(TOKEN), "orch", key, name, yesterday))
+    return known._replace(
+        certificate=certificate_authority.sign(certificate_authority.authority_key(TOKEN), "orch", key, name, yesterday)
+    )
 
 
 def test_strangers_hear_nothing_on_any_port_of_a_job(site: Site) -> None:

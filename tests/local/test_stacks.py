@@ -9,7 +9,7 @@ import time
 import pytest
 
 from orch_core.contracts.status import STACKS_LIMIT
-from orch_core.local import stacks
+from orch_core.local import stack_dump_signal
 
 HANG_S = 30.0
 HANGS = {
@@ -46,12 +46,12 @@ def end(process):
 
 @pytest.mark.parametrize("how", HANGS)
 def test_a_process_that_hangs_shows_where_it_is(tmp_path, how):
-    process, path = started(tmp_path, HANGS[how]), stacks.path_of(tmp_path, "w0.1")
+    process, path = started(tmp_path, HANGS[how]), stack_dump_signal.path_of(tmp_path, "w0.1")
     try:
-        assert stacks.answers(process.pid)
-        os.kill(process.pid, stacks.SIGNAL)
+        assert stack_dump_signal.answers(process.pid)
+        os.kill(process.pid, stack_dump_signal.SIGNAL)
         until = time.monotonic() + HANG_S
-        while " in hangs\n" not in (found := stacks.read(path, 0))[1]:  # it is written piece by piece
+        while " in hangs\n" not in (found := stack_dump_signal.read(path, 0))[1]:  # it is written piece by piece
             assert time.monotonic() < until
             time.sleep(0.01)
         frame, text = found
@@ -65,11 +65,11 @@ def test_a_process_that_hangs_shows_where_it_is(tmp_path, how):
 def test_a_process_that_would_die_of_the_signal_is_known():
     process = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
     try:
-        assert not stacks.answers(process.pid)
+        assert not stack_dump_signal.answers(process.pid)
     finally:
         process.communicate(b"\n")
-    assert not stacks.answers(process.pid)
-    assert stacks.SIGNAL not in (signal.SIGUSR1, signal.SIGUSR2)
+    assert not stack_dump_signal.answers(process.pid)
+    assert stack_dump_signal.SIGNAL not in (signal.SIGUSR1, signal.SIGUSR2)
 
 
 def test_the_script_comes_first_and_much_is_cut(tmp_path):
@@ -77,13 +77,13 @@ def test_the_script_comes_first_and_much_is_cut(tmp_path):
     library = 'Thread 2 (most recent call first):\n  File "/lib/site-packages/x.py", line 1 in wait\n\n'
     script = 'Thread 1 (most recent call first):\n  File "<string>", line 2 in g\n  File "/home/me/t.py", line 3 in f\n'
     path.write_text("of before" + library * 200 + script)
-    frame, text = stacks.read(path, len("of before"))
+    frame, text = stack_dump_signal.read(path, len("of before"))
     assert frame == "t.py:3 in f"
     assert text.startswith("Thread 1 ")
     assert len(text) == STACKS_LIMIT
     path.write_text(library)
-    assert stacks.read(path, 0)[0] == "x.py:1 in wait"
-    assert stacks.read(path, path.stat().st_size) == ("", "")
-    assert stacks.read(tmp_path / "none", 0) == ("", "")
+    assert stack_dump_signal.read(path, 0)[0] == "x.py:1 in wait"
+    assert stack_dump_signal.read(path, path.stat().st_size) == ("", "")
+    assert stack_dump_signal.read(tmp_path / "none", 0) == ("", "")
     path.write_text("no stack at all")
-    assert stacks.read(path, 0) == ("", "no stack at all")
+    assert stack_dump_signal.read(path, 0) == ("", "no stack at all")

@@ -12,7 +12,7 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     "plugins/dashboard_panel/orch_dashboard_panel/notify.py": {"build_opener"},  # the web hooks that a user names
     # the dashboard's own Panel server, through a Unix socket in a private folder
     "plugins/dashboard_panel/orch_dashboard_panel/runs_proxy.py": {"open_unix_connection"},
-    "plugins/launch_ray/orch_launch_ray/driver.py": {"create_connection"},  # probes the user's Ray cluster
+    "plugins/launch_ray/orch_launch_ray/helper_client.py": {"create_connection"},  # probes the user's Ray cluster
     "plugins/launch_slurm/orch_launch_slurm/placement.py": {"create_connection"},  # probes the user's Slurm nodes
     "orch_core/testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
     "plugins/check/orch_check/sandbox/overlay.py": {"socket"},  # brings up the loopback interface of a sandbox

@@ -19,8 +19,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.network import authority, links, tls
-from orch_core.network.authority import Identity, identity
+from orch_core.network import certificate_authority, links, tls
+from orch_core.network.certificate_authority import Identity, identity
 
 TOKEN, ANOTHER = "0123456789abcdef" * 2, "fedcba9876543210" * 2
 HANG_S = 60.0
@@ -249,9 +249,11 @@ def expired() -> Identity:
     """Return credentials that the job's authority has signed, but that expired yesterday."""
     known = identity(TOKEN)
     key = load_pem_private_key(known.key, None).public_key()
-    name = x509.SubjectAlternativeName([x509.DNSName(authority.NAME)])
+    name = x509.SubjectAlternativeName([x509.DNSName(certificate_authority.NAME)])
     yesterday = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=1)
-    return known._replace(certificate=authority.sign(authority.authority_key(TOKEN), "orch", key, name, yesterday))
+    return known._replace(
+        certificate=certificate_authority.sign(certificate_authority.authority_key(TOKEN), "orch", key, name, yesterday)
+    )
 
 
 @pytest.mark.parametrize("stranger", ["plain", "nameless", "another job", "expired"])
@@ -295,7 +297,7 @@ def test_a_client_that_checks_strictly_accepts_the_certificates():
         def greet() -> None:
             with (
                 socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2])), HANG_S) as sock,
-                context.wrap_socket(sock, server_hostname=authority.NAME) as sealed,
+                context.wrap_socket(sock, server_hostname=certificate_authority.NAME) as sealed,
             ):
                 sealed.sendall(b"hello")
                 with suppress(ConnectionError):

@@ -18,8 +18,18 @@ from orch_core.contracts.cluster_state import (
 )
 from orch_core.contracts.ids import AgentId, SlotId, Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.protocol.agent import children
-from orch_core.protocol.agent.children import Intent, Kill, Process, Signal, Start, inherited, observe, prune, reconcile
+from orch_core.protocol.agent import worker_restart_rules
+from orch_core.protocol.agent.worker_restart_rules import (
+    Intent,
+    Kill,
+    Process,
+    Signal,
+    Start,
+    inherited,
+    observe,
+    prune,
+    reconcile,
+)
 from orch_core.protocol.worker.member import EVICTED
 
 SPEC = JobSpec(name="job", workers=2, max_restarts=2)
@@ -57,7 +67,7 @@ def test_a_new_job_starts_the_first_life_of_each_place():
 
 
 def test_nothing_is_done_while_all_places_are_filled():
-    assert reconcile(DOCUMENT, SPEC, (alive("w0.1"), OTHER), 5.0) == children.Reconciliation()
+    assert reconcile(DOCUMENT, SPEC, (alive("w0.1"), OTHER), 5.0) == worker_restart_rules.Reconciliation()
 
 
 def test_the_first_restart_is_immediate_and_has_the_next_life():
@@ -80,7 +90,7 @@ def test_fast_deaths_in_a_row_wait_longer_and_longer_but_not_for_ever():
         now += waits[-1]
         assert reconcile(DOCUMENT, spec, (*lives, OTHER), now).actions == (Start(f"w0.{life + 1}"),)
     assert waits[:4] == [0.0, 0.5, 1.0, 2.0] or [round(w, 6) for w in waits[:4]] == [0.0, 0.5, 1.0, 2.0]
-    assert max(waits) <= children.LONGEST_DELAY_S + 1e-9
+    assert max(waits) <= worker_restart_rules.LONGEST_DELAY_S + 1e-9
 
 
 def test_short_lives_that_were_sent_away_make_nobody_wait():
@@ -142,7 +152,7 @@ def test_steps_count_from_where_a_life_became_a_member():
 
 def test_a_failure_record_is_never_restarted_and_left_to_the_leader():
     verdict = reconcile(DOCUMENT, SPEC, (dead("w0.1", 1, failed=True), OTHER), LONG)
-    assert verdict == children.Reconciliation()
+    assert verdict == worker_restart_rules.Reconciliation()
 
 
 def test_exit_zero_before_the_end_is_an_error_that_names_the_worker_unless_it_is_explained_in_time():
@@ -153,13 +163,13 @@ def test_exit_zero_before_the_end_is_an_error_that_names_the_worker_unless_it_is
     failure = reconcile(DOCUMENT, SPEC, lives, early.next_look, heard_at=early.next_look).failure
     assert "w0.1 ended with exit code 0 before training was finished" in failure.message
     cluster_state = replace(with_view("w0.1", "w1.1"), finished=FINISHED)
-    assert reconcile(cluster_state, SPEC, lives, 99.0) == children.Reconciliation()
+    assert reconcile(cluster_state, SPEC, lives, 99.0) == worker_restart_rules.Reconciliation()
 
 
 def test_an_exit_zero_is_not_judged_while_no_leader_is_heard():
     lives = (dead("w0.1", 0, at=10.0), OTHER)
     for heard_at in (None, 9.0, 14.9):
-        assert reconcile(DOCUMENT, SPEC, lives, 99.0, heard_at=heard_at) == children.Reconciliation()
+        assert reconcile(DOCUMENT, SPEC, lives, 99.0, heard_at=heard_at) == worker_restart_rules.Reconciliation()
     assert reconcile(DOCUMENT, SPEC, lives, 99.0, heard_at=98.0).failure is not None
 
 
@@ -177,7 +187,7 @@ def test_a_life_that_has_left_is_followed_by_another_while_its_place_is_wanted()
     spec = replace(SPEC, max_restarts=0)
     assert reconcile(cluster_state, spec, (leaver, OTHER), LONG).actions == (Start("w0.2"),)
     drained = replace(cluster_state, wanted=1, drained=("w0",))
-    assert reconcile(drained, spec, (leaver, OTHER), LONG) == children.Reconciliation()
+    assert reconcile(drained, spec, (leaver, OTHER), LONG) == worker_restart_rules.Reconciliation()
 
 
 def test_nobody_is_started_after_the_end():
@@ -196,7 +206,13 @@ def test_when_all_holders_died_behind_the_end_training_starts_again():
 def test_who_came_after_the_end_is_followed_by_another_life_if_all_holders_die_behind_it():
     cluster_state = replace(with_view("w0.1"), end_at=3)
     lives = (dead("w0.1", -9), dead("w1.2", EVICTED))
-    verdict = reconcile(cluster_state, SPEC, lives, LONG + children.EXPLAIN_S, heard_at=LONG + children.EXPLAIN_S)
+    verdict = reconcile(
+        cluster_state,
+        SPEC,
+        lives,
+        LONG + worker_restart_rules.EXPLAIN_S,
+        heard_at=LONG + worker_restart_rules.EXPLAIN_S,
+    )
     assert (verdict.actions, verdict.failure) == ((Start("w0.2"), Start("w1.3")), None)
 
 
@@ -214,7 +230,7 @@ def test_a_frozen_process_has_time_to_thaw():
     cluster_state = with_place("w0.2", IncarnationState.STARTING)
     seen = observe((process("w0.1", stopped=True), OTHER), cluster_state, Step(3), 10.0)
     assert reconcile(cluster_state, SPEC, seen, 15.0).actions == ()
-    assert reconcile(cluster_state, SPEC, seen, 10.0 + children.FROZEN_S).actions == (Kill(100),)
+    assert reconcile(cluster_state, SPEC, seen, 10.0 + worker_restart_rules.FROZEN_S).actions == (Kill(100),)
 
 
 def test_the_death_of_who_was_evicted_is_not_counted():
@@ -247,7 +263,7 @@ def test_members_of_a_job_that_pauses_get_the_time_to_save_their_state():
     assert reconcile(paused, spec, asked, 20.9, Intent.LEAVE).actions == ()
     assert reconcile(paused, spec, asked, 21.0, Intent.LEAVE).actions == (Kill(100),)
     nobody_lives = replace(paused, dead=paused.view.workers)
-    assert reconcile(nobody_lives, spec, asked, 1.0 + children.TERM_S, Intent.LEAVE).actions == (Kill(100),)
+    assert reconcile(nobody_lives, spec, asked, 1.0 + worker_restart_rules.TERM_S, Intent.LEAVE).actions == (Kill(100),)
 
 
 def test_a_stop_while_training_lets_the_step_end_and_starts_nobody():
@@ -264,7 +280,7 @@ def test_a_life_too_many_that_is_no_member_yet_is_asked_to_leave_once_and_killed
     assert reconcile(cluster_state, SPEC, (alive("w0.1"), OTHER), 1.0).actions == (Signal(101, signal.SIGTERM),)
     asked = (alive("w0.1"), process("w1.1", 101, asked_at=1.0))
     assert reconcile(cluster_state, SPEC, asked, 2.0).actions == ()
-    assert reconcile(cluster_state, SPEC, asked, 1.0 + children.TERM_S).actions == (Kill(101),)
+    assert reconcile(cluster_state, SPEC, asked, 1.0 + worker_restart_rules.TERM_S).actions == (Kill(101),)
 
 
 def test_a_member_too_many_learns_it_from_the_document():
@@ -303,7 +319,7 @@ def test_a_place_is_restarted_as_often_as_allowed_and_never_with_an_old_id(codes
             assert verdict.next_look > now
             now = verdict.next_look
             verdict = reconcile(cluster_state, spec, lives, now, heard_at=now)
-        recent = [p for p in lives if p.counts and now - p.exited_at < children.WINDOW_S]
+        recent = [p for p in lives if p.counts and now - p.exited_at < worker_restart_rules.WINDOW_S]
         if verdict.failure is not None:
             assert lives[-1].exit_code == 0 or len(recent) > allowed
             return

@@ -9,7 +9,8 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId, CoordinatorId, Shard, Step, Term, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, JobSpec, JobStatus
 from orch_core.contracts.status import AgentStatus, Note, Phase, ProcessReport, ProcessState, WorkerStatus
-from orch_core.protocol.leader.decision import (
+from orch_core.protocol.leader.failure_detector import GREET_S, SILENCE_S, STALL_S
+from orch_core.protocol.leader.next_cluster_state import (
     EXCHANGE_S,
     SAVING_S,
     Observed,
@@ -21,7 +22,6 @@ from orch_core.protocol.leader.decision import (
     progress,
     took_over,
 )
-from orch_core.protocol.leader.failure_detector import GREET_S, SILENCE_S, STALL_S
 from orch_core.protocol.leader.views import BLAME_S, BLAMELESS_MAX_S, BLAMELESS_S, HAND_OVER_S, START_PATIENCE_S
 
 A, B, C = WorkerId("w0.1"), WorkerId("w1.1"), WorkerId("w2.1")

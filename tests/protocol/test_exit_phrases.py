@@ -2,7 +2,7 @@ import signal
 
 import pytest
 
-from orch_core.protocol.exit_phrases import how_it_ended
+from orch_core.protocol.exit_code_descriptions import how_it_ended
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from orch_core.protocol.leader.failure_detector import (
     is_stale,
     silent_at,
 )
-from orch_core.protocol.sharding.optimizer_holdings import pack
+from orch_core.protocol.sharding.optimizer_state_holders import pack
 
 A, B, C = WorkerId("w0.1"), WorkerId("w1.1"), WorkerId("w2.1")
 AGENT = AgentId("agent")

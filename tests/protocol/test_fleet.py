@@ -4,7 +4,7 @@ import pytest
 
 from orch_core.contracts.launch import AgentState
 from orch_core.contracts.status import AgentProgress
-from orch_core.protocol.agent.fleet import (
+from orch_core.protocol.agent.agent_count_rules import (
     ARRIVE_S,
     IDLE_S,
     LONGEST_PAUSE_S,

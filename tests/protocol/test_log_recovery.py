@@ -9,8 +9,15 @@ from orch_core.contracts.ids import AgentId, Step, Term, ViewNumber, slot_and_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_core.protocol.leader import log_recovery
-from orch_core.protocol.leader.decision import Heard, Observed, decide, initial_cluster_state, next_run, took_over
 from orch_core.protocol.leader.log_recovery import COLLECT_S, LATE_S, LISTEN_S, Memory, knows, mark
+from orch_core.protocol.leader.next_cluster_state import (
+    Heard,
+    Observed,
+    decide,
+    initial_cluster_state,
+    next_run,
+    took_over,
+)
 
 A, B, C = "w0.1", "w1.1", "w2.1"
 SPEC = JobSpec("job", workers=3)

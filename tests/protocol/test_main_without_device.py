@@ -7,9 +7,9 @@ import pytest
 from orch_core.contracts.cluster_state import Assignment, Finished
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Offer, Phase, WorkerStatus
-from orch_core.protocol.leader.decision import command, decide
 from orch_core.protocol.leader.device_faults import MAIN_PATIENCE_S
 from orch_core.protocol.leader.failure_detector import Observed, hear
+from orch_core.protocol.leader.next_cluster_state import command, decide
 from tests.protocol.test_device_faults import OUT, SPEC, agent, job
 
 FAILED = agent("a", offer=Offer(0), room=0, lost_room=1, out_of_service=(OUT,))

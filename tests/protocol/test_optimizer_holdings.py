@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_core.protocol.sharding.optimizer_holdings import (
+from orch_core.protocol.sharding.optimizer_state_holders import (
     STEP_BYTES,
     Holdings,
     lost,

@@ -7,9 +7,9 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training, View, ViewMember
 from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
 from orch_core.contracts.status import Progress
-from orch_core.protocol.agent.children import Intent, Process
 from orch_core.protocol.agent.shutdown import COORDINATORLESS_S, FINAL_S, LEADERLESS_S, Closing
-from orch_core.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd
+from orch_core.protocol.agent.worker_restart_rules import Intent, Process
+from orch_core.protocol.worker.leaderless_timeouts import GIVE_UP_S, LeaderlessEnd
 
 GRACE_S = 9.0
 BROKEN = Failure("w0.1", "script", "it broke", at=100.0, exit_code=1)

@@ -6,8 +6,8 @@ from itertools import cycle
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_core.protocol.sharding import stream_lanes
-from orch_core.protocol.sharding.stream_lanes import Batching, Report
+from orch_core.protocol.sharding import stream_sample_assignment
+from orch_core.protocol.sharding.stream_sample_assignment import Batching, Report
 
 seeded = settings(derandomize=True, max_examples=150)
 LENGTHS = st.lists(st.integers(0, 60), min_size=1, max_size=8)
@@ -20,11 +20,11 @@ def read(lengths, batchings, further=0):
     def looked(progress, batch, numbers):
         sights = {number: progress.lanes[number].read + batch.sights[number] + further for number in numbers}
         found = [Report(number, min(lengths[number], to), lengths[number] < to, 0, 0) for number, to in sights.items()]
-        return stream_lanes.informed(progress, found)
+        return stream_sample_assignment.informed(progress, found)
 
-    progress, batches, surveys = stream_lanes.beginning(0, 0, len(lengths), batchings[0]), [], 0
+    progress, batches, surveys = stream_sample_assignment.beginning(0, 0, len(lengths), batchings[0]), [], 0
     for batching in cycle(batchings):
-        while (batch := stream_lanes.draw(progress, batching)).unseen:
+        while (batch := stream_sample_assignment.draw(progress, batching)).unseen:
             progress, surveys = looked(progress, batch, batch.unseen), surveys + 1
         if not batch.size:
             break
@@ -56,7 +56,7 @@ def test_batches_do_not_depend_on_how_far_readers_have_looked(lengths, batching,
 def test_the_last_batch_is_known_before_its_passes(lengths, batching, drop_last):
     batching = replace(batching, drop_last=drop_last)
     batches, _ = read(lengths, [batching])
-    assert [batch for batch in batches if stream_lanes.is_last(batch, batching)] == batches[-1:]
+    assert [batch for batch in batches if stream_sample_assignment.is_last(batch, batching)] == batches[-1:]
 
 
 @seeded
@@ -103,4 +103,4 @@ def test_a_loader_process_knows_what_it_will_be_asked_next():
         for batch, later in zip(batches[:20], batches[turns:], strict=False):
             for shard, take in enumerate(later.takes):
                 expected = take.start, take.stop, later.after.lanes[take.lane].read
-                assert stream_lanes.next_take(batch, shard, batching) == expected
+                assert stream_sample_assignment.next_take(batch, shard, batching) == expected

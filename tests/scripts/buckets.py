@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 
 import orch_core as orch
 from orch_core.dataplane.device.process_group import Collective
-from orch_core.dataplane.tensors.layout import Layout
+from orch_core.dataplane.tensors.bucket_layout import Layout
 from orch_core.testing import fake_device
 
 if sys.argv[2] != "cpu" and not torch.accelerator.is_available():

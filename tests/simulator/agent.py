@@ -4,11 +4,11 @@ import signal
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from orch_core.agent.report.status import ExitRecord, Reporter, first_failure
+from orch_core.agent.report.status_and_summary import ExitRecord, Reporter, first_failure
 from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Offer
-from orch_core.protocol.agent import children
+from orch_core.protocol.agent import worker_restart_rules
 from orch_core.protocol.agent.shutdown import Closing
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from tests.simulator.coordinator import Client
@@ -27,7 +27,7 @@ class Agent(Client):
     def __init__(self, simulation: "Simulation", name: str = NAME, offer: Offer | None = None) -> None:
         super().__init__(simulation, name, name)
         self.reporter = Reporter(name, AgentId(name), offer)
-        self.processes: dict[WorkerId, children.Process] = {}
+        self.processes: dict[WorkerId, worker_restart_rules.Process] = {}
         self.stop = ""
         self.heard_at: float | None = None
         self.closing = self._begin()
@@ -109,11 +109,13 @@ class Agent(Client):
     def _look(self) -> None:
         now = self.world.now
         known = [replace(p, leaderless=self._by_pid[p.pid].exit_report) for p in self.processes.values()]
-        self.processes = {p.worker: p for p in children.observe(known, self.cluster_state, GlobalStep(0), now)}
+        self.processes = {
+            p.worker: p for p in worker_restart_rules.observe(known, self.cluster_state, GlobalStep(0), now)
+        }
         if self.uplink is not None:
             self.closing.led_at = now
         self.closing.watch_workers(list(self.processes.values()), self.cluster_state, self.simulation.spec, now)
-        verdict = children.reconcile(
+        verdict = worker_restart_rules.reconcile(
             self.cluster_state,
             self.simulation.spec,
             list(self.processes.values()),
@@ -147,18 +149,18 @@ class Agent(Client):
             self._due = None
             self._look()
 
-    def _do(self, action: children.Action) -> None:
+    def _do(self, action: worker_restart_rules.Action) -> None:
         match action:
-            case children.Start(worker):
+            case worker_restart_rules.Start(worker):
                 self._start(worker)
-            case children.Signal(pid, signal.SIGTERM):
+            case worker_restart_rules.Signal(pid, signal.SIGTERM):
                 process = self._by_pid[pid]
                 self.processes[process.id] = replace(self.processes[process.id], asked_at=self.world.now)
                 process.later(0.0, process.sigterm)
-            case children.Kill(pid):
+            case worker_restart_rules.Kill(pid):
                 self.simulation.kill(self._by_pid[pid])
 
     def _start(self, worker: WorkerId) -> None:
         child = self.simulation.spawn(worker, self)
         self._by_pid[child.pid] = child
-        self.processes[worker] = children.Process(worker, child.pid, self.world.now)
+        self.processes[worker] = worker_restart_rules.Process(worker, child.pid, self.world.now)

@@ -11,7 +11,7 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Term, WorkerId
 from orch_core.contracts.status import WorkerStatus
-from orch_core.protocol.leader import decision
+from orch_core.protocol.leader import next_cluster_state
 from orch_core.protocol.leader.leader_state import Judge
 from orch_core.protocol.leader.log_recovery import knows, mark
 from orch_core.rpc.leader_stream import SILENCE_S as LEADER_SILENCE_S
@@ -155,9 +155,9 @@ class Coordinator(Process):
         self._begin()
         self.term = term
         wall = self.world.now
-        cluster_state = decision.initial_cluster_state(self.simulation.spec, wall) if known is None else known
+        cluster_state = next_cluster_state.initial_cluster_state(self.simulation.spec, wall) if known is None else known
         name = self._name() if self._is_alone else ""
-        self._commit(decision.took_over(cluster_state, Term(term), wall, name))
+        self._commit(next_cluster_state.took_over(cluster_state, Term(term), wall, name))
 
     def lose(self, term: int) -> None:
         if term != self.term or not term:
@@ -227,7 +227,7 @@ class Coordinator(Process):
 
     def _begin(self) -> None:
         """Forget what was heard: it belongs to one term as a leader."""
-        self._judge = Judge(lambda: self.world.now, decision.decide, alone=self._is_alone)
+        self._judge = Judge(lambda: self.world.now, next_cluster_state.decide, alone=self._is_alone)
         self._commands: list[tuple[str, dict[str, str]]] = []
         self._in_flight = self._hinted = False
         self._timer = 0
@@ -260,7 +260,7 @@ class Coordinator(Process):
         assert self.cluster_state is not None
         while self._commands:
             try:
-                cluster_state = decision.command(self.cluster_state, *self._commands.pop(0), self.world.now)
+                cluster_state = next_cluster_state.command(self.cluster_state, *self._commands.pop(0), self.world.now)
             except ConfigurationError as error:
                 self.world.say(f"refused: {error}")
                 continue

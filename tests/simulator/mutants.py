@@ -27,15 +27,15 @@ interrupted-trains-on: an interrupted job starts no worker and ends after its cu
 
 # without a leader
 ends-without-all-votes: without a leader, training ends only when all members have finished
-    worker.leaderless.Leaderless._vote: all(worker in digests for worker in others) => True
+    worker.leaderless_timeouts.Leaderless._vote: all(worker in digests for worker in others) => True
 drift-ends-well: members that have finished with different states fail the job, also without a leader
-    worker.leaderless.Leaderless._vote: if self._drifted is None else => if True else
+    worker.leaderless_timeouts.Leaderless._vote: if self._drifted is None else => if True else
 agrees-without-the-main-worker: members do not end training by themselves while the main worker is missing
-    worker.leaderless.Leaderless._vote: != MAIN for => is None for
+    worker.leaderless_timeouts.Leaderless._vote: != MAIN for => is None for
 ends-in-a-brief-outage: a brief outage of the coordinators changes nothing
-    worker.leaderless.Leaderless.look: self._since + OUTAGE_S => self._since
+    worker.leaderless_timeouts.Leaderless.look: self._since + OUTAGE_S => self._since
 gives-up-unsaved: a worker that gives up for lack of a leader saves its state first
-    worker.leaderless.Leaderless._save_and_exit: if saved or => if True or
+    worker.leaderless_timeouts.Leaderless._save_and_exit: if saved or => if True or
 
 # the position and the hello
 hello-amended: a member plans with the position that its hello names
@@ -173,7 +173,7 @@ leaver-gone-at-once: a leaving worker exits when the view without it is formed
 formed-without-a-word: a view is formed only when a member has reported in it that it holds the state
     leader.views.form: if not first and not any( => if False and not any(
 gone-before-formed: a leaving worker is gone once the view without it is formed
-    leader.incarnations._updated_slot: cluster_state.formed != cluster_state.view.number => False
+    leader.worker_lifecycle._updated_slot: cluster_state.formed != cluster_state.view.number => False
 leaver-not-taken-back: a leaving worker comes back if nobody in the view holds a state
     leader.views.next_view: (change.restart or lacking) and (back => False and (back
 unheard-parted-from-who-came-back: after a leaving worker returns, no member is removed before it reports what it holds
@@ -181,7 +181,7 @@ unheard-parted-from-who-came-back: after a leaving worker returns, no member is 
 overtaken-goes-on: a worker that returned and is more than a step behind exits to be replaced
     worker.member.stand: if w not in behind and w not in lagging) => if False)
 drained-place-filled: a drained slot stays empty
-    leader.decision.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.seats => False
+    leader.next_cluster_state.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.seats => False
     leader.commands.with_slots: drained=drained => drained=()
 last-place-kept: a leaving member does not keep a waiting worker out of the view
     leader.views.next_view: sum(not leaves(m.worker, cluster_state, observed) for m in stay) => len(stay)
@@ -192,7 +192,7 @@ restart-parts-the-unheard: in a restart, a member of a broken pair is removed on
 restart-evicts-the-silent: without a known holder of the state, no member is removed for silence
     leader.views._removals: if restart or not survivors - set(silent) => if not survivors - set(silent)
 later-life-proves-nothing: a later incarnation of a slot proves the earlier one dead
-    leader.incarnations._record_incarnations: dead.append(known.worker) => pass
+    leader.worker_lifecycle._record_incarnations: dead.append(known.worker) => pass
 holders-forgotten: a restart view keeps a member that reports holding the state
     leader.views._removals: {w for w in living if holds_state(w, observed)} => set()
 silence-is-death: only an agent's report makes a death certain
@@ -207,7 +207,8 @@ stalled-judge-accuses: the judge's clock advances by at most 100 ms per wake-up
 busy-is-silent: while its agent reports a process as running, it may be silent for longer
     leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
 death-said-once: an agent reports a death until the cluster state shows the worker as gone
-    agent.children.processes_to_report: return process.alive or incarnation == newest[slot] or not gone(process.worker)
+    agent.worker_restart_rules.processes_to_report: return process.alive or incarnation == newest[slot] or not
+    gone(process.worker)
         => return process.alive
 broken-view-stays: a broken view with no member at fault is followed by one with the same members
     leader.views._blameless: if not since: => if True:
@@ -249,8 +250,8 @@ mute-is-not-stuck: a running worker that sends no status is in user code, whatev
 life-started-twice: a number that a lost agent may have used is skipped
     leader.slot_assignment.assign: skipped = held[slot].life if slot in held else 0 => skipped = 0
 superseded-heard: a worker that reports under a skipped incarnation number does not belong to the job
-    leader.incarnations._record_incarnations: or is_superseded( => or False and is_superseded(
-    agent.children._superseded: if cluster_state is None or not => if True or not
+    leader.worker_lifecycle._record_incarnations: or is_superseded( => or False and is_superseded(
+    agent.worker_restart_rules._superseded: if cluster_state is None or not => if True or not
 silent-holder-replaced: a lost agent keeps a slot as long as a member may be alive in it
     leader.slot_assignment._is_free: waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
         => waits = True
@@ -259,13 +260,13 @@ lost-place-kept: a lost agent's slot moves to another agent
 main-worker-waits-for-nobody: the main worker's slot waits for another host before a worker makes room for it
     leader.slot_assignment._main_waits_until: + MAIN_S =>
 ends-without-the-main-worker: after training a worker makes room for the main one, whose script may have more to do
-    leader.decision._is_main_expected: or can_make_room(cluster_state, observed, now) =>
+    leader.next_cluster_state._is_main_expected: or can_make_room(cluster_state, observed, now) =>
 
 # checkpoints
 parts-by-the-latest-view: the barrier that agrees on a checkpoint fixes who writes which part
-    checkpoint.parts.SaveAgreement.decide: self._writers.get(ended_in) => self._writers[max(self._writers)]
+    checkpoint.part_writers.SaveAgreement.decide: self._writers.get(ended_in) => self._writers[max(self._writers)]
 part-forgotten: a member that is behind writes its part, however many views have broken since the barrier
-    checkpoint.parts.SaveAgreement.decide: view >= ended_in => view > max(self._writers) - 4
+    checkpoint.part_writers.SaveAgreement.decide: view >= ended_in => view > max(self._writers) - 4
 no-order-after-a-death: if a member whose part may be missing is gone, the next checkpoint is requested at once
     leader.checkpoint_schedule._has_member_left: not {*before.workers} <= {*after.workers} => False
 checkpoint-unread: if no live worker holds the state, a worker reads a checkpoint before it is admitted
@@ -294,7 +295,7 @@ left-out-until-killed: a terminating worker that is left out of a view that does
 turn-comes-too-late: without a leader, no member waits for its turn to save longer than half of the grace period
     worker.save_before_exit.saves_alone_at: min(first + turn_s, max(first, half)) => first + turn_s
 too-few-killed-early: members of a job that pauses have as much time to save the state as others
-    agent.children.reconcile: if holds_state else => if False else
+    agent.worker_restart_rules.reconcile: if holds_state else => if False else
 saved-without-need: training continues while a successor may arrive
     worker.save_before_exit.saves_alone_at: half if has_successor else told_at + min( => told_at + 0 * min(
 unheard-not-looked-for: the last member may have saved the state without any leader learning of it
@@ -316,24 +317,24 @@ left-out-in-an-evaluation: a terminating worker also finishes alone if there is 
 alone-without-a-store: a worker without a checkpoint store does not finish alone: others must take over its state
     worker.member.Member.handle: or not self.store =>
 last-part-dies-with-its-writer: live members write the parts of the final checkpoint that dead members left undone
-    checkpoint.parts.left_to: if index in gone) => if False)
+    checkpoint.part_writers.left_to: if index in gone) => if False)
 last-checkpoint-dies-with-the-first: if the first member is dead, the next one completes the last checkpoint
-    checkpoint.parts.left_to: if any(index not in gone for index in range(writers.index)): => if writers.index:
+    checkpoint.part_writers.left_to: if any(index not in gone for index in range(writers.index)): => if writers.index:
 last-state-has-no-heir: a worker that joined after the last step writes the final state if no other can
-    checkpoint.parts.SaveAgreement.heir: if not ended_in or => if True or
+    checkpoint.part_writers.SaveAgreement.heir: if not ended_in or => if True or
 
 # parameters with owners
 state-before-the-first-step: before the first step is applied, no optimizer state can be lost
     worker.optimizer_ownership.Ownership.enter: at_once = plan.step == 0
         => at_once = plan.step == 0 and not plan.without_state
 dropped-while-it-moves: members drop optimizer state one step after the new owners have got it
-    sharding.optimizer_holdings.Holdings.moved: if not self._to_come: => if len(self._to_come) <= 1:
+    sharding.optimizer_state_holders.Holdings.moved: if not self._to_come: => if len(self._to_come) <= 1:
 disowned-while-frozen: what a hello may have promised is not dropped
     worker.stepper.Stepper.disown: if not self._is_open(): => if False:
 moves-where-a-view-begins: optimizer state moves before steps that all members begin in the same view
     worker.optimizer_ownership.Ownership.begin_step: max(plan.step, self._begun) => self._begun
 values-from-anybody: a parameter's new value comes from a member that has its optimizer state
-    sharding.optimizer_holdings.value_senders: min(holders[index], key= => min(range(9), key=
+    sharding.optimizer_state_holders.value_senders: min(holders[index], key= => min(range(9), key=
 leaves-with-a-copy: a leaving member waits until the others have the full number of copies of its optimizer state
     leader.failure_detector.can_be_spared: worker in view.leaving or mine.owned == nothing(mine.owned) => True
 leaver-drops-at-once: a leaving member keeps its optimizer state until it is gone
@@ -361,11 +362,11 @@ known-by-name: a leader that knows the one before it only up to an older revisio
 longest-wait-counts: of two cluster states that have diverged, the one in which workers continued counts
     leader.log_recovery._newest: d.forgotten is None, => d.forgotten is not None,
 silent-may-train-elsewhere: after a lost log, no member is removed for silence before all are in the next view
-    leader.decision.decide: elif new.forgotten is not None and => elif False and
+    leader.next_cluster_state.decide: elif new.forgotten is not None and => elif False and
 dead-may-have-gone-over: a member that has died is left out if it is known that it had seen no forgotten view
-    leader.incarnations._may_know_forgotten_view: return report.saw is None or => return False and
+    leader.worker_lifecycle._may_know_forgotten_view: return report.saw is None or => return False and
 later-life-proves-a-death: while views may be forgotten, a later incarnation does not prove that a member has left
-    leader.incarnations._record_incarnations: if cluster_state.forgotten is not None and known => if False and known
+    leader.worker_lifecycle._record_incarnations: if cluster_state.forgotten is not None and known => if False and known
 forgotten-numbers-used-again: view numbers continue above all that may have been used
     leader.views._next_number: cluster_state.forgotten[1] if => 0 if
 
@@ -375,22 +376,22 @@ another-shard-first: shards are computed in the order assigned, because a loop o
 
 # the end
 first-done-ends: the end is committed when all members are done
-    leader.decision._all_done: None not in steps and len(steps) == 1 => bool(steps - {None})
+    leader.next_cluster_state._all_done: None not in steps and len(steps) == 1 => bool(steps - {None})
 admitted-after-the-end: no worker is admitted once one has exited with 0
     leader.admission.ready: if cluster_state.ended or cluster_state.finished is not None: => if False:
-    leader.decision.decide: new.finished is not None or (_all_done => new.finished is None and (_all_done
+    leader.next_cluster_state.decide: new.finished is not None or (_all_done => new.finished is None and (_all_done
 stop-of-one-counts: run.stop() ends training with its step only if all members call it there
-    leader.decision._stop: if all( => if any(
+    leader.next_cluster_state._stop: if all( => if any(
 stop-of-a-follower-counts: a stop that a worker requested before it was a member does not set the members' last step
-    leader.decision._stop: s.opened == view.number => True
+    leader.next_cluster_state._stop: s.opened == view.number => True
 moves-in-silence: a member waiting for optimizer state reports that it continues, because the holder may wait for that
     worker.optimizer_ownership.Ownership.begin_step: machine.exchange(step) => pass
 wants-a-step-in-silence: a member waiting for strategy state reports that it continues, as the holder may wait for that
     worker.stepper.Stepper.begun: self._exchanges if => None if
 end-not-taken-back: if all holders of the final state die, the job trains again
-    leader.decision._finish: and _end_is_lost(cluster_state) => and False
+    leader.next_cluster_state._finish: and _end_is_lost(cluster_state) => and False
 end-taken-back-late: the end of training is not revoked once a worker has run the rest of the script
-    leader.decision._end_is_lost: and not cluster_state.ended =>
+    leader.next_cluster_state._end_is_lost: and not cluster_state.ended =>
 end-before-commit: the rest of the script runs once the end is committed
     worker.stepper.Stepper.next: if self.ended: => if self.ended or self.stage is Stage.DONE:
 """

@@ -14,9 +14,9 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_core.contracts.status import AgentStatus
-from orch_core.coordinator.membership import Membership
-from orch_core.protocol.agent import revival
-from orch_core.protocol.leader import fleet_manager
+from orch_core.coordinator.replica_group_changes import Membership
+from orch_core.protocol.agent import coordinator_restart_rule
+from orch_core.protocol.leader import fleet_manager_choice
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S, Observed, hear
 from tests.simulator.world import Violation
 
@@ -95,7 +95,7 @@ class Group(ReplicaMembership):
         for _ in range(WAKEUPS):
             before = self.world.writes
             observed = Observed(agents=self.agents)
-            if (chosen := fleet_manager.choose(self.state, observed, now, now)) is not self.state:
+            if (chosen := fleet_manager_choice.choose(self.state, observed, now, now)) is not self.state:
                 self.commit(replace(chosen, revision=self.state.revision + 1))
             try:
                 self.membership.step(self.state, observed, now, now).send(None)
@@ -299,8 +299,10 @@ class World:
 
     def _try_revival(self, host):
         saved = self._newest()
-        if revival.is_abandoned(saved, self.is_dead, self.waited_s(host, saved), submitter_runs=self.submitter.alive):
-            state = revival.revived(saved, host.name, host.name, host.ports, self.now)
+        if coordinator_restart_rule.is_abandoned(
+            saved, self.is_dead, self.waited_s(host, saved), submitter_runs=self.submitter.alive
+        ):
+            state = coordinator_restart_rule.revived(saved, host.name, host.name, host.ports, self.now)
             if self.claims.setdefault(state.revision, state) is state:
                 self._found(host, state)
 

@@ -8,11 +8,11 @@ from orch_core.contracts.cluster_state import ClusterState, Finished, Training
 from orch_core.contracts.ids import SlotId, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.coordinator.publish import for_workers
-from orch_core.protocol.checkpoint.parts import News
+from orch_core.protocol.checkpoint.part_writers import News
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
-from orch_core.protocol.worker import leaderless
+from orch_core.protocol.worker import leaderless_timeouts
 from orch_core.protocol.worker import member as machine
-from orch_core.protocol.worker.leaderless import Leaderless, LeaderlessEnd, Vote
+from orch_core.protocol.worker.leaderless_timeouts import Leaderless, LeaderlessEnd, Vote
 from orch_core.protocol.worker.member import EVICTED, Effect, Event, Hello, Member, Plan
 from orch_core.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
@@ -150,25 +150,27 @@ class Worker(Client):
             paused=script.paused,
             saved=bool(self._goes_with),
         ):
-            case leaderless.SendVote(vote):
+            case leaderless_timeouts.SendVote(vote):
                 for peer in (self.simulation.workers[w] for w in members if w != self.id):
                     if (connection := self.world.connect(self, peer, "vote")) is not None:
                         connection.send(self, vote)
-            case leaderless.Stop(end_at):
+            case leaderless_timeouts.Stop(end_at):
                 script.steps.end_at = end_at
                 self.wake()
-            case leaderless.Complete():
+            case leaderless_timeouts.Complete():
                 self.world.say(f"{self.name} ends training without a leader")
                 self.exit_report = LeaderlessEnd(result, members=members)
                 self.simulation.checks.agreed(self)
                 self.feed(machine.Ended())
-            case leaderless.Drifted(other) if result is not None:
-                self.exit_report = LeaderlessEnd(failure=leaderless.drift_failure(self.id, other, result, 0.0))
+            case leaderless_timeouts.Drifted(other) if result is not None:
+                self.exit_report = LeaderlessEnd(failure=leaderless_timeouts.drift_failure(self.id, other, result, 0.0))
                 self.exit(1)
-            case leaderless.Save():
+            case leaderless_timeouts.Save():
                 self._demand_save()
-            case leaderless.GiveUp():
-                self.exit_report = LeaderlessEnd(gave_up=leaderless.give_up_message(self.id, result, self._goes_with))
+            case leaderless_timeouts.GiveUp():
+                self.exit_report = LeaderlessEnd(
+                    gave_up=leaderless_timeouts.give_up_message(self.id, result, self._goes_with)
+                )
                 self.exit(EVICTED)
 
     def _status(self) -> WorkerStatus:

@@ -24,9 +24,9 @@ from orch_core.coordinator.main import start_server
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.service import Service
 from orch_core.network import links
-from orch_core.protocol.leader import decision
+from orch_core.protocol.leader import next_cluster_state
 from orch_core.protocol.leader.leader_state import Decide
-from orch_core.protocol.leader.rules import Rules
+from orch_core.protocol.leader.pluggable_rules import Rules
 from orch_core.testing.consensus_fake import FakeCluster
 
 HANG_S = 30.0
@@ -47,7 +47,7 @@ class ControlPlane:
     """The coordinators of one test job, which have no leader until :meth:`elect` is called."""
 
     def __init__(
-        self, replicas: int = 3, *, workers: int = 1, min_workers: int = 1, decide: Decide = decision.decide
+        self, replicas: int = 3, *, workers: int = 1, min_workers: int = 1, decide: Decide = next_cluster_state.decide
     ) -> None:
         self.token = TOKEN
         ids = [CoordinatorId(f"c{i}") for i in range(replicas)]

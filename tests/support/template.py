@@ -26,7 +26,7 @@ from orch_core.local import proc
 from orch_core.testing import netns
 from orch_core.testing.die_with_parent import end_with_parent
 from orch_core.worker import fork_server, forking, script_loader
-from orch_core.worker.internals.clone_parent import clone
+from orch_core.worker.internals.fork_as_sibling import clone
 from tests.support import warm
 
 #: What orch's processes and most scripts import, if it is there.

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from orch_core.agent.spawn import exec_child
+from orch_core.agent.spawn import die_with_parent_wrapper
 from orch_core.agent.spawn.environment import LARGE_MODELS
 from orch_core.local.shared_memory import memory_file
 from orch_core.testing.die_with_parent import end_with_parent
@@ -172,7 +172,7 @@ def _unwrapped(command: list[str]) -> tuple[list[str], bool]:
     The wrapper only prepares the process, which the template does too.
     """
     match command:
-        case [sys.executable, "-I", "-S", exec_child.__file__, _, _, _, *program]:
+        case [sys.executable, "-I", "-S", die_with_parent_wrapper.__file__, _, _, _, *program]:
             return program, True
     return command, False
 

@@ -1,11 +1,12 @@
 """Management of the agents that `orch run --on` launches on other hosts.
 
 A thread periodically compares the agents that the leader and the launcher backend report with those that the job needs,
-and :func:`orch_core.protocol.agent.fleet.reconcile` decides what to do. A backend may take seconds to respond, so no
-other thread waits for it.
+and :func:`orch_core.protocol.agent.agent_count_rules.reconcile` decides what to do. A backend may take seconds to
+respond, so no other thread waits for it.
 
-Only the fleet manager starts and stops agents (:mod:`orch_core.protocol.leader.fleet_manager`). While another host has
-that role, the submitting host's fleet collects the agents' output, and searches for the job if no leader answers.
+Only the fleet manager starts and stops agents (:mod:`orch_core.protocol.leader.fleet_manager_choice`). While another
+host has that role, the submitting host's fleet collects the agents' output, and searches for the job if no leader
+answers.
 """
 
 import logging
@@ -16,15 +17,15 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from orch_core.agent.report.remote_logs import RemoteLogs
+from orch_core.agent.report.remote_output_reader import RemoteLogs
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
 from orch_core.local.priority import carry_data
-from orch_core.protocol.agent.children import Process
-from orch_core.protocol.agent.fleet import AgentRecord, observe, orphans, pause_s, reconcile, with_lost_room
+from orch_core.protocol.agent.agent_count_rules import AgentRecord, observe, orphans, pause_s, reconcile, with_lost_room
+from orch_core.protocol.agent.worker_restart_rules import Process
 
 READ_S = 0.2
 LOOK_S = 1.0

@@ -15,15 +15,15 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
-from orch_core.agent import saved_state
-from orch_core.agent.cluster import launchers
-from orch_core.agent.cluster.dashboard_duty import DashboardDuty
+from orch_core.agent import cluster_state_files
+from orch_core.agent.cluster import launcher_factory
+from orch_core.agent.cluster.dashboard_failover import DashboardDuty
 from orch_core.agent.cluster.fleet import Fleet, LauncherBackend
-from orch_core.agent.cluster.job_search import JobSearch
+from orch_core.agent.cluster.lost_leader_search import JobSearch
 from orch_core.agent.coordinators import Coordinators
 from orch_core.agent.folder import JobFolder, read_description
-from orch_core.agent.report import output_status_records
-from orch_core.agent.report.remote_logs import RemoteLogs
+from orch_core.agent.report import status_lines_for_submit_host
+from orch_core.agent.report.remote_output_reader import RemoteLogs
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.dashboard_messages import DashboardStatus
 from orch_core.contracts.errors import ConfigurationError, OrchError
@@ -33,7 +33,7 @@ from orch_core.contracts.launch import Launcher
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
 from orch_core.local.priority import carry_data
-from orch_core.protocol.agent import revival
+from orch_core.protocol.agent import coordinator_restart_rule
 
 RETRY_S = 300.0  # an agent that could not use the backend offers to try again after this time
 HANDOVER_S = 3.0  # a leaving agent waits this long for a leader that could move its coordinator
@@ -122,9 +122,9 @@ class ClusterDuties:
             has_moved = cluster_state.coordinators != (() if before is None else before.coordinators)
             has_new_hosts = before is not None and before.hosts_in_use != cluster_state.hosts_in_use
             if self._host.prints_records and (has_moved or (has_new_hosts and self._own_coordinators())):
-                self._owner.announce(output_status_records.message(cluster_state))
+                self._owner.announce(status_lines_for_submit_host.message(cluster_state))
             if has_moved or self._own_coordinators() or (self.is_submitter and cluster_state.coordinators):
-                self._job = saved_state.moved(self._job, cluster_state.coordinators, cluster_state.revision)
+                self._job = cluster_state_files.moved(self._job, cluster_state.coordinators, cluster_state.revision)
                 with self._lock:
                     self._unsaved = cluster_state, self._job
                 self._owner.in_background(self._save)
@@ -170,8 +170,8 @@ class ClusterDuties:
             nonlocal has_ended
             state = self._cluster_state
             if has_ended and self.is_submitter and self.ended is None and (state is None or not state.is_ending):
-                saved = saved_state.newest(self._folder.path, self._job) or state
-                has_ended = launchers.reaches(launcher, () if saved is None else saved.hosts_in_use)
+                saved = cluster_state_files.newest(self._folder.path, self._job) or state
+                has_ended = launcher_factory.reaches(launcher, () if saved is None else saved.hosts_in_use)
                 if not has_ended:
                     self._owner.announce("neither a leader nor the hosts answer, so the job cannot be ended from here")
             return has_ended
@@ -191,11 +191,13 @@ class ClusterDuties:
         if state is None or summary.left or not self._host.prints_records:
             return
         if state.status.final or (is_final and summary.weights_sha256 is not None):
-            self._owner.announce(output_status_records.message(state, summary))
-            ended = replace(state, status=summary.status, revision=state.revision + revival.REVISIONS // 2)
+            self._owner.announce(status_lines_for_submit_host.message(state, summary))
+            ended = replace(
+                state, status=summary.status, revision=state.revision + coordinator_restart_rule.REVISIONS // 2
+            )
             with contextlib.suppress(OSError):  # a queued agent must not revive the job
                 if not state.status.final:
-                    saved_state.save(self._folder.path, ended)
+                    cluster_state_files.save(self._folder.path, ended)
 
     # ---------------------------------------------------------------- the coordinator
 
@@ -214,7 +216,7 @@ class ClusterDuties:
         cluster_state, job = unsaved
         own = self._own_coordinators(cluster_state)
         try:
-            saved_state.save(self._folder.path, cluster_state)
+            cluster_state_files.save(self._folder.path, cluster_state)
             self._folder.write(job)
         except (OSError, ConfigurationError) as error:
             logger.warning("event=state-unsaved why=%r", str(error))

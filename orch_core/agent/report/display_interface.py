@@ -8,7 +8,7 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import Term
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Progress
-from orch_core.protocol.agent.children import Process
+from orch_core.protocol.agent.worker_restart_rules import Process
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,8 +2,8 @@
 
 It uses :mod:`orch_core.local.death_detection_lock`. The agent then reports the worker as exited, so the survivors get
 their next view while the dead worker's sockets are still open. The slot's next incarnation waits until the process is
-reaped, because its memory and devices are in use until then. `benchmarks/detection.py` measures the effect. Each worker
-has one watcher thread, which costs nothing while it waits.
+reaped, because its memory and devices are in use until then. `benchmarks/kill_detection.py` measures the effect. Each
+worker has one watcher thread, which costs nothing while it waits.
 """
 
 import asyncio

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from orch_core.agent.folder import JobFolder
-from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn import orphan_guardian
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 
@@ -66,7 +66,7 @@ def environment(base: Mapping[str, str], job: JobFile, folder: JobFolder) -> dic
         PYTHONIOENCODING="utf-8:backslashreplace",
         GRPC_ENABLE_FORK_SUPPORT="0",  # see orch_core.network
     )
-    env.pop(guardian.WORKER_MARKER, None)
+    env.pop(orphan_guardian.WORKER_MARKER, None)
     return env
 
 
@@ -79,6 +79,6 @@ def worker_environment(shared: Mapping[str, str], spec: JobSpec, worker: WorkerI
         "JE_ARROW_MALLOC_CONF": "background_thread:false",  # pyarrow's thread would prevent forking workers
         "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # required for deterministic matrix products on NVIDIA GPUs
         **shared,
-        guardian.WORKER_MARKER: worker,
+        orphan_guardian.WORKER_MARKER: worker,
         "PYTHONHASHSEED": str(spec.seed % 2**32),
     }

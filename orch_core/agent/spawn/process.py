@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from orch_core.agent.spawn import exec_child, guardian
+from orch_core.agent.spawn import die_with_parent_wrapper, orphan_guardian
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local import cgroups, proc, syscalls
 from orch_core.local.priority import ordinary_policy
@@ -132,9 +132,9 @@ class Spawner:
 
     def start(self) -> None:
         """Start the guardian process. Call this before spawning the first child."""
-        environment = {k: v for k, v in os.environ.items() if k != guardian.MARKER}
+        environment = {k: v for k, v in os.environ.items() if k != orphan_guardian.MARKER}
         self._guardian = subprocess.Popen(
-            [sys.executable, "-I", "-S", guardian.__file__, str(self._folder)],
+            [sys.executable, "-I", "-S", orphan_guardian.__file__, str(self._folder)],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -159,7 +159,7 @@ class Spawner:
         """
         if self._guardian is None or self._guardian.poll() is not None:
             self.start()
-        command = [sys.executable, "-I", "-S", exec_child.__file__, *self._prepared, *program]
+        command = [sys.executable, "-I", "-S", die_with_parent_wrapper.__file__, *self._prepared, *program]
         try:
             popen = subprocess.Popen(
                 command,
@@ -178,7 +178,7 @@ class Spawner:
 
     def marked(self, environment: Mapping[str, str]) -> dict[str, str]:
         """Return the environment plus the variable by which the guardian recognizes the job's processes."""
-        return {**environment, guardian.MARKER: str(self._folder)}
+        return {**environment, orphan_guardian.MARKER: str(self._folder)}
 
     def adopt(self, name: str, pid: int) -> Child:
         """Take over a child that the fork server created with `CLONE_PARENT`.

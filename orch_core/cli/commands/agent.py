@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from orch_core.cli.multihost import join as joins
+from orch_core.cli.multihost import join_job as joins
 from orch_core.cli.multihost.token_and_address_options import option
 from orch_core.cli.options.run_checks import at_least, default_workers
 from orch_core.contracts.errors import ConfigurationError

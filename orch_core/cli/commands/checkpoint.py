@@ -49,7 +49,7 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
 
     Each name begins with the ID of the run that wrote the checkpoint. --resume continues the run that is listed last.
     """
-    from orch_core.cli.output.progress import sized
+    from orch_core.cli.output.checkpoint_read_progress import sized
     from orch_core.cli.resume.checkpoint_choice import NONE_YET, listed
 
     store = _store(job, location)
@@ -93,7 +93,7 @@ def show(name: str | None, as_json: bool, job: str | None, location: str | None)
 def verify(name: str | None, job: str | None, location: str | None) -> int:
     """Read a whole checkpoint and verify its checksums. Exit with code 1 if it is damaged."""
     from orch_core.checkpoints import manifests, tensors
-    from orch_core.cli.output.progress import Progress
+    from orch_core.cli.output.checkpoint_read_progress import Progress
     from orch_core.cli.resume.checkpoint_choice import choose
 
     store = _store(job, location)
@@ -124,7 +124,7 @@ def verify(name: str | None, job: str | None, location: str | None) -> int:
 def export(path: Path, name: str | None, form: str | None, job: str | None, location: str | None) -> None:
     """Export a checkpoint to FILE for other programs: .safetensors, .pt, .pth, or a folder."""
     from orch_core.checkpoints import manifests
-    from orch_core.cli.output.progress import Progress
+    from orch_core.cli.output.checkpoint_read_progress import Progress
     from orch_core.cli.resume.checkpoint_choice import choose
 
     write, what = _exporter(form or ENDINGS.get(path.suffix.lower(), ""), path)
@@ -198,7 +198,7 @@ def _store(job: str | None, location: str | None) -> "CheckpointStore":
     """
     from orch_core.agent import folder
     from orch_core.checkpoints import manifests
-    from orch_core.cli.resume.search import locations, store_in, store_of
+    from orch_core.cli.resume.find_checkpoints import locations, store_in, store_of
 
     if location is not None:
         return store_in(location_of(location), job)
@@ -219,7 +219,7 @@ def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "
     from math import prod
 
     from orch_core.checkpoints import manifests, tensors
-    from orch_core.cli.output.progress import sized
+    from orch_core.cli.output.checkpoint_read_progress import sized
     from orch_core.contracts.cursor import Cursor, shown
 
     header = manifest["header"]

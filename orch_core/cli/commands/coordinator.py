@@ -124,9 +124,9 @@ def _replica(text: str) -> CoordinatorAddress:
 def _serve(job: JobFile, me: CoordinatorId) -> int:
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
     from orch_core import failpoints
+    from orch_core.agent.archive_previous_runs import DESCRIPTION, OUTCOME
     from orch_core.agent.folder import held, home
-    from orch_core.agent.previous_runs import DESCRIPTION, OUTCOME
-    from orch_core.agent.report.status import write_summary
+    from orch_core.agent.report.status_and_summary import write_summary
     from orch_core.contracts import codec
     from orch_core.coordinator.main import run_replica
     from orch_core.coordinator.status_document import unheard

@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from orch_core.cli.options.shared import json_option
-from orch_core.cli.output.progress import CLEAR
+from orch_core.cli.output.checkpoint_read_progress import CLEAR
 from orch_core.contracts.errors import ConfigurationError
 
 CHECKS = "orch_core.testing.sync_conformance_runner"

@@ -38,13 +38,13 @@ def command(as_json: bool, watch: bool, job: str | None) -> None:
     Without --job, show the newest job, and exit with code 2 if no job is running.
     """
     from orch_core.agent import folder
-    from orch_core.cli.output import job_history
+    from orch_core.cli.output import history_across_resumes
     from orch_core.rpc import client
 
     path = folder.to_show(folder.home(), job)
     runs = job is not None or folder.is_living(path)
-    continued = [str(run) for run in job_history.continued(path)]
-    before = [one.json() for one in job_history.before(path)]
+    continued = [str(run) for run in history_across_resumes.continued(path)]
+    before = [one.json() for one in history_across_resumes.before(path)]
     with client.Watcher() as watcher:
         while True:
             status = read(path, watcher.inspect if watch else None)
@@ -69,7 +69,7 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
     """
     from orch_core.agent import folder
     from orch_core.cli import job_client
-    from orch_core.cli.output import job_history, job_outcome
+    from orch_core.cli.output import history_across_resumes, job_outcome
     from orch_core.coordinator.status_document import EVENTS_SHOWN
 
     described = folder.read_description(path)
@@ -93,7 +93,7 @@ def read(path: Path, inspect: Callable[[Sequence[str], str, str], StatusJson] | 
         "end": ended.json(),
         "events": job_outcome.last_events(path, EVENTS_SHOWN),
         "step": ended.step or 0,
-        "story": [one.json() for one in job_history.read(path)],
+        "story": [one.json() for one in history_across_resumes.read(path)],
     }
     if summary is None:
         return {**_offline_status(described, "failed", rows), **known, "message": ended.why}
@@ -110,10 +110,13 @@ def _without_coordinators(
     path: Path, described: "JobFile", agents: Sequence[AgentState], coordinators: list[dict[str, Any]]
 ) -> StatusJson:
     """Build the status of a job of which only the launcher backend knows, for example while its hosts are queued."""
-    from orch_core.agent import saved_state
+    from orch_core.agent import cluster_state_files
     from orch_core.coordinator.status_document import unheard
 
-    queued, saved = agents.count(AgentState.PENDING), saved_state.newest(path, described, saved_state.RECENT)
+    queued, saved = (
+        agents.count(AgentState.PENDING),
+        cluster_state_files.newest(path, described, cluster_state_files.RECENT),
+    )
     status = _offline_status(described, "waiting" if queued == len(agents) else "running", coordinators)
     message = f"no coordinator answers; {len(agents) - queued} of the job's agents run, and {queued} wait for a host"
     return {**status, "step": 0 if saved is None else unheard(saved).step, "message": message}
@@ -137,7 +140,7 @@ def _checkpoint(path: Path) -> dict[str, Any] | None:
     Only local folders are searched, because a remote store could block on the network.
     """
     from orch_core.checkpoints import manifests, runs
-    from orch_core.cli.resume.search import locations, store_of
+    from orch_core.cli.resume.find_checkpoints import locations, store_of
     from orch_core.contracts.checkpoint import scheme_of
     from orch_core.contracts.errors import OrchError
 
@@ -203,7 +206,7 @@ def _end(status: StatusJson) -> list[str]:
 def _history_table(entries: Sequence[dict[str, Any]]) -> "Table":
     from rich.table import Table
 
-    from orch_core.cli.output.job_history import HistoryEntry, clock
+    from orch_core.cli.output.history_across_resumes import HistoryEntry, clock
     from orch_core.contracts import codec
 
     table = Table.grid(padding=(0, 2, 0, 0))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from orch_core.cli.multihost import join as joins
+from orch_core.cli.multihost import join_job as joins
 from orch_core.cli.multihost.token_and_address_options import option
 from orch_core.contracts.status import Offer
 

@@ -72,8 +72,8 @@ def _device(name: str, report: Report | None, timeout_s: float) -> Finding:
 
 
 def _probe(modules: Sequence[str], timeout_s: float, errors: IO[bytes]) -> Generator[Report, None, None]:
-    """Yield the reports of :mod:`orch_core.worker.device_probe`, until it ends or one takes too long."""
-    command = [sys.executable, "-m", "orch_core.worker.device_probe", *modules]
+    """Yield the reports of :mod:`orch_core.worker.doctor_device_probe`, until it ends or one takes too long."""
+    command = [sys.executable, "-m", "orch_core.worker.doctor_device_probe", *modules]
     probe = subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
     )

@@ -103,7 +103,7 @@ class _Client:
     async def _watch(self, *, detaches: bool) -> None:
         from orch_core.agent.leader_connection import LeaderConnection
         from orch_core.agent.report.display_interface import JobSnapshot
-        from orch_core.agent.report.status import Reporter
+        from orch_core.agent.report.status_and_summary import Reporter
         from orch_core.rpc.leader_stream import LeaderStream
 
         job = self._job

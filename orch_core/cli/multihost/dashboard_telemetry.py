@@ -17,8 +17,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from orch_core import network, plugins
-from orch_core.agent.cluster.dashboard_duty import DashboardDuty
-from orch_core.agent.cluster.launchers import RECEIVER
+from orch_core.agent.cluster.dashboard_failover import DashboardDuty
+from orch_core.agent.cluster.launcher_factory import RECEIVER
 from orch_core.cli.job_dashboard import OTLP, SIGNALS, DashboardInfo, sending_to
 from orch_core.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN
 from orch_core.cli.submit_host_state import Submission
@@ -28,7 +28,7 @@ from orch_core.contracts.exporter import Dashboard
 from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_core.contracts.job import JobSpec
 from orch_core.local.atomic import write_atomically
-from orch_core.network.authority import identity
+from orch_core.network.certificate_authority import identity
 from orch_core.network.relay import HOST as RELAY_HOST
 from orch_core.network.relay import Relay
 

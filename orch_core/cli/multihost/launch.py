@@ -144,10 +144,12 @@ def _describe_new_job(claimed: "JobFolder", options: RunOptions, on: On, spec: J
 
 def _launcher(cluster: ClusterSpec, on: On, path: Path, host: str) -> Launcher:
     """Create a launcher that only answers questions, because the job has no ports yet. Raises ConfigurationError."""
-    from orch_core.agent.cluster import launchers
+    from orch_core.agent.cluster import launcher_factory
 
-    variables = launchers.inherited_variables()
-    return launchers.make(cluster, JobName(path.name), path, variables, lambda: [f"{host}:PORT"], insecure=on.insecure)
+    variables = launcher_factory.inherited_variables()
+    return launcher_factory.make(
+        cluster, JobName(path.name), path, variables, lambda: [f"{host}:PORT"], insecure=on.insecure
+    )
 
 
 def _own_host(launcher: Launcher) -> str:

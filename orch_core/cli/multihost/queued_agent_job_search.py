@@ -1,7 +1,7 @@
 """The search for a job by an agent that has waited in a queue, and whose command line may have outdated addresses.
 
 This needs the submitting host's job folder on a shared file system. The agents' saved cluster states in it say where
-the coordinators are now, or let this agent restart them (:mod:`orch_core.protocol.agent.revival`).
+the coordinators are now, or let this agent restart them (:mod:`orch_core.protocol.agent.coordinator_restart_rule`).
 """
 
 import logging
@@ -10,14 +10,14 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from orch_core.agent import folder, saved_state
-from orch_core.agent.cluster import launchers
+from orch_core.agent import cluster_state_files, folder
+from orch_core.agent.cluster import launcher_factory
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import Launcher
-from orch_core.protocol.agent import revival
+from orch_core.protocol.agent import coordinator_restart_rule
 
 logger = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ class SharedFolder:
     @staticmethod
     def find(token: str) -> "SharedFolder | None":
         """Return the folder of the job with this token, or None if no launcher has named it or it is not visible."""
-        if not (named := os.environ.get(launchers.SUBMITTED_FROM)):
+        if not (named := os.environ.get(launcher_factory.SUBMITTED_FROM)):
             return None
         try:
             job = folder.read_description(Path(named))
@@ -56,28 +56,28 @@ class SharedFolder:
 
         Call this repeatedly while no leader answers, and then :meth:`close`. Raises JobIsOver.
         """
-        saved = saved_state.newest(self.path, self.job)
+        saved = cluster_state_files.newest(self.path, self.job)
         if not folder.is_unfinished(self.path) or (saved is not None and saved.status.final):
             raise JobIsOver(f"job {self.job.job} has ended before this host could join it")
         try:
             if self._launcher is None:
                 self._launcher = make_launcher()
                 self._launcher.take_over()
-            is_dead = launchers.dead_agents(self._launcher)
+            is_dead = launcher_factory.dead_agents(self._launcher)
             if saved is None or not all(map(is_dead, saved.hosts_in_use)):
                 return None
-            if saved_state.newest(self.path, self.job) != saved:
+            if cluster_state_files.newest(self.path, self.job) != saved:
                 return None  # one of them has handed its coordinator over before it died
             if self._dead_since[0] != (seen := (saved.revision, folder.read_description(self.path).agent_pid)):
                 self._dead_since = seen, time.monotonic()
             waited_s, runs = time.monotonic() - self._dead_since[1], folder.is_living(self.path)
-            if not revival.is_abandoned(saved, is_dead, waited_s, submitter_runs=runs):
+            if not coordinator_restart_rule.is_abandoned(saved, is_dead, waited_s, submitter_runs=runs):
                 return None
             hosts = [replica.host for replica in saved.coordinators if replica.agent != SUBMITTER]
-            if not all(saved_state.is_visible(self.path, self.job, one) for one in hosts):
+            if not all(cluster_state_files.is_visible(self.path, self.job, one) for one in hosts):
                 return None  # they do not share this folder, and the job may have moved on without a trace here
-            revived = revival.revived(saved, agent, host, ports, time.time())
-            return revived if saved_state.claim_revival(self.path, revived) else None
+            revived = coordinator_restart_rule.revived(saved, agent, host, ports, time.time())
+            return revived if cluster_state_files.claim_revival(self.path, revived) else None
         except (OrchError, OSError) as error:
             logger.info("event=not-revived why=%r", str(error))
             self.close()

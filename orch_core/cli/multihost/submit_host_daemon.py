@@ -18,8 +18,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from orch_core.agent import saved_state
-from orch_core.agent.cluster import launchers
+from orch_core.agent import cluster_state_files
+from orch_core.agent.cluster import launcher_factory
 from orch_core.agent.folder import JobFolder
 from orch_core.cli import submit_host_state
 from orch_core.cli.agent_runner import log_to, supervise
@@ -32,7 +32,7 @@ from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import JobFile
 from orch_core.network.hosts import own_address
-from orch_core.protocol.leader.decision import initial_cluster_state
+from orch_core.protocol.leader.next_cluster_state import initial_cluster_state
 
 FAILED, USAGE, INTERRUPTED = 1, 2, 130
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -65,7 +65,7 @@ def remember(claimed: JobFolder, job: JobFile, options: RunOptions) -> None:
         ports = first.address, first.peer_address
         replica = Replica(first.id, SUBMITTER, socket.gethostname(), *ports)
         cluster_state = initial_cluster_state(job.spec, job.started_at)
-        saved_state.save(claimed.path, replace(cluster_state, coordinators=(replica,), coordinators_total=1))
+        cluster_state_files.save(claimed.path, replace(cluster_state, coordinators=(replica,), coordinators_total=1))
     summary = str(options.summary or "")
     own = Submission(ports, summary, options.dashboard_port, options.dashboard_host, options.dashboard_url)
     submit_host_state.write(claimed.path, own)
@@ -142,7 +142,7 @@ def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[st
     from orch_core.agent.cluster.leader_assigned_roles import ClusterHost
     from orch_core.cli.multihost.dashboard_telemetry import duty_of_submitter
 
-    display, environment = Messages(), launchers.inherited_variables()
+    display, environment = Messages(), launcher_factory.inherited_variables()
     is_watched = own.dashboard_port is not None and ENDPOINT not in os.environ
     with (
         log_to(claimed.path / "agent.log"),
@@ -151,10 +151,10 @@ def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[st
     ):
         if is_watched:  # without a receiver, remote agents must not export to the default one
             receiver = shown.receiver_for_hosts
-            environment |= {launchers.RECEIVER: receiver} if receiver else {"OTEL_SDK_DISABLED": "true"}
+            environment |= {launcher_factory.RECEIVER: receiver} if receiver else {"OTEL_SDK_DISABLED": "true"}
         for word in (*words, *shown.words):
             display.announce(word)
-        make = partial(launchers.of_job, claimed.path, job, environment)
+        make = partial(launcher_factory.of_job, claimed.path, job, environment)
         host = ClusterHost(SUBMITTER, socket.gethostname(), own.ports, make, not claimed.is_reattached, is_watched)
         agent = partial(Agent, claimed, job, display, cluster=replace(host, dashboard=duty))
         outcome = supervise(agent, "agent", claimed, job, Path(own.summary) if own.summary else None, display)

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.network.authority import check_random
+from orch_core.network.certificate_authority import check_random
 from orch_core.network.hosts import leaves_host
 
 TOKEN = "ORCH_TOKEN"

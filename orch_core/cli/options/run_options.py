@@ -25,7 +25,7 @@ from orch_core.contracts.job import NEWEST, JobSpec
 from orch_core.extras import install_command
 
 if TYPE_CHECKING:
-    from orch_core.cli.resume.search import Resumed
+    from orch_core.cli.resume.find_checkpoints import Resumed
 
 _SEVERAL = "for several hosts use --on ssh:HOST,HOST, --on slurm, --on kubernetes or --on ray"
 _LEAVE_OUT = "leave it out"
@@ -302,14 +302,14 @@ def _resumed(
         checks.refuse(f"--checkpoint off with {ways[0]}: leave one out, because a resumed job needs a checkpoint")
     if not location:
         checks.refuse(f"{ways[0]} needs checkpoints: give --checkpoint, or run {install_command('checkpoint-local')}")
-    from orch_core.cli.resume import auto_resume, search
+    from orch_core.cli.resume import auto_resume, find_checkpoints
 
     where = location if given["checkpoint"] else None
     if given["auto_resume"]:
         return auto_resume.find(home(), where, job, script, args)
     if where is None:
-        return search.find(home(), job, script, given["resume_from"])
-    return search.find_in(where, job, script, given["resume_from"])
+        return find_checkpoints.find(home(), job, script, given["resume_from"])
+    return find_checkpoints.find_in(where, job, script, given["resume_from"])
 
 
 def _location(given: str | None) -> str:

@@ -14,15 +14,15 @@ from pathlib import Path
 from typing import Any
 
 from orch_core.agent import folder
-from orch_core.agent.previous_runs import EVENTS, OUTCOME, SUMMARY
+from orch_core.agent.archive_previous_runs import EVENTS, OUTCOME, SUMMARY
 from orch_core.checkpoints import manifests
 from orch_core.cli.output import resume_command
 from orch_core.cli.output.display import lasted
-from orch_core.cli.resume import search
+from orch_core.cli.resume import find_checkpoints
 from orch_core.contracts.checkpoint import scheme_of
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.job import JobFile, JobStatus
-from orch_core.local.crash_note import last_step
+from orch_core.local.last_position_crash_note import last_step
 
 KILLED = "killed"  # all of the job's processes on this host died before writing a summary
 LEFT = "left"  # only this host has left the job
@@ -193,7 +193,7 @@ def _saved(path: Path, described: JobFile, *, has_failed: bool) -> Saved | None:
         names = [word for word in words if manifests.step_of(word) is not None] or described.spec.resume[-1:]
         return Saved(names[0], manifests.step_of(names[0])) if names else None
     try:
-        stored = next((stored for stored in search.of_folder(path) if stored.resumed() is not None), None)
+        stored = next((stored for stored in find_checkpoints.of_folder(path) if stored.resumed() is not None), None)
     except (OrchError, OSError):
         return None  # the plugin or the disk is unavailable
     if stored is None or (found := stored.resumed()) is None:

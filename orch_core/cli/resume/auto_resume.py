@@ -13,10 +13,10 @@ import click
 from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
 from orch_core.agent import folder
-from orch_core.agent.previous_runs import EVENTS, PREVIOUS
+from orch_core.agent.archive_previous_runs import EVENTS, PREVIOUS
 from orch_core.checkpoints import manifests
-from orch_core.cli.resume import search
-from orch_core.cli.resume.search import Resumed, StoredRuns
+from orch_core.cli.resume import find_checkpoints
+from orch_core.cli.resume.find_checkpoints import Resumed, StoredRuns
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 
 BACK_S = 300.0  # how long to wait for a store; after a power cut the network may return later than this host
@@ -42,10 +42,10 @@ def find(root: Path, location: str | None, job: str | None, script: str, args: S
 def _find(root: Path, location: str | None, job: str | None, script: str, args: tuple[str, ...]) -> Resumed | None:
     paths = [] if job is None else [root / job]
     if job is None and location is None:
-        paths = [path for path in folder.newest_first(root) if search.is_of(path, script, args)]
+        paths = [path for path in folder.newest_first(root) if find_checkpoints.is_of(path, script, args)]
     if living := next(filter(folder.is_living, paths), None):
         raise ConfigurationError(f"job {living.name} is running already: orch status --job {living.name} shows it")
-    choose = search.first if job is not None else search.best
+    choose = find_checkpoints.first if job is not None else find_checkpoints.best
     if resumed := choose(_everything(location, job, script, args, paths)):
         return _in_its_location(resumed, location)
     found = [stored.runs for stored in _everything(location, job, script, args, paths)]
@@ -64,15 +64,15 @@ def _everything(
 ) -> Iterator[StoredRuns]:
     """Yield the stored runs of the matching jobs: first from `location`, then from those of the job folders `paths`."""
     if location is not None:
-        above, jobs = search.jobs_in(location)
+        above, jobs = find_checkpoints.jobs_in(location)
         if above != location:
             job = job or jobs[0]
         for name in jobs if job is None else {job} & {*jobs}:
-            stored = search.in_location(above, name)
+            stored = find_checkpoints.in_location(above, name)
             if job is not None or _is_of(stored, script, args):
                 yield stored
     for path in paths:
-        yield from search.of_folder(path)
+        yield from find_checkpoints.of_folder(path)
 
 
 def _is_of(stored: StoredRuns, script: str, args: tuple[str, ...]) -> bool:

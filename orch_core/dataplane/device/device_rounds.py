@@ -30,7 +30,7 @@ from orch_core.dataplane.reduce.rounds import Call, CursorMismatch, Operation, R
 from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.tensors.multi_tensor_flat_view import whole
 from orch_core.dataplane.tensors.side_stream import moment, pinned
-from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind
+from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind
 from orch_core.protocol.sharding import reduction_routes
 from orch_core.protocol.sharding.summation_tree import Subtree, joined
 

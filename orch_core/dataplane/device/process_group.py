@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 
 class Collective:
-    """A process group among the members of one island (see `formation.py`).
+    """A process group among the members of one island (see `process_group_agreement.py`).
 
     Its operations run in the caller's current stream. They may block until the other members call them, and raise
     RuntimeError on failure. `host` is the address at which other hosts reach this member, or "" to use loopback only.

@@ -1,7 +1,8 @@
 """The choice of how gradients travel in one view: over its TCP links, or through a process group (a *collective*).
 
 Every view starts with its links, so a step that a death has interrupted never waits for a collective to form. After the
-first barrier the members form collectives in the background (see `formation.py`), and all switch at the same step.
+first barrier the members form collectives in the background (see `process_group_agreement.py`), and all switch at the
+same step.
 """
 
 import logging
@@ -14,11 +15,11 @@ from torch import Tensor
 from orch_core.contracts.address import host_of
 from orch_core.dataplane.device import backends
 from orch_core.dataplane.device.device_rounds import DeviceRound, Island
-from orch_core.dataplane.device.formation import Formation, History, Placement
 from orch_core.dataplane.device.process_group import Collective
+from orch_core.dataplane.device.process_group_agreement import Formation, History, Placement
 from orch_core.dataplane.device.wait_thread import WaitThread
 from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
-from orch_core.dataplane.wire.group import Group
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.protocol.sharding import reduction_routes
 
 PROVEN = 1000  # a view that ends after this many barriers does not count as a failure of its collective

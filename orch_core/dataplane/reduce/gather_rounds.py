@@ -14,11 +14,11 @@ from torch import Tensor
 
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.reduce.partials import Partials
+from orch_core.dataplane.reduce.partial_sums import Partials
 from orch_core.dataplane.reduce.rounds import Call, CursorMismatch, RoundContext
 from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.tensors.multi_tensor_flat_view import Value
-from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind, bytes_of
+from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, bytes_of
 from orch_core.protocol.sharding.summation_tree import Subtree, leaf
 
 _ALIGNED = 16  # bytes, as required by the widest dtype

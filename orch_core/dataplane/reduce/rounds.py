@@ -19,8 +19,8 @@ from orch_core.contracts.errors import StrategyError, ViewBroken
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.tensors.buffer_pool import empty
 from orch_core.dataplane.tensors.multi_tensor_flat_view import Value, add, cut_out, within
-from orch_core.dataplane.wire.group import Group
-from orch_core.dataplane.wire.tcp import Fill, Header, Key, Kind, bytes_of
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
+from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, bytes_of
 from orch_core.protocol.sharding import reduction_routes
 from orch_core.protocol.sharding.reduction_routes import Chunk
 from orch_core.protocol.sharding.summation_tree import Subtree, maximal

@@ -66,7 +66,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     inexact: str = ""  # why the weights depend on the workers, as far as it knows
     said: str = ""  # its payload in a gather, or the findings of its stream readers
     forms: str = ""  # its progress in forming a process group: see `transport_selection.py`
-    misled: bool = False  # it has once sent a gradient too early: see `overlap.py`
+    misled: bool = False  # it has once sent a gradient too early: see `backward_overlap.py`
 
 
 @dataclass(frozen=True, slots=True)

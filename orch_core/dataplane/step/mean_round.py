@@ -18,11 +18,11 @@ from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.device.device_rounds import DeviceRound
 from orch_core.dataplane.device.transport_selection import Transport
-from orch_core.dataplane.reduce.partials import Partials
+from orch_core.dataplane.reduce.partial_sums import Partials
 from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_core.dataplane.strategy.comm import Result
 from orch_core.dataplane.strategy.strategy_state import StateKey
-from orch_core.dataplane.tensors.layout import BucketLayout
+from orch_core.dataplane.tensors.bucket_layout import BucketLayout
 from orch_core.dataplane.tensors.multi_tensor_flat_view import Value
 from orch_core.protocol.sharding.summation_tree import Subtree
 

@@ -58,20 +58,20 @@ from orch_core.contracts.sync import GradientSync
 from orch_core.dataplane.device.transport_selection import Transport, TransportOptions
 from orch_core.dataplane.reduce.rounds import CursorMismatch, RoundContext, ShardAssignment
 from orch_core.dataplane.step import barrier
+from orch_core.dataplane.step.backward_overlap import LastPass, Overlap
 from orch_core.dataplane.step.barrier import EMPTY_REPORT, BarrierPart, MemberReport
 from orch_core.dataplane.step.mean_round import MeanRound
-from orch_core.dataplane.step.open_step import Contribution, OpenStep
-from orch_core.dataplane.step.overlap import LastPass, Overlap
+from orch_core.dataplane.step.step_in_progress import Contribution, OpenStep
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.dataplane.strategy.bucket_rounds import BucketRounds
 from orch_core.dataplane.strategy.comm import Reducer, ShardComm, hand_on, mean_of
 from orch_core.dataplane.strategy.strategy_state import StateKey, StrategyState
 from orch_core.dataplane.tensors import model_buffers
-from orch_core.dataplane.tensors.layout import Layout, add_up
+from orch_core.dataplane.tensors.bucket_layout import Layout, add_up
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
 from orch_core.dataplane.tensors.torch_mode_isolation import in_plain_mode
-from orch_core.dataplane.wire.group import Blob, Group
-from orch_core.dataplane.wire.tcp import Kind, UnexpectedFrame
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group
+from orch_core.dataplane.wire.tcp_framing import Kind, UnexpectedFrame
 from orch_core.protocol.sharding.summation_tree import maximal
 
 

@@ -16,7 +16,7 @@ from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane.step import barrier
 from orch_core.dataplane.step.barrier import BarrierPart, Difference
 from orch_core.dataplane.strategy.comm import Result
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 
 VERSION = 3
 

@@ -21,12 +21,12 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.reduce.gather_rounds import Gather, GatherRound, Pieces
-from orch_core.dataplane.reduce.partials import Partials
+from orch_core.dataplane.reduce.partial_sums import Partials
 from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_core.dataplane.strategy.comm import Reducer, Result, Run, ShardComm
 from orch_core.dataplane.strategy.strategy_state import StateKey
 from orch_core.dataplane.tensors import model_buffers
-from orch_core.dataplane.tensors.layout import BucketLayout
+from orch_core.dataplane.tensors.bucket_layout import BucketLayout
 
 PHANTOM = Shard(0)
 

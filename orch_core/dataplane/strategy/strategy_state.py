@@ -8,7 +8,7 @@ from torch import Tensor
 
 from orch_core.contracts.errors import MalformedMessage, StrategyError
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 
 
 class StateKey(NamedTuple):

@@ -174,7 +174,7 @@ def _reals(buffer: Tensor, dtype: torch.dtype) -> Tensor:
 
 def _like(start: Tensor, flat: Tensor) -> Tensor:
     if start.is_complex():
-        return torch.view_as_complex(flat.clone().view(*start.shape, 2)).to(start.dtype)  # see layout.py
+        return torch.view_as_complex(flat.clone().view(*start.shape, 2)).to(start.dtype)  # see bucket_layout.py
     if start.dtype in OPAQUE:
         return flat.view(start.shape).to(_BITS[start.dtype.itemsize]).view(start.dtype)
     return flat.view(start.shape).to(start.dtype)

@@ -11,9 +11,9 @@ from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
-from orch_core.protocol.agent.children import Intent, Process, leaderless_end
-from orch_core.protocol.exit_phrases import how_it_ended
-from orch_core.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd
+from orch_core.protocol.agent.worker_restart_rules import Intent, Process, leaderless_end
+from orch_core.protocol.exit_code_descriptions import how_it_ended
+from orch_core.protocol.worker.leaderless_timeouts import GIVE_UP_S, LeaderlessEnd
 
 LEADERLESS_S = 2.0  # a job that was asked to stop waits this long for a leader
 FINAL_S = 5.0  # for the leader to commit the end

@@ -1,7 +1,7 @@
 """The leader's rules for when to request a checkpoint. `orch_core.worker.checkpoint.writer` writes them.
 
 A request (*order*) is a number in the cluster state. The members fulfil it at one step, on which their barrier agrees
-(:mod:`orch_core.protocol.checkpoint.parts`). A checkpoint counts once the cluster state lists it.
+(:mod:`orch_core.protocol.checkpoint.part_writers`). A checkpoint counts once the cluster state lists it.
 
 Only one request is open at a time, so a store that is slower than the interval gets fewer checkpoints. If a member
 leaves while a request is open, its part may be missing, so the next request follows at once; that also shows the other

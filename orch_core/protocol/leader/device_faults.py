@@ -1,8 +1,8 @@
 """The leader's response to failed devices, and to joiners that would compute different results than the members.
 
-Agents take devices out of service (:mod:`orch_core.protocol.agent.devices`). In a job with several agents they then
-offer less room, and `slot_assignment` moves the slots. A job's only agent fills all slots, so there the leader removes
-slots instead, as `orch drain` does. The shard count does not change, and so neither do the weights.
+Agents take devices out of service (:mod:`orch_core.protocol.agent.device_assignment`). In a job with several agents
+they then offer less room, and `slot_assignment` moves the slots. A job's only agent fills all slots, so there the
+leader removes slots instead, as `orch drain` does. The shard count does not change, and so neither do the weights.
 """
 
 from dataclasses import replace

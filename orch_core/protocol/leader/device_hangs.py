@@ -29,8 +29,8 @@ from orch_core.contracts.cluster_state import ClusterState, Failure, Incarnation
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation
 from orch_core.contracts.status import WorkerStatus
 from orch_core.protocol.leader.failure_detector import Observed, holds_state, is_stale
-from orch_core.protocol.leader.incarnations import POISON_DEATHS
-from orch_core.protocol.sharding.optimizer_holdings import lost, nothing
+from orch_core.protocol.leader.worker_lifecycle import POISON_DEATHS
+from orch_core.protocol.sharding.optimizer_state_holders import lost, nothing
 
 PATIENCE_STEPS = 20
 FIRST_STEPS_FACTOR = 3

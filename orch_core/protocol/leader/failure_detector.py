@@ -20,8 +20,8 @@ from typing import Generic, NamedTuple, TypeVar
 from orch_core.contracts.cluster_state import ClusterState, View
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, AgentId, CoordinatorId, GlobalStep, Step, WorkerId
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
-from orch_core.protocol.exit_phrases import how_it_ended
-from orch_core.protocol.sharding.optimizer_holdings import lost, nothing
+from orch_core.protocol.exit_code_descriptions import how_it_ended
+from orch_core.protocol.sharding.optimizer_state_holders import lost, nothing
 from orch_core.protocol.worker.member import EVICTED
 
 HEARTBEAT_S = 0.5  # how often every worker and agent sends a status; the limits below follow from it

@@ -30,8 +30,8 @@ from orch_core.contracts.status import Phase, ProcessState, Stacks, WorkerStatus
 from orch_core.protocol.leader import device_hangs
 from orch_core.protocol.leader.device_hangs import PATIENCE_STEPS, STALLED_S, Outcome, stalled_s
 from orch_core.protocol.leader.failure_detector import Heard, Observed, is_stale
-from orch_core.protocol.leader.incarnations import DEATHS_KEPT
 from orch_core.protocol.leader.views import install
+from orch_core.protocol.leader.worker_lifecycle import DEATHS_KEPT
 
 PATIENCE_S = 10.0
 STACKS_S = 3.0  # if the agent has not sent the stacks by then, the event is published without them

@@ -17,9 +17,9 @@ from typing import TypeAlias
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
-from orch_core.protocol.leader.decision import NextClusterState
 from orch_core.protocol.leader.failure_detector import Heard, Observed, hear
 from orch_core.protocol.leader.log_recovery import Memory
+from orch_core.protocol.leader.next_cluster_state import NextClusterState
 from orch_core.protocol.leader.slot_assignment import forgotten
 
 JUDGE_LIMIT_S = 0.1  # the judge's clock advances by no more than this per wake-up

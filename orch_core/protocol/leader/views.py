@@ -74,7 +74,7 @@ from orch_core.protocol.leader.failure_detector import (
     training_point_of,
 )
 from orch_core.protocol.leader.slot_assignment import without_device
-from orch_core.protocol.sharding.optimizer_holdings import lost
+from orch_core.protocol.sharding.optimizer_state_holders import lost
 
 START_PATIENCE_S = 10.0  # view 1 begins without the rest, this long after the last worker became ready
 # additional wait if a missing worker's host, which may be booting, could have a newer checkpoint

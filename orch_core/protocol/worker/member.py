@@ -31,7 +31,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from orch_core.contracts.cluster_state import ClusterState, Ending, IncarnationState, View
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, workers_in
-from orch_core.protocol.sharding.optimizer_holdings import lost
+from orch_core.protocol.sharding.optimizer_state_holders import lost
 from orch_core.protocol.sharding.shard_assignment import (
     Move,
     Position,

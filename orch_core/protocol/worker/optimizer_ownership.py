@@ -1,5 +1,6 @@
-"""One member's record of the optimizer state that it holds across views. `optimizer_holdings` has the rules.
+"""One member's record of the optimizer state that it holds across views.
 
+The rules are in :mod:`orch_core.protocol.sharding.optimizer_state_holders`.
 The driver (the worker or the simulator) owns the tensors, links and strategy, and calls, in this order::
 
     enter(plan, choose), keep(machine)                                          a view begins
@@ -13,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TypeAlias
 
 from orch_core.contracts.ids import Step
-from orch_core.protocol.sharding.optimizer_holdings import Holdings, pack, unpack, value_senders
+from orch_core.protocol.sharding.optimizer_state_holders import Holdings, pack, unpack, value_senders
 from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.stepper import Stepper
 

@@ -39,7 +39,7 @@ from typing import Any, TypeAlias
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.cursor import NO_RESHARDING, Resharding
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
-from orch_core.protocol.sharding.optimizer_holdings import nothing
+from orch_core.protocol.sharding.optimizer_state_holders import nothing
 from orch_core.protocol.sharding.shard_assignment import Move, Position, ShardAssignment, ShardAssignments
 from orch_core.protocol.sharding.summation_tree import maximal
 from orch_core.protocol.worker.member import Plan

@@ -8,11 +8,11 @@ from typing import TypeVar
 from orch_core.checkpoints import manifests
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.ids import WorkerId
-from orch_core.protocol.checkpoint.parts import News, are_gone, left_to, why_given_up
+from orch_core.protocol.checkpoint.part_writers import News, are_gone, left_to, why_given_up
 from orch_core.worker.checkpoint import cost_metrics
 from orch_core.worker.checkpoint.cleanup import CheckpointCleanup, NoRoom
-from orch_core.worker.checkpoint.policy import Policy
 from orch_core.worker.checkpoint.reporter import CheckpointReporter
+from orch_core.worker.checkpoint.retention_settings import Policy
 from orch_core.worker.checkpoint.schedule import SaveSchedule
 from orch_core.worker.checkpoint.storage_format import Part, complete, missing, write
 from orch_core.worker.checkpoint.store_connection import StoreConnection

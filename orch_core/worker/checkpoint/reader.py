@@ -11,9 +11,9 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_core.contracts.job import NEWEST
-from orch_core.protocol.checkpoint.parts import News
+from orch_core.protocol.checkpoint.part_writers import News
 from orch_core.worker.checkpoint import cost_metrics
-from orch_core.worker.checkpoint.policy import Policy
+from orch_core.worker.checkpoint.retention_settings import Policy
 from orch_core.worker.checkpoint.storage_format import Stored, described, load
 from orch_core.worker.checkpoint.store_connection import StoreConnection
 

@@ -3,7 +3,7 @@
 import time
 
 from orch_core.contracts.ids import ViewNumber
-from orch_core.worker.checkpoint.policy import Policy
+from orch_core.worker.checkpoint.retention_settings import Policy
 
 COPY_SHARE = 0.01  # the fraction of training time that copying may take
 EPOCH_SHARE = 0.02  # the fraction of the time that background writing may take for checkpoints between epochs

@@ -26,8 +26,8 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.tensors.side_stream import HostCopy, SideStream, moment
-from orch_core.dataplane.wire.group import Blob
-from orch_core.protocol.checkpoint.parts import Writers
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_core.protocol.checkpoint.part_writers import Writers
 from orch_core.worker.checkpoint import finite_check
 from orch_core.worker.state.owned_optimizer_state import put_together
 from orch_core.worker.state.snapshot import Snapshot

@@ -24,9 +24,9 @@ from orch_core.checkpoints.manifests import WEIGHTS
 from orch_core.checkpoints.tensors import OnProgress
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.local.atomic import write_atomically
-from orch_core.local.parameter_names import exported
+from orch_core.local.unwrapped_parameter_names import exported
 from orch_core.worker.state.owned_optimizer_state import put_together
 from orch_core.worker.state.packing import unpack
 from orch_core.worker.state.tensorfile import meant

@@ -28,15 +28,15 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.ids import GlobalStep, Step, ViewNumber
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.buffer_pool import empty_once, room_for
-from orch_core.protocol.checkpoint.parts import News, SaveAgreement, Writers
+from orch_core.protocol.checkpoint.part_writers import News, SaveAgreement, Writers
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.worker.member import Plan
 from orch_core.worker.checkpoint.best_metric import LoggedMetrics
 from orch_core.worker.checkpoint.cost_metrics import Costs
 from orch_core.worker.checkpoint.part_writer import POLL_S, PartWriter
-from orch_core.worker.checkpoint.policy import Policy
 from orch_core.worker.checkpoint.reader import CheckpointReader
 from orch_core.worker.checkpoint.reporter import CheckpointReporter, UpdateStatus
+from orch_core.worker.checkpoint.retention_settings import Policy
 from orch_core.worker.checkpoint.schedule import SaveSchedule
 from orch_core.worker.checkpoint.storage_format import Part, Stored, part_of
 from orch_core.worker.checkpoint.store_connection import StoreConnection

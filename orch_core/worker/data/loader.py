@@ -17,10 +17,10 @@ from torch.utils.data import Subset, TensorDataset, default_collate
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.wire.tcp import bytes_of
+from orch_core.dataplane.wire.tcp_framing import bytes_of
 from orch_core.protocol.sharding.sample_order import check_batch, cut
 from orch_core.worker.data.loader_pool import Pool
-from orch_core.worker.data.samples import Samples, ShardSamples
+from orch_core.worker.data.read_and_collate import Samples, ShardSamples
 from orch_core.worker.data.sampling import ReadingOrder, Sampling, checksum
 from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import Generators, seed_of

@@ -15,8 +15,8 @@ from typing import Any
 
 from orch_core.worker.data import loader_process
 from orch_core.worker.data.loader_process import ENDS_WITHIN_S, Failed, Process
-from orch_core.worker.data.samples import Key, Samples, ShardSamples
-from orch_core.worker.internals.worker_info import WorkerInfo, swap_worker_info
+from orch_core.worker.data.read_and_collate import Key, Samples, ShardSamples
+from orch_core.worker.internals.dataloader_worker_info import WorkerInfo, swap_worker_info
 
 
 class Pool:

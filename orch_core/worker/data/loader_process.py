@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 import numpy as np
 import torch
 
-from orch_core.protocol.exit_phrases import how_it_ended
+from orch_core.protocol.exit_code_descriptions import how_it_ended
 from orch_core.worker import close_on_fork
 from orch_core.worker.internals import disable_split_by_rank
 

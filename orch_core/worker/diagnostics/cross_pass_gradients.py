@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from orch_core.worker.internals.frames import callers
+from orch_core.worker.internals.frame_variables import callers
 from orch_core.worker.state.packing import tensors_in
 
 OWN = 1  # the bit for the pass's own values; each higher bit stands for one leftover

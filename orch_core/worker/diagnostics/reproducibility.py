@@ -24,14 +24,14 @@ from torch import Tensor
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.step.barrier import STATE_LOST
 from orch_core.dataplane.step.step_results import Decision
-from orch_core.dataplane.wire.tcp import bytes_of
-from orch_core.protocol.checkpoint.parts import News
+from orch_core.dataplane.wire.tcp_framing import bytes_of
+from orch_core.protocol.checkpoint.part_writers import News
 from orch_core.protocol.worker.stepper import REHEARSED
 from orch_core.worker import accelerator
 from orch_core.worker.diagnostics.cross_pass_gradients import LeftoverStorage, Observer, Provenance
 from orch_core.worker.internals import torch_private
 from orch_core.worker.state.packing import tensors_in
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared_object_registry import Prepared
 
 LEFT_BEHIND = "gradients were computed from {}, which an earlier pass had left behind"
 DIFFERENT = "a new worker got another gradient than the others from the same data"

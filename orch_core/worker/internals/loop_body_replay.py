@@ -24,7 +24,7 @@ from types import CodeType, FrameType
 from typing import Any, TypeAlias
 
 from orch_core.contracts.errors import LoopError
-from orch_core.worker.internals import frames
+from orch_core.worker.internals import frame_variables
 from orch_core.worker.internals.object_snapshots import ObjectSnapshot, ReachableObjects
 
 _PARSING = threading.Lock()  # in Python 3.11, parsing in two threads at once can fail
@@ -72,13 +72,13 @@ class Body:
     @property
     def variables(self) -> dict[str, Any]:
         """The local variables of the function that contains the loop, not those of a replay."""
-        return frames.variables(self.frame)
+        return frame_variables.variables(self.frame)
 
     def begin(self, values: Mapping[str, Any]) -> None:
         """Start an iteration: assign `values` to the loop's variables, and save the state that a replay starts from."""
         if values:
-            frames.assign(self.frame, values)
-        known = frames.seen(self.frame, self._needed)
+            frame_variables.assign(self.frame, values)
+        known = frame_variables.seen(self.frame, self._needed)
         if self._handed_on:
             self._before = {name: known[name] for name in self._handed_on if name in known}
         self._attributes = self._reached.now(known)
@@ -129,14 +129,14 @@ class Body:
 
         Raises Done after the backward pass, if the body runs one.
         """
-        known = frames.variables(self.frame)
+        known = frame_variables.variables(self.frame)
         item = data
         if self.counted and not _pair(self.loop.target):
             item = (known[self.loop.target.id][0], data)  # type: ignore[attr-defined]  # the only other kind of target
         shared, is_module = self.frame.f_globals, isinstance(self.scope, ast.Module)
         changed = self._changed_globals
         before = {name: shared[name] for name in changed if name in shared}
-        attributes = self._reached.before_replay(frames.seen(self.frame, self._needed))
+        attributes = self._reached.before_replay(frame_variables.seen(self.frame, self._needed))
         begins_with = {**self._before, **values}
         for name in self._handed_on - begins_with.keys():  # unset when the iteration began
             known.pop(name, None)
@@ -220,7 +220,7 @@ class Body:
 
 def variables_again(frame: FrameType) -> dict[str, Any]:
     """Return the variables of the replay (see :meth:`Body.run`) from which `frame` was called."""
-    return next(frames.variables(one) for one in frames.callers(frame) if ITEMS in one.f_locals)
+    return next(frame_variables.variables(one) for one in frame_variables.callers(frame) if ITEMS in one.f_locals)
 
 
 # ---------------------------------------------------------------- finding the loop
@@ -246,12 +246,12 @@ def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bo
     """
     counted = False
     for depth, frame in enumerate(path):
-        for reader in frames.readers(samples):
+        for reader in frame_variables.readers(samples):
             if not isinstance(reader, enumerate | islice):
                 raise _changed(f"{type(reader).__name__}()", frame)
             counted = counted or isinstance(reader, enumerate)
         if _delegates(frame):  # as a disabled tqdm does
-            samples = frames.generator(frame)
+            samples = frame_variables.generator(frame)
             continue
         reading = _reading(frame)
         pair = _pair(reading.loop.target) if counted else None
@@ -265,7 +265,7 @@ def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bo
         if not isinstance(item, ast.Name) or handed_on != {item.id} or item.id in _stored(reading.loop.body):
             raise _changed(f"{frame.f_code.co_name}()", frame)
         counted = counted and pair is None
-        samples = frames.generator(frame)
+        samples = frame_variables.generator(frame)
     raise AssertionError("the outermost frame is no generator")
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import torch
 
-from orch_core.worker.internals.frames import callers
+from orch_core.worker.internals.frame_variables import callers
 
 
 def call_after_backward(callback: Callable[[], None]) -> None:

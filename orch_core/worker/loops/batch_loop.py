@@ -16,8 +16,8 @@ from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.ids import GlobalStep
 from orch_core.local.step_timing_ring_buffer import OPTIMIZER, SYNC
 from orch_core.worker.data.loader import Loader
-from orch_core.worker.loops.iterables import Batch
-from orch_core.worker.loops.passes import PassContext, Passes
+from orch_core.worker.loops.epoch_and_batch_iterables import Batch
+from orch_core.worker.loops.forward_backward_passes import PassContext, Passes
 from orch_core.worker.loops.position import AnyLoader
 from orch_core.worker.loops.resume_point import ResumePoint
 from orch_core.worker.seeds import after_seed, seed_all, step_seed

@@ -13,7 +13,7 @@ from orch_core.worker.loops.batch_loop import BatchLoop
 from orch_core.worker.loops.position import LoopPosition
 from orch_core.worker.loops.reraise_caught_error import LoopGuard
 from orch_core.worker.seeds import epoch_seed, seed_all
-from orch_core.worker.view.thread_bridge import Ended
+from orch_core.worker.view.shared_thread_state import Ended
 
 if TYPE_CHECKING:
     from orch_core.worker.session import Session

@@ -16,11 +16,11 @@ from typing import Any
 from orch_core.contracts.ids import Shard
 from orch_core.worker import accelerator
 from orch_core.worker.data.loader import Loader
-from orch_core.worker.loops.passes import PassContext
+from orch_core.worker.loops.forward_backward_passes import PassContext
 from orch_core.worker.loops.reraise_caught_error import LoopGuard
 from orch_core.worker.seeds import Generators, seed_all, seed_of
 from orch_core.worker.state.recurrent_state import Values
-from orch_core.worker.step.logged_totals import Totals
+from orch_core.worker.step.logged_means import Totals
 
 WHOLE = Shard(0)  # the only shard of a batch that is not divided
 

@@ -26,14 +26,14 @@ from torch import Tensor
 
 from orch_core.contracts.errors import LoopError
 from orch_core.contracts.ids import Shard
-from orch_core.worker.internals import frames
+from orch_core.worker.internals import frame_variables
 from orch_core.worker.internals.backward_patch import intercept_backward
 from orch_core.worker.internals.loop_body_replay import OTHER_LOOP, Body, Done, variables_again
 from orch_core.worker.loops.batch_loop import BatchLoop
-from orch_core.worker.loops.iterables import Batch
-from orch_core.worker.loops.passes import Passes
+from orch_core.worker.loops.epoch_and_batch_iterables import Batch
+from orch_core.worker.loops.forward_backward_passes import Passes
 from orch_core.worker.loops.position import AnyLoader
-from orch_core.worker.state.variables import LoopVariables
+from orch_core.worker.state.kept_local_variables import LoopVariables
 from orch_core.worker.step.gradient_collection import Gradients
 
 T = TypeVar("T")
@@ -75,17 +75,17 @@ class Iterations:
         frame = sys._getframe(1)
         if self._body is None and (self._shares or self._variables.names or self._carried.variables):
             self._body = body = self._act(Body.of, self, frame)
-            self._act(frames.check, body.frame, (*self._variables.names, *self._carried.variables))
+            self._act(frame_variables.check, body.frame, (*self._variables.names, *self._carried.variables))
             self._carried.begin_loop(self._body.variables)
         elif self._body is not None and self._carried.variables:
             self._act(self._carried.begin_iteration, self._body.variables)
         if self._variables.names and self._body is not None:
-            self._variables.read(frames.find(self._body.frame, self._variables.names))
+            self._variables.read(frame_variables.find(self._body.frame, self._variables.names))
         try:
             data = self._act(self._next)
         except StopIteration:
             if self._body is not None:  # a resumed job may continue after the loop
-                frames.assign(self._body.frame, self._variables.take_arrived())
+                frame_variables.assign(self._body.frame, self._variables.take_arrived())
             raise
         if self._body is not None:
             is_named = self._variables.names or self._carried.variables
@@ -148,7 +148,7 @@ class Iterations:
         assert self._iteration is not None
         number = self._loader.order.number(self._iteration.passes.start)
         if number != self._given:
-            frames.shift_count(self, frame, number - self._given)
+            frame_variables.shift_count(self, frame, number - self._given)
         self._given = number + 1
 
     def backward(self, loss: Tensor | Sequence[Tensor], run: Callable[[], None]) -> None:

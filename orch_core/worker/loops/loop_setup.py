@@ -4,7 +4,7 @@
 `epoch_loop.py`            the loop over ``run.epochs``, and the end of training
 `batch_loop.py`            the loop over ``run.batches``, and the inner loop over a batch
 `loader_loop.py`           the loop over ``run.loader``, built on the loop over batches
-`passes.py`                the passes of one step
+`forward_backward_passes.py`                the passes of one step
 `position.py`              the current epoch and batch, which all of these share
 `reraise_caught_error.py`  the first error, which is raised again if the script swallows it
 =========================  ===================================================================
@@ -23,11 +23,11 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.worker.data.loader import Loader
 from orch_core.worker.loops.batch_loop import LEFT_EARLY, BatchLoop
+from orch_core.worker.loops.epoch_and_batch_iterables import Batches, Epochs
 from orch_core.worker.loops.epoch_loop import EpochLoop
 from orch_core.worker.loops.evaluation import Evaluation, EvaluationLoop
-from orch_core.worker.loops.iterables import Batches, Epochs
+from orch_core.worker.loops.forward_backward_passes import CurrentPass, PassContext
 from orch_core.worker.loops.loader_loop import Iterations
-from orch_core.worker.loops.passes import CurrentPass, PassContext
 from orch_core.worker.loops.per_shard_warnings import PartialValues
 from orch_core.worker.loops.position import AnyLoader, LoopPosition
 from orch_core.worker.loops.reraise_caught_error import LoopGuard

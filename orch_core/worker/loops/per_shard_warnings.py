@@ -1,7 +1,8 @@
 """Warnings about values that cover one shard or one worker's samples where the script means the whole batch.
 
-The checks change no result. `loss_reductions.py` examines the loss of a watched pass, and `per_worker_totals.py` the
-source of a loop. Every worker runs the checks, and the view's first member prints the warnings.
+The checks change no result. `mean_loss_check.py` examines the loss of a watched pass, and
+`partial_totals_source_check.py` the source of a loop. Every worker runs the checks, and the view's first member prints
+the warnings.
 """
 
 import sys
@@ -10,11 +11,11 @@ from inspect import CO_GENERATOR
 from typing import TYPE_CHECKING, Any
 
 from orch_core.contracts.ids import GlobalStep
-from orch_core.worker.diagnostics import per_worker_totals
+from orch_core.worker.diagnostics import partial_totals_source_check
 from orch_core.worker.diagnostics.cross_pass_gradients import Observer, script_frames
-from orch_core.worker.diagnostics.loss_reductions import Flaw, Reductions
+from orch_core.worker.diagnostics.mean_loss_check import Flaw, Reductions
 from orch_core.worker.diagnostics.reproducibility import is_watched
-from orch_core.worker.loops.passes import PassReport
+from orch_core.worker.loops.forward_backward_passes import PassReport
 
 if TYPE_CHECKING:
     from orch_core.worker.loops.loop_setup import Loops
@@ -89,7 +90,7 @@ class PartialValues:
         if place in self._checked:
             return
         self._checked.add(place)
-        totals = per_worker_totals.find(path, carried=self._loops.steps.carried.variables)
+        totals = partial_totals_source_check.find(path, carried=self._loops.steps.carried.variables)
         partial = f"in the loop over {call}, only this worker's samples are added to"
         if metrics := ", ".join(str(total) for total in totals if total.is_metric):
             self._report(

@@ -4,9 +4,9 @@ The script may have changed since the checkpoint, and so may PyTorch. Within one
 objects load it as their `load_state_dict` would, and whatever does not fit is refused.
 
 Three values are known for each option: what the script sets now, what it set when the checkpoint's run began
-(:mod:`orch_core.worker.resume.initial_options`), and what the checkpoint holds, which schedulers and loops may have
-changed. If the first two are equal, the checkpoint's value is used, otherwise the script's. Every departure from the
-checkpoint is reported to the user.
+(:mod:`orch_core.worker.resume.initial_hyperparameters`), and what the checkpoint holds, which schedulers and loops may
+have changed. If the first two are equal, the checkpoint's value is used, otherwise the script's. Every departure from
+the checkpoint is reported to the user.
 
 The script's objects are only loaded temporarily. The result is a state that is installed and sent like any other.
 """
@@ -22,16 +22,16 @@ from typing import Any
 from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.worker.checkpoint.storage_format import Stored, described
-from orch_core.worker.resume.initial_options import changed, describe_change, has_options_in_state
+from orch_core.worker.resume.initial_hyperparameters import changed, describe_change, has_options_in_state
 from orch_core.worker.resume.load_optimizer import LoadedGroup, load_saved, loaded_temporarily
 from orch_core.worker.resume.lr_schedules import ScheduleState, plain, resume_schedules, schedulers_of
-from orch_core.worker.resume.saved_state import Options, SavedOptimizer, SavedState
+from orch_core.worker.resume.unpacked_checkpoint import Options, SavedOptimizer, SavedState
 from orch_core.worker.state.capture import Start, capture, value_of, without_params
 from orch_core.worker.state.digests import raw
 from orch_core.worker.state.packing import Frozen
-from orch_core.worker.state.prepared import EXTRA_STATE, Prepared
+from orch_core.worker.state.prepared_object_registry import EXTRA_STATE, Prepared
 
 ADVICE = "run the script that has written it, or begin anew without --resume"
 OLD = (

@@ -13,12 +13,12 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.worker.resume.initial_options import changed, describe_change, kinds_of
+from orch_core.worker.resume.initial_hyperparameters import changed, describe_change, kinds_of
 from orch_core.worker.resume.lr_schedules import SCHEDULED, ScheduleState, plain
-from orch_core.worker.resume.saved_state import Group, Options, SavedOptimizer, SavedState
+from orch_core.worker.resume.unpacked_checkpoint import Group, Options, SavedOptimizer, SavedState
 from orch_core.worker.state.capture import without_params
 from orch_core.worker.state.packing import copied
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared_object_registry import Prepared
 
 DERIVED = {"initial_lr", "max_lr", "min_lr", "max_momentum", "base_momentum", "param_names"}  # derived options
 

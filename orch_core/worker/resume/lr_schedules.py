@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
-from orch_core.worker.resume.saved_state import InitialOptions, Options
+from orch_core.worker.resume.unpacked_checkpoint import InitialOptions, Options
 from orch_core.worker.state.packing import copied
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared_object_registry import Prepared
 
 SCHEDULED = ("lr", "momentum", "betas")  # the options of a parameter group that PyTorch's schedulers change
 _PROGRESS = ("last_epoch", "_step_count", "_last_lr", "_is_initial", "_get_lr_called_within_step", "T_cur", "T_i")

@@ -16,15 +16,15 @@ from orch_core.contracts.address import split
 from orch_core.contracts.errors import ConfigurationError, StrategyError
 from orch_core.contracts.ids import Step, is_server
 from orch_core.contracts.sync import GradientSync, Keeper
-from orch_core.dataplane.step import parameter_updates
+from orch_core.dataplane.step import updated_parameter_transfer
 from orch_core.dataplane.step.barrier import NOT_HERE
-from orch_core.dataplane.wire.group import Blob, Group
-from orch_core.dataplane.wire.tcp import Kind
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group
+from orch_core.dataplane.wire.tcp_framing import Kind
 from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.optimizer_ownership import Ownership
 from orch_core.worker.state import owned_optimizer_state
-from orch_core.worker.state.prepared import Prepared
-from orch_core.worker.view.thread_bridge import ControlBridge
+from orch_core.worker.state.prepared_object_registry import Prepared
+from orch_core.worker.view.shared_thread_state import ControlBridge
 
 KINDS = (  # optimizers that update each parameter independently, and keep their state per parameter
     *("SGD", "Adam", "AdamW", "NAdam", "RAdam", "Adamax", "Adagrad", "Adadelta", "RMSprop", "Rprop", "ASGD"),
@@ -172,7 +172,7 @@ class Owners:
             {member: {index: self._parameter(index) for index in which} for member, which in routes.items()}
             for routes in self._ownership.routes(self.touched)
         )
-        parameter_updates.exchange(group, step, mark, sends, receives)
+        updated_parameter_transfer.exchange(group, step, mark, sends, receives)
 
     def _parameter(self, index: int) -> Tensor:
         return self._prepared.parameters[self._parameters[index]]

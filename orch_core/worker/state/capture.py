@@ -18,11 +18,11 @@ import torch
 from torch import Tensor, nn
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.worker.accelerator import present
 from orch_core.worker.state.digests import digests_of, raw
 from orch_core.worker.state.packing import Frozen, Packer, copied, shifted, tensors_in, unpack
-from orch_core.worker.state.prepared import Prepared, state_dicts
+from orch_core.worker.state.prepared_object_registry import Prepared, state_dicts
 
 VERSION = 1
 

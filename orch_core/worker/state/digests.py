@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from orch_core.dataplane.wire.tcp import bytes_of
+from orch_core.dataplane.wire.tcp_framing import bytes_of
 
 PIECE = 1 << 20  # words at a time
 SPREAD = -0x61C8864680B583EB  # 2**64 divided by the golden ratio: its multiples are far apart

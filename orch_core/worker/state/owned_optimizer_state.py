@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 
 from orch_core.checkpoints.manifests import WEIGHTS
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.worker.state.capture import place_like_parameter
 from orch_core.worker.state.digests import digests_of
 from orch_core.worker.state.packing import Packer, shifted, unpack
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared_object_registry import Prepared
 
 
 def export(prepared: Prepared, optimizer: int, index: int) -> Blob:

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError, LoopError, MalformedMessage
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.wire.tcp import bytes_of
+from orch_core.dataplane.wire.tcp_framing import bytes_of
 from orch_core.worker.state import tensorfile
 from orch_core.worker.state.packing import Packer, unpack
 

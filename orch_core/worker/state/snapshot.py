@@ -17,8 +17,8 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
 from orch_core.dataplane.step.barrier import STATE_LOST
 from orch_core.dataplane.step.step_results import Decision, Results
-from orch_core.dataplane.wire.group import Blob
-from orch_core.protocol.sharding.stream_lanes import Progress
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_core.protocol.sharding.stream_sample_assignment import Progress
 from orch_core.worker.state.training_progress import History
 
 VERSION = 6

@@ -20,7 +20,7 @@ from torch import Tensor
 from orch_core.checkpoints.tensors import METADATA, MISSING
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.dataplane.tensors.dtypes import DTYPES, name_of
-from orch_core.dataplane.wire.tcp import bytes_of
+from orch_core.dataplane.wire.tcp_framing import bytes_of
 
 _NAMES = {
     torch.float64: "F64", torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16", torch.complex64: "C64",

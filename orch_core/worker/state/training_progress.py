@@ -4,7 +4,7 @@ from dataclasses import dataclass, field, replace
 
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor, Reshardings
-from orch_core.protocol.sharding.stream_lanes import Progress
+from orch_core.protocol.sharding.stream_sample_assignment import Progress
 
 
 @dataclass(slots=True)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import WorkerId
-from orch_core.dataplane.wire.group import Group
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.protocol.worker.stepper import REHEARSED, Pass
 
 

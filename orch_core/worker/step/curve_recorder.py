@@ -12,7 +12,7 @@ from orch_core.curves.file_format import run_folder
 from orch_core.curves.writer import CurveWriter
 from orch_core.protocol.worker.stepper import Stepper
 from orch_core.worker.settings import WorkerSettings
-from orch_core.worker.view.thread_bridge import ControlBridge
+from orch_core.worker.view.shared_thread_state import ControlBridge
 
 
 class CurveRecorder:

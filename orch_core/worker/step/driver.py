@@ -12,7 +12,7 @@
 
 :meth:`StepDriver.run_step` shows a step from top to bottom. Which task comes next is decided in
 :mod:`orch_core.protocol.worker.stepper`, never here. The tasks are implemented in `training_state_manager.py`,
-`links.py` (connections to the members) and `step_end.py` (a step's results).
+`member_connections.py` (connections to the members) and `step_end.py` (a step's results).
 """
 
 import logging
@@ -34,8 +34,8 @@ from orch_core.contracts.ids import GlobalStep, Shard, Step, slot_and_incarnatio
 from orch_core.contracts.job import JobSpec
 from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.step.reducer import GradientReducer
-from orch_core.dataplane.wire.group import WAIT_NS, WAITS_LIMIT
-from orch_core.protocol.checkpoint.parts import alone
+from orch_core.dataplane.wire.peer_links_poll_loop import WAIT_NS, WAITS_LIMIT
+from orch_core.protocol.checkpoint.part_writers import alone
 from orch_core.protocol.worker.stepper import (
     ApplyBeside,
     EnterView,
@@ -57,21 +57,21 @@ from orch_core.protocol.worker.stepper import (
 from orch_core.worker import accelerator
 from orch_core.worker.checkpoint.writer import Checkpoints
 from orch_core.worker.diagnostics.reproducibility import is_watched
-from orch_core.worker.resume.initial_options import options_of
+from orch_core.worker.resume.initial_hyperparameters import options_of
 from orch_core.worker.resume.partial_epoch import PartialEpoch
 from orch_core.worker.sharded_optimizer.owners import Owners
 from orch_core.worker.state.capture import Start, capture, weights_sha256
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.recurrent_state import CarriedValues
 from orch_core.worker.state.training_progress import History
 from orch_core.worker.step.current_step_record import Work
 from orch_core.worker.step.curve_recorder import CurveRecorder
 from orch_core.worker.step.gradient_collection import Gradients
-from orch_core.worker.step.links import Links
-from orch_core.worker.step.logged_totals import Totals
+from orch_core.worker.step.logged_means import Totals
+from orch_core.worker.step.member_connections import Links
 from orch_core.worker.step.step_end import StepEnd
 from orch_core.worker.step.training_state_manager import HeldState
-from orch_core.worker.view.thread_bridge import ControlBridge, Ended
+from orch_core.worker.view.shared_thread_state import ControlBridge, Ended
 
 POLL_S = 0.02  # how often to check whether the last checkpoint is complete
 NOT_DETERMINISTIC = "the sync strategy is not deterministic"

@@ -15,7 +15,7 @@ from torch import Tensor
 from orch_core.contracts.errors import LoopError
 from orch_core.worker.accelerator import Streams
 from orch_core.worker.internals import zero_grad_patch
-from orch_core.worker.state.prepared import NamedBuffer, Prepared
+from orch_core.worker.state.prepared_object_registry import NamedBuffer, Prepared
 
 STEPS_BELONG = (
     "call optimizer.step() after the inner loop (`for ... in batch:`), where .grad holds the mean of all shards"

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.worker.resume.adapt_state import Fitted
 from orch_core.worker.resume.partial_epoch import PartialEpoch
 from orch_core.worker.state.capture import install
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared_object_registry import Prepared
 
 MOST_REMARKS = 8
 

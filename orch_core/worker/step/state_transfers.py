@@ -9,8 +9,8 @@ from orch_core import failpoints
 from orch_core.contracts.ids import Step, WorkerId
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Decision, Results
-from orch_core.dataplane.wire.group import Blob, Group
-from orch_core.dataplane.wire.tcp import Kind
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group
+from orch_core.dataplane.wire.tcp_framing import Kind
 from orch_core.protocol.sharding.shard_assignment import Move
 from orch_core.protocol.worker.stepper import Give, MoveState
 from orch_core.worker.state.snapshot import Snapshot

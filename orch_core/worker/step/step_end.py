@@ -19,14 +19,14 @@ from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.protocol.worker.stepper import Fetch, Stepper
 from orch_core.worker.checkpoint.writer import Checkpoints
 from orch_core.worker.diagnostics.divergence_messages import StatesDiffer, describe_mismatch, what_differs
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.step import state_transfers
 from orch_core.worker.step.current_step_record import Work
 from orch_core.worker.step.gradient_collection import Gradients
-from orch_core.worker.step.links import Links
-from orch_core.worker.step.logged_totals import Totals
+from orch_core.worker.step.logged_means import Totals
+from orch_core.worker.step.member_connections import Links
 from orch_core.worker.step.training_state_manager import HeldState
-from orch_core.worker.view.thread_bridge import ControlBridge
+from orch_core.worker.view.shared_thread_state import ControlBridge
 
 VALUES = (0, 0)  # the key of the new parameter values in the results of an update
 

@@ -15,7 +15,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, Shard, Step
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
 from orch_core.dataplane.step.reducer import GradientReducer
-from orch_core.dataplane.wire.group import Group
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.stepper import Give, MoveState, Stepper, Take
 from orch_core.worker.checkpoint.writer import Checkpoints
@@ -24,15 +24,15 @@ from orch_core.worker.resume.adapt_state import fitted
 from orch_core.worker.resume.partial_epoch import PartialEpoch
 from orch_core.worker.sharded_optimizer.owners import Owners
 from orch_core.worker.state.capture import Captured, Start, capture
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.recurrent_state import CarriedValues
 from orch_core.worker.state.snapshot import Sink, Snapshot
 from orch_core.worker.state.training_progress import History
 from orch_core.worker.step import state_transfers
 from orch_core.worker.step.curve_recorder import CurveRecorder
-from orch_core.worker.step.epoch_results_cache import EpochLog
+from orch_core.worker.step.epoch_logged_values import EpochLog
 from orch_core.worker.step.incoming_state import IncomingState
-from orch_core.worker.view.thread_bridge import ControlBridge
+from orch_core.worker.view.shared_thread_state import ControlBridge
 
 logger = logging.getLogger(__name__)
 

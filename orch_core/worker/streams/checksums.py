@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from orch_core.dataplane.wire.tcp import bytes_of
+from orch_core.dataplane.wire.tcp_framing import bytes_of
 
 CHECKSUM_ELEMENTS = 256  # about this many evenly spaced elements of each value are checksummed
 DEEPEST = 6

@@ -19,13 +19,13 @@ import numpy as np
 import torch
 from torch.utils.data import ChainDataset
 
-from orch_core.dataplane.wire.tcp import bytes_of
+from orch_core.dataplane.wire.tcp_framing import bytes_of
 from orch_core.worker.internals import disable_split_by_rank
-from orch_core.worker.internals.worker_info import LaneInfo, WorkerInfo, swap_worker_info
+from orch_core.worker.internals.dataloader_worker_info import LaneInfo, WorkerInfo, swap_worker_info
 from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.state.recurrent_state import decode, encode
-from orch_core.worker.streams import lane_count_dependence, library_workarounds
-from orch_core.worker.streams.lane_copies import check_apart, copy_of, parts_of
+from orch_core.worker.streams import library_workarounds, reader_count_dependence_check
+from orch_core.worker.streams.stream_copying import check_apart, copy_of, parts_of
 
 STATES_LIMIT = 16 << 20  # characters for all lanes together, because states are sent in a barrier
 
@@ -65,7 +65,7 @@ class Source:
         parts = parts_of(self._dataset)
         library_workarounds.make_repeatable(parts, stream.seed, stream.epoch)
         library_workarounds.fit_to_lane(parts, lane, stream.lanes, stream.plain_lanes)
-        self._maps = lane_count_dependence.BatchedMaps(parts if stream.lanes > stream.plain_lanes else ())
+        self._maps = reader_count_dependence_check.BatchedMaps(parts if stream.lanes > stream.plain_lanes else ())
         self.why_no_state = library_workarounds.why_no_state(parts)
         self._seed = (seed_of("lanes", stream.seed) >> 2) + lane  # some data sets subtract the id, for a common seed
         info = WorkerInfo(id=lane, num_workers=stream.lanes, seed=self._seed, dataset=self._dataset)
@@ -126,10 +126,10 @@ class Source:
     def why_plain_lanes(self) -> str:
         """The reason, found while reading, why the stream must not have more lanes than in a DataLoader, or ""."""
         if self._maps.change_rows:
-            return lane_count_dependence.REGROUPS
+            return reader_count_dependence_check.REGROUPS
         return (
-            lane_count_dependence.SPLIT_TWICE
-            if self._info and lane_count_dependence.is_split_twice(self._info.splitters)
+            reader_count_dependence_check.SPLIT_TWICE
+            if self._info and reader_count_dependence_check.is_split_twice(self._info.splitters)
             else ""
         )
 

@@ -1,4 +1,4 @@
-"""Loading of the stream samples that :mod:`orch_core.protocol.sharding.stream_lanes` assigns to this worker's shards.
+"""Loading of the stream samples that are assigned to this worker's shards.
 
 The readers' reports are sent in the step's barrier, and take effect when the step is applied. So every member knows the
 position of every lane, and a step that is recomputed reads the same samples. If too little is known about the lanes to
@@ -18,20 +18,20 @@ from torch.utils.data import default_collate
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Shard
-from orch_core.protocol.sharding import stream_lanes
+from orch_core.protocol.sharding import stream_sample_assignment
 from orch_core.protocol.sharding.sample_order import batches_in, check_batch, cut
-from orch_core.protocol.sharding.stream_lanes import Batching, Draw, Progress, Report, Take
+from orch_core.protocol.sharding.stream_sample_assignment import Batching, Draw, Progress, Report, Take
 from orch_core.worker.data.loader import Loader, check_processes, moved
-from orch_core.worker.data.samples import FEW, NO_SHARD, ShardSamples
+from orch_core.worker.data.read_and_collate import FEW, NO_SHARD, ShardSamples
 from orch_core.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import seed_of
-from orch_core.worker.streams import lane_count_dependence, library_workarounds, repeatability_checks
+from orch_core.worker.streams import library_workarounds, reader_count_dependence_check, repeatability_checks
+from orch_core.worker.streams.batch_position import StreamOrder
 from orch_core.worker.streams.isolated_stream import Stream
-from orch_core.worker.streams.lane_copies import parts_of
-from orch_core.worker.streams.order import StreamOrder
 from orch_core.worker.streams.reader import Answer, Request, collate
 from orch_core.worker.streams.reader_pool import Readers
+from orch_core.worker.streams.stream_copying import parts_of
 
 if TYPE_CHECKING:
     from orch_core.worker.step.driver import StepDriver
@@ -135,7 +135,7 @@ class StreamLoader:
         parts, plain = parts_of(self.dataset), self._stream.plain_lanes
         self._why_one_lane, self._why_plain_lanes = (
             library_workarounds.why_one_lane(parts),
-            lane_count_dependence.why_plain_lanes(parts),
+            reader_count_dependence_check.why_plain_lanes(parts),
         )
         lanes_each = 0 if self._why_one_lane or self._why_plain_lanes else plain
         self.order = StreamOrder(self._steps, epoch, turn, batching, lanes_each, 1 if self._why_one_lane else plain)
@@ -146,15 +146,17 @@ class StreamLoader:
     def whole_batches(self, epoch: int) -> Iterator[Any]:
         """Yield all batches of the stream, read as one lane on this worker, for a loop that does not train."""
         size, readers = self._batching.size, Readers(replace(self._stream, seed=seed_of("whole", self._seed, epoch)))
-        progress, batching = stream_lanes.beginning(epoch, 0, 1, self._batching), self._batching
+        progress, batching = stream_sample_assignment.beginning(epoch, 0, 1, self._batching), self._batching
         try:
             readers.open(progress, [0])
-            while (batch := stream_lanes.draw(progress, batching)).size:
+            while (batch := stream_sample_assignment.draw(progress, batching)).size:
                 start, stop, sight = batch.start, batch.start + (0 if batch.unseen else batch.size), batch.sights[0]
                 then = Request(stop, stop + size, stop + size, stop + size + sight)
                 readers.ask(progress, 0, Request(start, stop, stop, stop + sight), then)
                 answer = readers.take(0)
-                progress = stream_lanes.informed(batch.before if batch.unseen else batch.after, [answer.report])
+                progress = stream_sample_assignment.informed(
+                    batch.before if batch.unseen else batch.after, [answer.report]
+                )
                 if not batch.unseen:
                     yield self._moved(answer.data)
         finally:
@@ -203,11 +205,11 @@ class StreamLoader:
         before = batch.before
         said = self._steps.survey(partial(self._look, batch))
         reports, findings = _decoded(said, Report), _decoded(said, Finding)
-        progress, count = stream_lanes.informed(before, reports), len(before.lanes)
+        progress, count = stream_sample_assignment.informed(before, reports), len(before.lanes)
         if _is_unread(before):
             self._compare_openings(count, findings)
             if (wanted := self._choose_lanes(count, reports, findings)) != count:
-                progress = stream_lanes.beginning(before.epoch, before.turn, wanted, self.order.batching)
+                progress = stream_sample_assignment.beginning(before.epoch, before.turn, wanted, self.order.batching)
         self._steps.history.stream = progress
         if not progress.batches and not self.order.next.size:
             raise ConfigurationError(
@@ -230,11 +232,11 @@ class StreamLoader:
         """Return how many lanes the loop gets, after a first survey of `count` lanes."""
         why = max((finding.why_plain_lanes for finding in findings), default="")
         if not any(report.seen for report in reports):
-            why = lane_count_dependence.EMPTY
+            why = reader_count_dependence_check.EMPTY
         if why and count > self._stream.plain_lanes:
             self._why_plain_lanes = why
             return self._stream.plain_lanes
-        if count > 1 and not stream_lanes.is_split(reports):
+        if count > 1 and not stream_sample_assignment.is_split(reports):
             self._warn_once(NOT_SPLIT.format(name=self._stream.name))
             return 1
         return count
@@ -261,7 +263,7 @@ class StreamLoader:
         barrier.
         """
         reports = _decoded(said, Report)
-        if stream_lanes.disagree(reports):
+        if stream_sample_assignment.disagree(reports):
             self._steps.exactness.found = OTHER_SAMPLES
         self.order.go_past(reports)
         if not self.order.next.size:
@@ -313,7 +315,10 @@ class StreamLoader:
     @property
     def is_far(self) -> bool:
         """Whether seeking to the position of some lane would take long, because the lane has no saved state."""
-        return any(lane.read > stream_lanes.SOON_FOUND and not lane.mark.state for lane in self.order.progress.lanes)
+        return any(
+            lane.read > stream_sample_assignment.SOON_FOUND and not lane.mark.state
+            for lane in self.order.progress.lanes
+        )
 
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
         """Load placeholder samples for an iteration whose gradient does not count.
@@ -326,7 +331,7 @@ class StreamLoader:
             known = self.order.progress.lanes
             number = max(range(len(known)), key=lambda one: known[one].seen)
             stop = min(known[number].seen, self.order.batching.sight(1))
-            fresh = stream_lanes.beginning(0, 0, len(known), self._batching)
+            fresh = stream_sample_assignment.beginning(0, 0, len(known), self._batching)
             with closing(Readers(replace(self._stream, lanes=len(known)))) as readers:
                 readers.open(fresh, [number])
                 readers.ask(fresh, number, Request(0, stop, 0, stop, collated=False))
@@ -341,7 +346,7 @@ class StreamLoader:
         moves_to, sight = batch.after.lanes[take.lane].read, batch.sights[take.lane]
         request, then = Request(take.start, take.stop, moves_to, moves_to + sight, shard is not None), None
         if self._stream.processes and shard is not None:
-            start, stop, end = stream_lanes.next_take(batch, shard, self.order.batching)
+            start, stop, end = stream_sample_assignment.next_take(batch, shard, self.order.batching)
             then = Request(start, stop, end, end + sight)
         readers.ask(batch.before, take.lane, request, then)
         return self._note(readers.take(take.lane))

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import default_collate
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.protocol.sharding.stream_lanes import Lane, Mark, Report
+from orch_core.protocol.sharding.stream_sample_assignment import Lane, Mark, Report
 from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.streams.checksums import checksum

@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterable
 from functools import partial
 
-from orch_core.protocol.sharding.stream_lanes import Lane, Mark, Progress
+from orch_core.protocol.sharding.stream_sample_assignment import Lane, Mark, Progress
 from orch_core.worker.data import loader_process
 from orch_core.worker.data.loader_process import ENDS_WITHIN_S, Failed
 from orch_core.worker.streams.isolated_stream import Stream

@@ -4,7 +4,7 @@ It runs one asyncio loop. Everything that happens becomes an event for the state
 at once. The script never waits here.
 
 An unreachable coordinator does not disturb training: status reports and cluster state updates are delayed, and training
-continues in the current view. :mod:`orch_core.protocol.worker.leaderless` bounds the waits that follow.
+continues in the current view. :mod:`orch_core.protocol.worker.leaderless_timeouts` bounds the waits that follow.
 """
 
 import asyncio
@@ -26,15 +26,15 @@ from orch_core.contracts.cluster_state import ClusterState, Failure, Incarnation
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import ViewNumber, WorkerId, worker_order
 from orch_core.contracts.status import Progress, WorkerStatus
-from orch_core.dataplane.wire.group import Group
-from orch_core.local.crash_note import write_view
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
+from orch_core.local.last_position_crash_note import write_view
 from orch_core.local.priority import raise_priority
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker import leaderless
+from orch_core.protocol.worker import leaderless_timeouts
 from orch_core.protocol.worker.catch_up import Joiner
 from orch_core.protocol.worker.device_stall import Stall, StallClock
-from orch_core.protocol.worker.leaderless import Leaderless, LeaderlessEnd, Vote
+from orch_core.protocol.worker.leaderless_timeouts import Leaderless, LeaderlessEnd, Vote
 from orch_core.protocol.worker.member import (
     EVICTED,
     CloseGroup,
@@ -68,8 +68,8 @@ from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.device_watch import DeviceWatch
 from orch_core.worker.view.peers import Listener, Peers
 from orch_core.worker.view.recovery_clock import RecoveryClock
+from orch_core.worker.view.shared_thread_state import ControlBridge, Lost, Reading, Told
 from orch_core.worker.view.state_receiver import Following
-from orch_core.worker.view.thread_bridge import ControlBridge, Lost, Reading, Told
 
 POLL_S = 0.05  # how often the script's progress is polled
 PROGRESS_S = 0.2  # how often progress is reported: each status costs this worker and the leader some CPU
@@ -302,24 +302,24 @@ class ControlThread:
             paused=told.paused,
             saved=bool(told.goes_with),
         ):
-            case leaderless.SendVote(vote) if view is not None and self._peers is not None:
+            case leaderless_timeouts.SendVote(vote) if view is not None and self._peers is not None:
                 self._peers.send_vote(vote, [member.address for member in view.members if member.worker != me])
-            case leaderless.Stop(end_at):
+            case leaderless_timeouts.Stop(end_at):
                 with self._bridge as stepper:
                     stepper.end_at = end_at
-            case leaderless.Complete() if view is not None:
+            case leaderless_timeouts.Complete() if view is not None:
                 logger.info("event=ended-without-leader worker=%s view=%d", me, view.number)
                 self._agreed_end = LeaderlessEnd(result, members=view.workers)
                 self._report_to_agent(self._agreed_end)
                 self._handle(Ended())
-            case leaderless.Drifted(other) if result is not None:
-                failure = leaderless.drift_failure(me, other, result, time.time())
+            case leaderless_timeouts.Drifted(other) if result is not None:
+                failure = leaderless_timeouts.drift_failure(me, other, result, time.time())
                 self._report_to_agent(LeaderlessEnd(failure=failure))
                 self._exit(failure.exit_code, failure.message)
-            case leaderless.Save():
+            case leaderless_timeouts.Save():
                 self._demand_save()
-            case leaderless.GiveUp():
-                message = leaderless.give_up_message(me, result, told.goes_with)
+            case leaderless_timeouts.GiveUp():
+                message = leaderless_timeouts.give_up_message(me, result, told.goes_with)
                 self._report_to_agent(LeaderlessEnd(gave_up=message))
                 self._exit(EVICTED, message)
 

@@ -23,12 +23,12 @@ from orch_core.contracts import codec
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.dataplane.wire.group import Link
-from orch_core.dataplane.wire.tcp import SILENT, is_quiet
+from orch_core.dataplane.wire.peer_links_poll_loop import Link
+from orch_core.dataplane.wire.tcp_framing import SILENT, is_quiet
 from orch_core.local.peer_memory import Neighbour, Window, reach
 from orch_core.network import links
 from orch_core.network.hosts import leaves_host, to_listen_on
-from orch_core.protocol.worker.leaderless import VOTE_VALID_S, Vote
+from orch_core.protocol.worker.leaderless_timeouts import VOTE_VALID_S, Vote
 from orch_core.protocol.worker.member import Hello
 from orch_core.worker.view.reachability_probe import ANSWER, Probe
 from orch_core.worker.view.state_sender import Feeds

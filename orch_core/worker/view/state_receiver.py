@@ -21,14 +21,14 @@ from orch_core.contracts.cluster_state import ViewMember
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Step, WorkerId
 from orch_core.dataplane.step.step_results import Results
-from orch_core.dataplane.wire.group import BLOB_LIMIT, JSON_LIMIT, Blob, read_specs
-from orch_core.dataplane.wire.tcp import HEADER_BYTES, Header, Kind, bytes_of
+from orch_core.dataplane.wire.peer_links_poll_loop import BLOB_LIMIT, JSON_LIMIT, Blob, read_specs
+from orch_core.dataplane.wire.tcp_framing import HEADER_BYTES, Header, Kind, bytes_of
 from orch_core.local.priority import carry_data
 from orch_core.network.links import dial_and_wait
 from orch_core.protocol.worker.catch_up import Joiner
 from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.view.peers import Greeting, framed
-from orch_core.worker.view.thread_bridge import ControlBridge
+from orch_core.worker.view.shared_thread_state import ControlBridge
 
 CONNECT_S = 1.0
 AGAIN_S = 0.1  # between two attempts

@@ -22,8 +22,8 @@ from orch_core.contracts.ids import Step, WorkerId
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.buffer_pool import empty, empty_once, room_for
 from orch_core.dataplane.tensors.side_stream import HostCopy
-from orch_core.dataplane.wire.group import LOOK_AFTER_MS, Blob, pack_blob
-from orch_core.dataplane.wire.tcp import Header, Kind, Sender, unreachable
+from orch_core.dataplane.wire.peer_links_poll_loop import LOOK_AFTER_MS, Blob, pack_blob
+from orch_core.dataplane.wire.tcp_framing import Header, Kind, Sender, unreachable
 from orch_core.local.priority import carry_data
 from orch_core.protocol.worker.catch_up import Backlog, Drops, Item, Need, need
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import click
 
-from orch_check import report, runs, sandbox
-from orch_check.procedure import Check
+from orch_check import report, sandbox, sandboxed_run
+from orch_check.check_procedure import Check
 
 WARNINGS = {
     sandbox.READ_ONLY: "without overlays the script cannot write to absolute paths, and can use the network",
@@ -91,14 +91,14 @@ def command(
             signal.signal(number, signal.default_int_handler)
     scratch, progress = Path(tempfile.mkdtemp(prefix="orch-check-")).resolve(), _Progress(steps)
     try:
-        isolation = runs.choose_isolation(isolation, scratch, network=allow_network)
+        isolation = sandboxed_run.choose_isolation(isolation, scratch, network=allow_network)
         if isolation in WARNINGS:
             click.echo(f"orch: {WARNINGS[isolation]}; see docs/check.md", err=True)
-        setup = runs.Setup(target, tuple(options), seed, isolation, allow_network, timeout_s)
+        setup = sandboxed_run.Setup(target, tuple(options), seed, isolation, allow_network, timeout_s)
         result = Check(setup, scratch, progress.show, steps, tolerance, accept_shards, lossy).perform()
     finally:
         progress.end_line()
-        runs.remove(scratch)
+        sandboxed_run.remove(scratch)
     click.echo(report.as_json(result) if as_json else report.as_text(result))
     return result.exit_code
 

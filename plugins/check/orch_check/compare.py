@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from orch_check.trace import MAIN, REPLACEMENT, Sketch, Step, Trace, slot_of
+from orch_check.trace_files import MAIN, REPLACEMENT, Sketch, Step, Trace, slot_of
 
 GRADIENTS, WEIGHTS = "gradients", "weights"
 TOLERANCE = 2e-3

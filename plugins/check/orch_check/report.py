@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 from orch_check.compare import GRADIENTS, WEIGHTS, Comparison, Difference
-from orch_check.trace import Trace
+from orch_check.trace_files import Trace
 
 PASSED, FINDINGS, NOT_CHECKED, SCRIPT_FAILS = 0, 1, 2, 3
 TITLES = {"kill": "a kill changes the result", "shards": "the result depends on the number of shards"}

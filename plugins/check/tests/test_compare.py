@@ -10,7 +10,7 @@ import torch
 from orch_check import report
 from orch_check.compare import TOLERANCE, Comparison, compare_kill, compare_shards, default_tolerance
 from orch_check.probe.tensor_sketch import sketch
-from orch_check.trace import Step, Trace, TraceReader
+from orch_check.trace_files import Step, Trace, TraceReader
 
 STEPS = range(1, 11)
 LOSS = "loss (run.log)"

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from orch_check import runs
+from orch_check import sandboxed_run
 from orch_check.sandbox import NONE, OVERLAY, READ_ONLY
 from orch_core.contracts.errors import ConfigurationError
 
@@ -27,11 +27,11 @@ def project(tmp_path, monkeypatch):
 def run(project, tmp_path):
     def run(source, mode=OVERLAY, *, network=False, timeout_s=60.0):
         try:
-            runs.choose_isolation(mode, tmp_path / "scratch", network=network)
+            sandboxed_run.choose_isolation(mode, tmp_path / "scratch", network=network)
         except ConfigurationError as error:
             pytest.skip(str(error))
-        setup = runs.Setup(("-c", textwrap.dedent(source)), (), 0, mode, network, timeout_s)
-        return runs.run(setup, tmp_path / "scratch" / "run", lambda step: None, workers=False, steps=1)
+        setup = sandboxed_run.Setup(("-c", textwrap.dedent(source)), (), 0, mode, network, timeout_s)
+        return sandboxed_run.run(setup, tmp_path / "scratch" / "run", lambda step: None, workers=False, steps=1)
 
     return run
 

@@ -40,7 +40,7 @@ from typing import assert_never
 
 from orch_consensus_raft.events import AddLearner, Change, Promote, Refuse, Remove, Replace
 from orch_consensus_raft.messages import NO_DISK, Configuration, DiskId
-from orch_consensus_raft.progress import Progress
+from orch_consensus_raft.peer_progress import Progress
 from orch_core.contracts.ids import CoordinatorId
 
 SILENT_S = 1.0  # a disk that has answered within this time is not given up

@@ -67,6 +67,7 @@ from enum import Enum
 from functools import partial
 from typing import assert_never
 
+from orch_consensus_raft.bootstrap import Founding, first_configuration
 from orch_consensus_raft.events import (
     Accept,
     AddLearner,
@@ -93,7 +94,6 @@ from orch_consensus_raft.events import (
     Tick,
     Transfer,
 )
-from orch_consensus_raft.founding import Founding, first_configuration
 from orch_consensus_raft.log import Log
 from orch_consensus_raft.membership import Contacts, Succession, decide, survey
 from orch_consensus_raft.messages import (
@@ -112,7 +112,7 @@ from orch_consensus_raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from orch_consensus_raft.progress import NEVER, Progress
+from orch_consensus_raft.peer_progress import NEVER, Progress
 from orch_core.contracts.ids import CoordinatorId, Term
 
 ADVANCE_LIMIT_S = 0.1  # how far one event can advance the logical clock

@@ -14,6 +14,7 @@ from membership_mutants import (
     MixesGroups,
     SendsEntriesToLearners,
 )
+from orch_consensus_raft.bootstrap import first_configuration
 from orch_consensus_raft.events import (
     Accept,
     AddLearner,
@@ -31,7 +32,6 @@ from orch_consensus_raft.events import (
     Tick,
     Transfer,
 )
-from orch_consensus_raft.founding import first_configuration
 from orch_consensus_raft.messages import (
     Append,
     AppendReply,

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from orch_consensus_raft.bootstrap import Founding
 from orch_consensus_raft.events import Effect, Event, Lead, Persist
-from orch_consensus_raft.founding import Founding
 from orch_consensus_raft.messages import NO_DISK, Append, Configuration, Disks, VoteRequest
 from orch_consensus_raft.node import Node, Role
 from orch_core.contracts.ids import CoordinatorId, Term

@@ -14,8 +14,8 @@ from orch_core.curves.reader import Curve, Curves
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.metric_names import Labels
 from orch_dashboard_panel.store import Logged, Store
+from orch_jobs.curve_table import Table
 from orch_jobs.job import read_curves
-from orch_jobs.table import Table
 
 AGAIN_S = 2.0
 READING_SHARE = 0.05  # of the time; a long job is read less often

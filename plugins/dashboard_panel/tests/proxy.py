@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from orch_core.network.authority import identity
+from orch_core.network.certificate_authority import identity
 
 NAME = "cluster.example"
 TOKEN = "0123456789abcdef0123456789abcdef"  # for the certificate

@@ -14,7 +14,7 @@ from google.rpc.status_pb2 import Status
 from starlette.testclient import TestClient
 from starlette.websockets import WebSocketDisconnect
 
-from orch_dashboard_panel import selector_hints
+from orch_dashboard_panel import metric_spelling_hints
 from orch_dashboard_panel.access_control import COOKIE, Guard, cookie_value, page_token
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.dashboard_state import Board
@@ -215,7 +215,7 @@ def test_what_has_not_happened_yet_is_an_empty_file(ask: Ask) -> None:
 def test_every_metric_of_orch_is_known_before_it_is_sent() -> None:
     page = (Path(__file__).parents[3] / "docs" / "telemetry.md").read_text()
     told = re.findall(r"^\| `([a-z._]+)` \| \S+ \| (?:gauge|counter|histogram) \|", page, re.MULTILINE)
-    assert set(told) == selector_hints.SENT
+    assert set(told) == metric_spelling_hints.SENT
 
 
 def test_prometheus_can_scrape(ask: Ask) -> None:

@@ -32,7 +32,7 @@ from orch_core.curves.file_format import run_folder
 from orch_core.testing.live import LiveJob, run_job
 from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.process import DashboardProcess
-from orch_dashboard_panel.runs import compare, series, snapshot
+from orch_dashboard_panel.runs import compare, series, shared_job_cache
 from proxy import NAME, Proxy, proxied
 from tests.support.recorded_jobs import STARTED_AT, finished_job
 
@@ -266,8 +266,8 @@ def test_viewers_share_readings_and_their_cpu_time_is_limited(monkeypatch: pytes
         used += 1
         return []
 
-    monkeypatch.setattr(snapshot, "time", SimpleNamespace(monotonic=lambda: now, thread_time=lambda: used))
-    shared = snapshot.Snapshot(SimpleNamespace(jobs=lambda only: readings.append(now) or work()))
+    monkeypatch.setattr(shared_job_cache, "time", SimpleNamespace(monotonic=lambda: now, thread_time=lambda: used))
+    shared = shared_job_cache.Snapshot(SimpleNamespace(jobs=lambda only: readings.append(now) or work()))
     for now in range(100):
         shown = [shared.jobs] * 3
         for before in shown:  # viewers, who draw when there is a new reading

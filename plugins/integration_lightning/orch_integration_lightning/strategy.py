@@ -1,9 +1,9 @@
 """The Strategy with which a Trainer trains on orch.
 
-The Trainer's own loop runs on every worker, over the placeholders of :mod:`.batches`. For the first one of an optimizer
-step, `training_step` runs this worker's passes, forward and backward, and exchanges the gradients. Each placeholder
-then gets the loss, the outputs and the logged values of its batch. Clipping, the optimizer, schedulers and callbacks
-run on every worker as on one process.
+The Trainer's own loop runs on every worker, over the placeholders of :mod:`.training_data`. For the first one of an
+optimizer step, `training_step` runs this worker's passes, forward and backward, and exchanges the gradients. Each
+placeholder then gets the loss, the outputs and the logged values of its batch. Clipping, the optimizer, schedulers and
+callbacks run on every worker as on one process.
 
 The Trainer clears `.grad` after the first `training_step`. So the gradients are put aside until it asks for a backward
 pass.
@@ -25,10 +25,10 @@ from orch_core import adapters
 from orch_core.adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, say
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_integration_lightning import log_replay, unsupported_settings
-from orch_integration_lightning.batches import Placeholder, TrainBatches
 from orch_integration_lightning.epochs import JobEpochs
 from orch_integration_lightning.trainer_checkpoints import Files
 from orch_integration_lightning.trainer_state import Callbacks, Counters, Results, load_earlier_metrics
+from orch_integration_lightning.training_data import Placeholder, TrainBatches
 from orch_integration_lightning.validation import Row, SharedBatches
 
 OUTPUT, STOPS = "the output of training_step()", "trainer.should_stop"

@@ -1,8 +1,8 @@
 """Scripts with a loop of their own for Hugging Face's Accelerate, on orch.
 
 Accelerate sees one process, and so counts, accumulates and schedules as on one. A loop over prepared data that reaches
-a backward pass trains (:mod:`.own_loops`): each batch is a step, and `accelerator.backward()` returns with the gradient
-of the whole batch. Any other loop reads all data on each worker. So there is never anything to gather.
+a backward pass trains (:mod:`.accelerate_loop_steps`): each batch is a step, and `accelerator.backward()` returns with
+the gradient of the whole batch. Any other loop reads all data on each worker. So there is never anything to gather.
 """
 
 import functools
@@ -25,7 +25,7 @@ from orch_core import Run, adapters
 from orch_core.adapters import is_own_module, say
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_transformers import process_identity, unsupported_accelerate
-from orch_integration_transformers.own_loops import OwnLoops, check_readers
+from orch_integration_transformers.accelerate_loop_steps import OwnLoops, check_readers
 from orch_integration_transformers.per_worker_batches import CountsRanks, mix_in
 from orch_integration_transformers.training_loop_detection import is_for_main, reader_of
 

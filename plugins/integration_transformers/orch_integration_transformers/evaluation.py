@@ -16,7 +16,7 @@ from transformers import Trainer
 
 from orch_core import adapters
 from orch_core.adapters import Outcome, Training
-from orch_integration_transformers import trl_metrics
+from orch_integration_transformers import trl_token_count
 
 ROWS = "orch's row numbers"
 CLOCKED = ("_runtime", "_per_second", "_time")  # the endings of metrics that depend on a worker's clock
@@ -55,12 +55,12 @@ class Evaluates(Trainer):
             loss, logits, labels = plain(model, batch, prediction_loss_only, ignore_keys)
             if logits is not None and evaluation.preprocess is not None:
                 logits = evaluation.preprocess(logits, labels)
-            return {"prediction": (loss, logits, labels), **trl_metrics.take_token_count(self, "eval")}
+            return {"prediction": (loss, logits, labels), **trl_token_count.take_token_count(self, "eval")}
 
         training: Training = self._orch.training
         loader, rows = evaluation.loader, inputs[ROWS].tolist()
         if not rows[0]:  # the Trainer has made everything ready for its first batch
-            lists = [trl_metrics.lists_of("eval")]
+            lists = [trl_token_count.lists_of("eval")]
             evaluation.outcomes = adapters.share(training, loader, [*loader.batch_sampler], predict, lists)
         if evaluation.outcomes is None:
             results = predict(next(adapters.load(loader, [rows])), 0)
@@ -68,7 +68,7 @@ class Evaluates(Trainer):
             outcome = evaluation.outcomes[rows[0] // loader.batch_sampler.batch_size]
             training.apply(outcome)
             results = dict(outcome.results)
-        trl_metrics.put_token_count(self, "eval", results)
+        trl_token_count.put_token_count(self, "eval", results)
         return send_to_device(results["prediction"], self.args.device)
 
 

@@ -14,7 +14,7 @@ from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch.utils.data import DataLoader, IterableDataset
 
 from orch_core.adapters import Outcome, Piece, Training, count_tokens
-from orch_integration_transformers import trl_metrics
+from orch_integration_transformers import trl_token_count
 from orch_integration_transformers.per_worker_batches import batches_of_ranks
 
 ITEMS, FLOPS = "items", "floating-point operations"
@@ -80,7 +80,7 @@ class Steps:
         self.scale = 1.0  # of the loss of the piece that is being computed
         self.logged: list[dict[str, float]] | None = None  # by that piece, for the Trainer to log later
         training.count, training.weigh_rank = self._count, self._weigh_rank
-        training.declared[trl_metrics.TOTAL] = ["add changes"]
+        training.declared[trl_token_count.TOTAL] = ["add changes"]
 
     def loss(self, model: Any, placeholder: Placeholder) -> torch.Tensor:
         """Return the loss of the micro-batch that `placeholder` stands for.
@@ -93,14 +93,14 @@ class Steps:
             if callable(getattr(trainer.optimizer, "train", None)):
                 trainer.optimizer.train()
             self._model, trainer.current_gradient_accumulation_steps = model, self._training.micro_batches
-            trl_metrics.take_token_count(trainer, "train")  # or the first pass would seem to remove the last step's
+            trl_token_count.take_token_count(trainer, "train")  # or the first pass would seem to remove the last step's
             self._outcomes = self._training.compute(placeholder.batch, self._compute)
         if not placeholder.is_padding:
             outcome = self._outcomes[placeholder.number]
             self._training.apply(outcome)
             trainer.current_flos += outcome.counts[FLOPS]
             trainer.state.num_input_tokens_seen += outcome.results.get(TOKENS_SEEN, 0)
-            trl_metrics.put_token_count(trainer, "train", outcome.results)
+            trl_token_count.put_token_count(trainer, "train", outcome.results)
             for logs in outcome.results.get(LOGGED, ()):
                 trainer.log(dict(logs))
         return torch.tensor(outcome.loss or 0.0, device=trainer.args.device)
@@ -134,7 +134,7 @@ class Steps:
         finally:
             self.scale, trainer.accelerator.ranks = 1.0, 0
         results |= {LOGGED: logged} if logged else {}
-        return float(loss), results | trl_metrics.take_token_count(trainer, "train")
+        return float(loss), results | trl_token_count.take_token_count(trainer, "train")
 
     @contextmanager
     def _recording(self) -> Iterator[list[dict[str, float]]]:

@@ -21,7 +21,7 @@ from transformers.trainer_callback import CallbackHandler
 from orch_core import adapters
 from orch_core.adapters import EarlierState, Training, say
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_transformers import process_identity, trl_metrics, unsupported_settings
+from orch_integration_transformers import process_identity, trl_token_count, unsupported_settings
 from orch_integration_transformers.evaluation import CLOCKED, Evaluates
 from orch_integration_transformers.per_worker_batches import CountsRanks, mix_in
 from orch_integration_transformers.steps import Placeholder, Steps, TrainLoader
@@ -69,7 +69,7 @@ class Job:
         run.prepare(*(one for group in optimizer.param_groups for one in group["params"] if id(one) not in own))
         run.keep(trainer=Counters(trainer), callbacks=Callbacks(trainer), log_history=History(trainer))
         if "train" in getattr(trainer, "_metrics", ()):
-            run.keep(collected=EarlierState(functools.partial(trl_metrics.load_earlier, trainer)))
+            run.keep(collected=EarlierState(functools.partial(trl_token_count.load_earlier, trainer)))
         self.training.begin(
             scopes={"": {"trainer": trainer, "callbacks": trainer.callback_handler.callbacks}},
             ignored=[("", "trainer", name) for name in IGNORED],

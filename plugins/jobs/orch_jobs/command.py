@@ -12,8 +12,8 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local.atomic import write_atomically
 from orch_jobs import catalog, export, listing, tensorboard
+from orch_jobs.curve_table import Table
 from orch_jobs.job import UNREADABLE
-from orch_jobs.table import Table
 
 METRICS_SHOWN = 2
 FORMATS: Final = {".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl"}  # by the suffix of --output

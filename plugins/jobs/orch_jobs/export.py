@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
+from orch_jobs.curve_table import Table, order
 from orch_jobs.job import Job
-from orch_jobs.table import Table, order
 
 FORMULA: Final = ("=", "+", "-", "@", "\t", "\r")  # prefixes that make a spreadsheet evaluate a cell as a formula
 

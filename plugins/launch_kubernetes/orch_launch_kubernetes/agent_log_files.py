@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from orch_launch_kubernetes.kubectl import Kubectl
-from orch_launch_kubernetes.log import Log, add_note
+from orch_launch_kubernetes.pod_log_copier import Log, add_note
 from orch_launch_kubernetes.pods import Agent
 
 LAST_WORDS_S = 2.0  # how long a call waits for the rest of the output of agents that have ended

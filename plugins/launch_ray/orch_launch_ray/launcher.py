@@ -1,7 +1,7 @@
 """The Ray launcher, which runs each agent in a named, detached actor.
 
 The actors outlive the launcher that started them, and any other launcher finds them in the job's Ray namespace. One
-more actor, :mod:`orch_launch_ray.store`, keeps their output.
+more actor, :mod:`orch_launch_ray.shared_state_actor`, keeps their output.
 """
 
 import hashlib
@@ -13,7 +13,7 @@ from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
-from orch_launch_ray.driver import Driver
+from orch_launch_ray.helper_client import Driver
 from orch_launch_ray.options import Request
 
 PREFIX = "ray-"  # of an agent's name; the suffix is random, because an earlier run's agent may survive on a lost node

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.launch import AgentCommand
 from orch_core.hookspecs import hookimpl
-from orch_launch_ray.driver import connected
+from orch_launch_ray.helper_client import connected
 from orch_launch_ray.launcher import Ray
 from orch_launch_ray.options import read
 

@@ -12,7 +12,7 @@ import pytest
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.launch import AgentCommand, AgentState
-from orch_launch_ray.driver import Driver, connected
+from orch_launch_ray.helper_client import Driver, connected
 from orch_launch_ray.launcher import EXTRA_S
 from orch_launch_ray.placement import Node, choose
 from orch_launch_ray.plugin import orch_make_launcher

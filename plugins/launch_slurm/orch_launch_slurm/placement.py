@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from orch_launch_slurm.commands import Commands
-from orch_launch_slurm.jobs import Job
+from orch_launch_slurm.squeue_listing import Job
 
 SLURMD_PORT = 6818
 CONNECT_S = 1.0

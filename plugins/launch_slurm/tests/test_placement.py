@@ -15,8 +15,8 @@ from orch_core.testing.live import HANG_S
 from orch_core.testing.netns import Hosts, why_not
 from orch_launch_slurm import launcher
 from orch_launch_slurm.commands import Commands
-from orch_launch_slurm.jobs import list_jobs
 from orch_launch_slurm.plugin import orch_make_launcher
+from orch_launch_slurm.squeue_listing import list_jobs
 
 pytestmark = [
     pytest.mark.live,

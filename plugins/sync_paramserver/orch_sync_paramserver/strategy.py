@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 
 from orch_core.contracts.sync import Keeper
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
-from orch_sync_paramserver.placement import assign_owners
+from orch_sync_paramserver.parameter_owners import assign_owners
 
 
 class ParameterServer(GradientSync):

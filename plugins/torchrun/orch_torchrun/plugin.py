@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from orch_core.agent.worker_interface import Host, LocalWorkers
     from orch_core.contracts.summary import Summary
-    from orch_core.protocol.leader.rules import Rules
+    from orch_core.protocol.leader.pluggable_rules import Rules
 
 
 @hookimpl
@@ -23,7 +23,7 @@ def orch_make_command() -> "click.Command":
 
 @hookimpl
 def orch_make_leader_rules() -> "Rules":
-    from orch_core.protocol.leader.rules import Rules
+    from orch_core.protocol.leader.pluggable_rules import Rules
     from orch_torchrun.leader import commands, generations, progress
 
     return Rules(generations.decide, commands.command, progress.progress)

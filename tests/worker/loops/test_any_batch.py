@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from orch_core.contracts.errors import LoopError
-from orch_core.dataplane.tensors.layout import LARGE, Layout
+from orch_core.dataplane.tensors.bucket_layout import LARGE, Layout
 
 
 def data(samples):

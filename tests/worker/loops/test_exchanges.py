@@ -11,7 +11,7 @@ from torch import nn
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import WorkerId
 from orch_core.worker.session import Session
-from orch_core.worker.view.thread_bridge import Ended
+from orch_core.worker.view.shared_thread_state import Ended
 from tests.worker.loops.threaded_job import BATCH, EPOCHS, STEPS, Job, alone, data, door, initial, joins, same, strategy
 
 __all__ = ["door", "strategy"]  # fixtures
@@ -224,7 +224,7 @@ class TestGatherings:
         assert len({*drawn}) == 4
 
     def test_long_values_go_in_pieces(self, monkeypatch):
-        monkeypatch.setattr("orch_core.worker.loops.collectives.EXCHANGED", 300_000)
+        monkeypatch.setattr("orch_core.worker.loops.gather_map_once.EXCHANGED", 300_000)
         job = Job(["w0.1", "w1.1"], script=lambda run, happened: hands_on(run, happened, long=True))
         job.finish()
         one, other = (worker.history for worker in job.workers.values())
@@ -246,7 +246,7 @@ class TestGatherings:
 
     @pytest.mark.parametrize("long", [False, True])
     def test_a_worker_that_comes_gets_what_the_others_have_got(self, door, long, monkeypatch):
-        monkeypatch.setattr("orch_core.worker.loops.collectives.EXCHANGED", 300_000)
+        monkeypatch.setattr("orch_core.worker.loops.gather_map_once.EXCHANGED", 300_000)
         job = Job(
             ["w0.1", "w1.1"],
             script=lambda run, happened: hands_on(run, happened, long),

@@ -9,7 +9,7 @@ import pytest
 from tqdm import tqdm
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.worker.internals import frames
+from orch_core.worker.internals import frame_variables
 
 total = 1
 
@@ -18,8 +18,8 @@ def test_variables_are_those_of_the_function_its_callers_and_their_module():
     def train():
         count = 1
         frame = sys._getframe()
-        found = frames.find(frame, ["count", "best", "total", "nowhere"])
-        frames.assign(frame, {name: value + 1 for name, value in found.items()})
+        found = frame_variables.find(frame, ["count", "best", "total", "nowhere"])
+        frame_variables.assign(frame, {name: value + 1 for name, value in found.items()})
         return found, count
 
     def main():
@@ -34,9 +34,9 @@ def test_variables_are_those_of_the_function_its_callers_and_their_module():
 def test_a_name_that_is_no_variable_is_refused():
     def train():
         later = None  # noqa: F841 - it need not have a value yet
-        frames.check(sys._getframe(), ["later", "total"])
+        frame_variables.check(sys._getframe(), ["later", "total"])
         with pytest.raises(ConfigurationError, match="no variable coutn"):
-            frames.check(sys._getframe(), ["coutn"])
+            frame_variables.check(sys._getframe(), ["coutn"])
 
     train()
 
@@ -57,7 +57,7 @@ class Source:
         return self
 
     def __next__(self):
-        frames.shift_count(self, sys._getframe(1), 4)
+        frame_variables.shift_count(self, sys._getframe(1), 4)
         return "x"
 
 
@@ -89,7 +89,7 @@ def with_hidden_variable(code, name):
 
 def test_a_comprehension_in_a_module_does_not_hide_its_variable():
     text = "count, other = 1, 2\n[count for count in ()]\nframes.assign(sys._getframe(), {'count': 5})"
-    script = {"frames": frames, "sys": sys}
+    script = {"frames": frame_variables, "sys": sys}
     exec(with_hidden_variable(compile(text, "<script>", "exec"), "count"), script)
     assert (script.get("count"), script.get("other")) == (5, 2)
 
@@ -105,7 +105,7 @@ def test_a_comprehension_in_a_module_does_not_hide_its_variable():
     ],
 )
 def test_a_comprehension_in_a_function_does_not_hide_a_global(line, is_own):
-    script = {"frames": frames, "sys": sys, "count": 1}
+    script = {"frames": frame_variables, "sys": sys, "count": 1}
     exec(
         f"def train():\n {line}\n found = frames.find(sys._getframe(), ['count'])\n"
         f" frames.assign(sys._getframe(), {{'count': 5}})\n return found, eval('count')",

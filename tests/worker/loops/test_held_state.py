@@ -11,14 +11,14 @@ from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, JobSpec
-from orch_core.dataplane.wire.group import Blob
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.protocol.sharding.shard_assignment import Position
 from orch_core.protocol.worker.member import make_plan
 from orch_core.protocol.worker.stepper import Instructions
 from orch_core.worker.run import Run
 from orch_core.worker.session import Session
 from orch_core.worker.settings import WorkerSettings
-from orch_core.worker.view.thread_bridge import ControlBridge
+from orch_core.worker.view.shared_thread_state import ControlBridge
 from tests.worker.loops.threaded_job import (
     BATCH,
     EPOCHS,

@@ -20,8 +20,8 @@ from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import JobName, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.dataplane.wire.group import Group, Link
-from orch_core.protocol.leader.decision import latest_newcomer
+from orch_core.dataplane.wire.peer_links_poll_loop import Group, Link
+from orch_core.protocol.leader.next_cluster_state import latest_newcomer
 from orch_core.protocol.worker.member import FORMING_DEADLINE_S, make_plan, stand
 from orch_core.protocol.worker.stepper import Instructions
 from orch_core.worker.run import Run
@@ -29,8 +29,8 @@ from orch_core.worker.session import Session
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.standalone import standalone_bridge
 from orch_core.worker.view.peers import Listener, Peers
+from orch_core.worker.view.shared_thread_state import ControlBridge, Ended
 from orch_core.worker.view.state_receiver import Following
-from orch_core.worker.view.thread_bridge import ControlBridge, Ended
 
 HANG_S = 120.0
 SHARDS, EPOCHS, BATCH, SAMPLES = 5, 3, 10, 40

@@ -13,11 +13,11 @@ from orch_core.dataplane.tensors.buffer_pool import room_for
 from orch_core.dataplane.tensors.dtypes import DTYPES
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
 from orch_core.dataplane.tensors.side_stream import HostCopy
-from orch_core.dataplane.wire.group import Blob, pack_blob, read_specs
-from orch_core.dataplane.wire.tcp import bytes_of
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob, pack_blob, read_specs
+from orch_core.dataplane.wire.tcp_framing import bytes_of
 from orch_core.worker.state.capture import Start, capture, install
 from orch_core.worker.state.digests import raw
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.tensorfile import parse, pieces
 
 pytestmark = pytest.mark.filterwarnings("ignore:ComplexHalf support is experimental")

@@ -18,13 +18,13 @@ from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_core.dataplane.tensors.dtypes import DTYPES
-from orch_core.dataplane.wire.group import Blob
-from orch_core.protocol.checkpoint.parts import Writers
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_core.protocol.checkpoint.part_writers import Writers
 from orch_core.testing.checkpoint import MemoryStore
 from orch_core.worker.checkpoint import torch_exports
 from orch_core.worker.checkpoint.storage_format import complete, part_of, write
 from orch_core.worker.state.capture import Start, capture, raw
-from orch_core.worker.state.prepared import Prepared
+from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.state.training_progress import History
 

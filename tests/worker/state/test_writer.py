@@ -18,8 +18,8 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD
 from orch_core.contracts.keep_best_metric import Metric
-from orch_core.dataplane.wire.group import Blob
-from orch_core.protocol.checkpoint.parts import News, alone
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_core.protocol.checkpoint.part_writers import News, alone
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.sharding.shard_assignment import Position
 from orch_core.protocol.worker.member import make_plan

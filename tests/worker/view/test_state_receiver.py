@@ -12,13 +12,13 @@ from orch_core.contracts.cluster_state import ViewMember
 from orch_core.contracts.ids import Step, WorkerId
 from orch_core.dataplane.step.barrier import BarrierPart
 from orch_core.dataplane.step.step_results import Results
-from orch_core.dataplane.wire.group import Blob, pack_blob
-from orch_core.dataplane.wire.tcp import Header, Kind
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob, pack_blob
+from orch_core.dataplane.wire.tcp_framing import Header, Kind
 from orch_core.protocol.worker.stepper import ApplyBeside, Open, Pass, TakeBeside
-from orch_core.worker.view import thread_bridge as module
+from orch_core.worker.view import shared_thread_state as module
 from orch_core.worker.view.peers import _LENGTH, Greeting
+from orch_core.worker.view.shared_thread_state import ControlBridge
 from orch_core.worker.view.state_receiver import Following
-from orch_core.worker.view.thread_bridge import ControlBridge
 from tests.worker.view.test_state_sender import snapshot
 
 HANG_S = 20.0

@@ -12,8 +12,8 @@ from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Step, WorkerId
 from orch_core.dataplane.step.barrier import BarrierPart
 from orch_core.dataplane.step.step_results import Results
-from orch_core.dataplane.wire.group import Blob
-from orch_core.dataplane.wire.tcp import HEADER_BYTES, Header, Kind
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_core.dataplane.wire.tcp_framing import HEADER_BYTES, Header, Kind
 from orch_core.protocol.worker import catch_up
 from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.state.training_progress import History

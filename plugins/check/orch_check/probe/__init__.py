@@ -10,7 +10,7 @@ import os
 from orch_check.probe import disable_experiment_trackers, frameworks, orch_state_access, randomness
 from orch_check.probe.patching import after_import
 from orch_check.probe.recorder import Recorder, process_name
-from orch_check.trace import PLAIN, VARIABLE, Instructions
+from orch_check.trace_files import PLAIN, VARIABLE, Instructions
 
 
 def install() -> None:

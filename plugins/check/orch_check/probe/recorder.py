@@ -11,7 +11,7 @@ from typing import Any
 
 from orch_check.probe import orch_state_access
 from orch_check.probe.patching import wrap
-from orch_check.trace import FIRST_PID, MAIN, PLAIN, Instructions, Position, Sketch
+from orch_check.trace_files import FIRST_PID, MAIN, PLAIN, Instructions, Position, Sketch
 
 
 class Recorder:

@@ -8,7 +8,7 @@ it depends on every value, so it also shows a difference in one row of an embedd
 import torch
 import torch.nn.functional as F
 
-from orch_check.trace import Sketch
+from orch_check.trace_files import Sketch
 
 WIDTH = 67  # a prime, so that columns of the sketch do not line up with those of a matrix
 CHUNK = WIDTH << 16  # bounds the temporary memory

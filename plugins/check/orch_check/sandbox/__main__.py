@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from orch_check.sandbox import OVERLAY, READ_ONLY, UNAVAILABLE, directory_copy, landlock, libc, overlay
-from orch_check.trace import FIRST_PID
+from orch_check.trace_files import FIRST_PID
 
 PR_SET_PDEATHSIG = 1
 

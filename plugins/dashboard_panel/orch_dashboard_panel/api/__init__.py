@@ -12,11 +12,11 @@ from fastapi.exceptions import RequestValidationError
 from starlette.middleware.gzip import GZipMiddleware
 
 from orch_dashboard_panel.access_control import QUERIES
-from orch_dashboard_panel.api import actions, alerts, job, live, logged_values_export, metrics, traces
-from orch_dashboard_panel.api.live import API
+from orch_dashboard_panel.api import actions, alerts, job, logged_values_export, metrics, traces, websocket_and_health
+from orch_dashboard_panel.api.form_post_middleware import PostedQueries
 from orch_dashboard_panel.api.metrics import BadQuery
-from orch_dashboard_panel.api.post_queries import PostedQueries
 from orch_dashboard_panel.api.shared_types import REFUSED, TOKEN, Json
+from orch_dashboard_panel.api.websocket_and_health import API
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.receiver import routes
 
@@ -37,7 +37,7 @@ def create_app(board: Board) -> FastAPI:
     app.include_router(traces.router(board), prefix=API, tags=["traces and events"], responses=REFUSED)
     app.include_router(alerts.router(board), prefix=API, tags=["alerts and insights"], responses=REFUSED)
     app.include_router(actions.router(board), prefix=API, tags=["actions"], responses=TOKEN)
-    app.include_router(live.router(board))
+    app.include_router(websocket_and_health.router(board))
     app.router.routes.extend(routes(board.intake))
     app.add_middleware(PostedQueries)
     app.add_middleware(GZipMiddleware, minimum_size=2048, compresslevel=1)

@@ -4,7 +4,7 @@ from typing import Any
 
 from fastapi import APIRouter
 
-from orch_dashboard_panel import export
+from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.alerts import describe_rule
 from orch_dashboard_panel.api.shared_types import (
     Json,
@@ -23,7 +23,7 @@ def router(board: Board) -> APIRouter:
 
     @api.get("/alerts/history", summary="Alerts that fired or were resolved, newest first")
     async def history(limit: Limit = 200) -> Json:
-        rows = [{"time": export.iso(row["at_s"]), **row} for row in board.alert_history()[:limit]]
+        rows = [{"time": telemetry_export.iso(row["at_s"]), **row} for row in board.alert_history()[:limit]]
         return Json({"history": rows})
 
     @api.get("/alerts/rules", summary="Rules in force, their newest values and errors")

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from fastapi import APIRouter
 
-from orch_dashboard_panel import export
+from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.api.shared_types import (
     Json,
 )
@@ -21,7 +21,7 @@ def router(board: Board) -> APIRouter:
     @api.get("/job", summary="Status, step, spec and when it started")
     async def job() -> Json:
         spec = {key: value for key, value in board.job.spec.items() if key != "token"}
-        started = export.iso(board.job.started_s)
+        started = telemetry_export.iso(board.job.started_s)
         return Json({"name": board.job.name, "spec": spec, "started_at": started, "status": board.describe_job()})
 
     @api.get("/cluster", summary="Leader, term, quorum, coordinators and the present view")

@@ -11,10 +11,10 @@ from fastapi import APIRouter, HTTPException, Query
 from fastapi.responses import StreamingResponse
 
 from orch_core.curves.file_format import FOLDER
-from orch_dashboard_panel import export, recorded_curves
+from orch_dashboard_panel import recorded_curves, telemetry_export
 from orch_dashboard_panel.api.shared_types import LATEST_S, MISSING, Moment, seconds_or
 from orch_dashboard_panel.dashboard_state import Board
-from orch_jobs.table import order
+from orch_jobs.curve_table import order
 
 NAMES_LIMIT = 100
 NOTHING: Final = "no step has logged anything yet"
@@ -50,9 +50,9 @@ def router(board: Board) -> APIRouter:
         found = chain(before, recorded_curves.logged(recorded, *period))
         headers = {"content-disposition": f'attachment; filename="{board.job.name}-steps.{format}"'}
         if format == "csv":
-            pieces = marked(export.steps_as_csv(found, names), bom=bom)
+            pieces = marked(telemetry_export.steps_as_csv(found, names), bom=bom)
             return StreamingResponse(pieces, media_type="text/csv", headers=headers)
-        lines = export.steps_as_json(found, names)
+        lines = telemetry_export.steps_as_json(found, names)
         return StreamingResponse(lines, media_type="application/x-ndjson", headers=headers)
 
     return api
@@ -60,7 +60,7 @@ def router(board: Board) -> APIRouter:
 
 def marked(pieces: Iterable[str], *, bom: bool) -> Iterator[str]:
     if bom:
-        yield export.BYTE_ORDER_MARK
+        yield telemetry_export.BYTE_ORDER_MARK
     yield from pieces
 
 

@@ -10,7 +10,7 @@ from fastapi import APIRouter, HTTPException, Query
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel
 
-from orch_dashboard_panel import export, selector_hints
+from orch_dashboard_panel import metric_spelling_hints, telemetry_export
 from orch_dashboard_panel.api.logged_values_export import Mark, marked
 from orch_dashboard_panel.api.shared_types import (
     LATEST_S,
@@ -57,7 +57,9 @@ def router(board: Board) -> APIRouter:
     @api.get("/series", summary="Series that a selector finds, with their newest value", responses=REFUSED)
     async def series(match: PromQL, limit: Limit = 1000) -> Json:
         found = _selected(board, match)
-        rows = [{**export.describe(s), "at_s": s.ring.newest_s, "value": s.ring.newest} for s in found[:limit]]
+        rows = [
+            {**telemetry_export.describe(s), "at_s": s.ring.newest_s, "value": s.ring.newest} for s in found[:limit]
+        ]
         return Json({"series": rows, "total": len(found)})
 
     @api.get("/query", summary="A query at one time, in Prometheus' form", responses=PROM)
@@ -94,9 +96,9 @@ def router(board: Board) -> APIRouter:
         start_s, end_s = seconds_or(start, 0.0), seconds_or(end, LATEST_S)
         name = f'attachment; filename="{board.job.name}.{format}"'
         if format == "csv":
-            pieces = marked(export.as_csv(board.store, chosen, start_s, end_s), bom=bom)
+            pieces = marked(telemetry_export.as_csv(board.store, chosen, start_s, end_s), bom=bom)
             return StreamingResponse(pieces, media_type="text/csv", headers={"content-disposition": name})
-        whole = export.as_json(board.store, chosen, start_s, end_s, whole=match is None)
+        whole = telemetry_export.as_json(board.store, chosen, start_s, end_s, whole=match is None)
         return StreamingResponse(whole, media_type="application/json", headers={"content-disposition": name})
 
     return api
@@ -115,7 +117,7 @@ def _selected(board: Board, match: str, *, strict: bool = False) -> list[Series]
     if not isinstance(selector, Selector) or selector.range_s or selector.offset_s:
         raise HTTPException(400, "match should be a selector and nothing else")
     found = select(board.store, selector.matchers)
-    if strict and not found and (mistake := selector_hints.mistake(board.store, selector.matchers)):
+    if strict and not found and (mistake := metric_spelling_hints.mistake(board.store, selector.matchers)):
         raise HTTPException(400, mistake)
     return found
 

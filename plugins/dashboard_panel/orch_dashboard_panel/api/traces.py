@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import numpy as np
 from fastapi import APIRouter, HTTPException, Path, Query
 
-from orch_dashboard_panel import export
+from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.api.shared_types import (
     LATEST_S,
     MISSING,
@@ -17,7 +17,7 @@ from orch_dashboard_panel.api.shared_types import (
     Moment,
     seconds_or,
 )
-from orch_dashboard_panel.checkpoints import checkpoints
+from orch_dashboard_panel.checkpoint_table import checkpoints
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.incidents import incidents
 
@@ -84,7 +84,7 @@ def router(board: Board) -> APIRouter:
         with board.store.lock:
             found = [e for e in board.store.events if e.at_s >= since_s and severity in (None, e.severity)]
         found = [event for event in found if name is None or event.name.startswith(name)]
-        rows = [{"time": export.iso(event.at_s), **asdict(event)} for event in found[::-1][:limit]]
+        rows = [{"time": telemetry_export.iso(event.at_s), **asdict(event)} for event in found[::-1][:limit]]
         return Json({"events": rows, "total": len(found)})
 
     return api

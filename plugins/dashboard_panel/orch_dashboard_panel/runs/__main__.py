@@ -23,7 +23,7 @@ from orch_dashboard_panel.runs import plugin_tabs, style
 from orch_dashboard_panel.runs.job_table import JobTable
 from orch_dashboard_panel.runs.page import RunsPage
 from orch_dashboard_panel.runs.series import Selected
-from orch_dashboard_panel.runs.snapshot import Snapshot
+from orch_dashboard_panel.runs.shared_job_cache import Snapshot
 from orch_jobs import Catalog
 
 TEMPLATE: Final = (Path(__file__).parent / "template.html").read_text()

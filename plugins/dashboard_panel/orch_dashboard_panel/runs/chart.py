@@ -12,7 +12,7 @@ from bokeh.plotting import figure
 
 from orch_dashboard_panel.runs import style
 from orch_dashboard_panel.runs.series import CLOCK, ELAPSED, STEP, Floats, Selected, drawable, outline, smoothed
-from orch_jobs.table import EVALUATED
+from orch_jobs.curve_table import EVALUATED
 
 POINTS_PER_LINE, POINTS_PER_CHART = 4000, 100_000  # zooming in fetches more
 FEW_POINTS = 60  # a line with no more than these also gets dots

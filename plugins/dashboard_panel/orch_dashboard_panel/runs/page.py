@@ -16,10 +16,10 @@ from orch_dashboard_panel.runs import plugin_tabs, style
 from orch_dashboard_panel.runs.chart import Chart
 from orch_dashboard_panel.runs.job_table import JobTable
 from orch_dashboard_panel.runs.series import AXES, STEP, Selected
-from orch_dashboard_panel.runs.snapshot import Snapshot
+from orch_dashboard_panel.runs.shared_job_cache import Snapshot
 from orch_jobs import Catalog, Job, export, settings
 from orch_jobs.catalog import Home
-from orch_jobs.table import Table, order
+from orch_jobs.curve_table import Table, order
 
 REFRESH_MS = 5000
 CHARTS_AT_FIRST = 6

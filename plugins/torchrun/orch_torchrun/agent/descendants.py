@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn import orphan_guardian
 from orch_core.agent.spawn.process import Child
 from orch_core.agent.worker_interface import Host
 
@@ -98,7 +98,7 @@ class Descendants:
     def _release(self, rank: Child, *, kills: bool) -> None:
         if kills:
             _send(-rank.pid, signal.SIGKILL)
-            self._host.supervisor.in_background(guardian.sweep, str(self._host.folder.path), rank.name)
+            self._host.supervisor.in_background(orphan_guardian.sweep, str(self._host.folder.path), rank.name)
         self._waits.pop(rank, None)
         self._host.spawner.forget(rank)
         self._gone(rank)
@@ -106,7 +106,7 @@ class Descendants:
 
 def _find(folder: str, rank: Child) -> dict[int, tuple[str, int]]:
     """Return the name and process group, by PID, of the live processes in a rank's group or with its environment."""
-    marked, found = set(guardian.members(folder, rank.name)), {}
+    marked, found = set(orphan_guardian.members(folder, rank.name)), {}
     for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
         with contextlib.suppress(OSError, ValueError):  # it has just exited
             if (group := os.getpgid(pid)) == rank.pid or pid in marked:

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn import orphan_guardian
 from orch_core.agent.spawn.environment import COLD_START
 from orch_core.agent.spawn.process_group import World
 from orch_core.contracts import codec
@@ -12,7 +12,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
 from orch_core.local import script_location
 from orch_torchrun import preloading
-from orch_torchrun.process.order import VARIABLE, Order
+from orch_torchrun.process.start_instructions import VARIABLE, Order
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member
 
@@ -57,7 +57,7 @@ def of_rank(
 
 def with_order(variables: Mapping[str, str], name: str, order: Order) -> dict[str, str]:
     """Return an environment that gives a process its instructions, and by which its descendants are found."""
-    return {**variables, guardian.WORKER_MARKER: name, VARIABLE: codec.encode(order).decode()}
+    return {**variables, orphan_guardian.WORKER_MARKER: name, VARIABLE: codec.encode(order).decode()}
 
 
 def label(spec: JobSpec) -> tuple[str, ...]:

@@ -12,13 +12,13 @@ from orch_core.agent.worker_interface import Host
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
-from orch_core.protocol.agent.children import Process
+from orch_core.protocol.agent.worker_restart_rules import Process
 from orch_torchrun.agent import environment
 from orch_torchrun.agent.descendants import Descendants
 from orch_torchrun.agent.log_files import ERROR_FILE, LogFolder
 from orch_torchrun.agent.rank import Rank
 from orch_torchrun.agent.weight_history import WeightHistory
-from orch_torchrun.process.order import Order, RankOrder
+from orch_torchrun.process.start_instructions import Order, RankOrder
 from orch_torchrun.reports import RankReport, StartEvidence
 from orch_torchrun.state import Generation, Member
 

@@ -13,13 +13,13 @@ from dataclasses import replace
 
 from orch_core import recovery_spans
 from orch_core.agent.report.step_telemetry_export import Journals
-from orch_core.agent.spawn import guardian
+from orch_core.agent.spawn import orphan_guardian
 from orch_core.agent.spawn.environment import FORK_SERVER
 from orch_core.agent.spawn.fork_client import NAME, ForkServer
 from orch_core.agent.worker_interface import Host, Situation
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.ids import GlobalStep, WorkerId
-from orch_core.protocol.agent.children import Intent, Process
+from orch_core.protocol.agent.worker_restart_rules import Intent, Process
 from orch_core.protocol.leader.failure_detector import STALE_S
 from orch_torchrun.agent import environment
 from orch_torchrun.agent.cut_off import CutOff
@@ -146,7 +146,7 @@ class LocalRanks:
                 str(control),
                 *environment.label(host.job.spec),
             ),
-            {**self._variables, guardian.WORKER_MARKER: FORK_SERVER},
+            {**self._variables, orphan_guardian.WORKER_MARKER: FORK_SERVER},
             host.supervisor.changed,
             PATIENCE,
         )

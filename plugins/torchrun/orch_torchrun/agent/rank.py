@@ -11,7 +11,7 @@ from pathlib import Path
 from orch_core.agent.spawn.process import Child
 from orch_core.agent.worker_interface import Host
 from orch_core.contracts.ids import WorkerId
-from orch_core.local import stacks
+from orch_core.local import stack_dump_signal
 from orch_core.local.shared_memory import Shared
 from orch_torchrun import step_counters as counters
 from orch_torchrun.agent import log_files
@@ -65,7 +65,7 @@ class Rank:
             return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
     def started(self, child: Child) -> None:
-        spec, dump = self._host.job.spec, stacks.path_of(self._host.folder.path, self.worker)
+        spec, dump = self._host.job.spec, stack_dump_signal.path_of(self._host.folder.path, self.worker)
         self.child, self.report = child, RankReport(self.rank, child.pid, time.time())
         self._probe = StallProbe(child, dump, settings_of(spec).patience_s, spec.step_timeout_s)
 

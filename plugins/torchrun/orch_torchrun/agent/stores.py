@@ -16,7 +16,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
 from orch_core.local.exit_report import ExitReport
 from orch_torchrun.agent import environment
-from orch_torchrun.process.order import Order, StoreOrder
+from orch_torchrun.process.start_instructions import Order, StoreOrder
 
 NAME = "store"
 POLL_S = 0.02

@@ -22,7 +22,7 @@ from orch_core.cli.options.run_options import DASHBOARD_TELEMETRY, RunOptions, d
 from orch_core.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
-from orch_torchrun.cli import flags, values
+from orch_torchrun.cli import flag_value_parsers, flags
 from orch_torchrun.settings import MODE, SIGNALS, Settings
 
 GRACE_S, JOIN_TIMEOUT_S, LAST_CALL_S = 30.0, 600.0, 30.0  # torchrun's defaults
@@ -60,7 +60,7 @@ class TorchrunCommand(click.Command):
         given: dict[str, Any] = ctx.params
         flags.refuse_unsupported(given)
         os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported
-        conf = values.rendezvous_options(given["rdzv_conf"])
+        conf = flag_value_parsers.rendezvous_options(given["rdzv_conf"])
         settings = _settings(given, conf)
         if given["on"] or settings.max_hosts == 1:
             return run.execute(_options(ctx, _without_rendezvous(given, settings)))
@@ -79,12 +79,12 @@ class TorchrunCommand(click.Command):
 
 
 def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
-    low, high = values.hosts(given["nnodes"] or "1")
+    low, high = flag_value_parsers.hosts(given["nnodes"] or "1")
     if given["standalone"] and (low > 1 or given["on"]):
         checks.refuse("--standalone runs on this host only: leave it out for several hosts")
     if given["no_python"] and given["module"]:
         checks.refuse("--no-python and --module exclude each other: give one of them")
-    count = values.processes(given["nproc_per_node"] or "1", is_remote=bool(given["on"]))
+    count = flag_value_parsers.processes(given["nproc_per_node"] or "1", is_remote=bool(given["on"]))
     return Settings(
         processes=count,
         min_hosts=low,
@@ -94,11 +94,11 @@ def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
         role=given["role"] or "default",
         no_python=given["no_python"] and not given["run_path"],
         virtual_local_rank=given["virtual_local_rank"],
-        log_dir=values.log_dir(given["log_dir"]),
-        redirects=values.streams("--redirects", given["redirects"], count),
-        tee=values.streams("--tee", given["tee"], count),
-        shown_ranks=values.shown_ranks(given["local_ranks_filter"]),
-        signals=values.signals(given["signals_to_handle"] or SIGNALS),
+        log_dir=flag_value_parsers.log_dir(given["log_dir"]),
+        redirects=flag_value_parsers.streams("--redirects", given["redirects"], count),
+        tee=flag_value_parsers.streams("--tee", given["tee"], count),
+        shown_ranks=flag_value_parsers.shown_ranks(given["local_ranks_filter"]),
+        signals=flag_value_parsers.signals(given["signals_to_handle"] or SIGNALS),
         last_call_s=conf.get("last_call_timeout", LAST_CALL_S),
         patience_s=given["hang_patience"],
     )
@@ -113,12 +113,14 @@ def _is_static(given: dict[str, Any]) -> bool:
 def _endpoint(given: dict[str, Any]) -> str:
     """Return the address at which the commands of a job on several hosts meet."""
     if given["rdzv_endpoint"]:
-        return values.endpoint(
+        return flag_value_parsers.endpoint(
             "--rdzv-endpoint", given["rdzv_endpoint"], STATIC_PORT if _is_static(given) else C10D_PORT
         )
     if not _is_static(given):
-        return values.endpoint("--rdzv-endpoint", "localhost", C10D_PORT)
-    return values.endpoint("--master-addr", given["master_addr"] or "127.0.0.1", given["master_port"] or STATIC_PORT)
+        return flag_value_parsers.endpoint("--rdzv-endpoint", "localhost", C10D_PORT)
+    return flag_value_parsers.endpoint(
+        "--master-addr", given["master_addr"] or "127.0.0.1", given["master_port"] or STATIC_PORT
+    )
 
 
 def _without_rendezvous(given: dict[str, Any], settings: Settings) -> Settings:

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import click
 
-from orch_core.agent import folder, saved_state
-from orch_core.agent.cluster.launchers import RECEIVER
+from orch_core.agent import cluster_state_files, folder
+from orch_core.agent.cluster.launcher_factory import RECEIVER
 from orch_core.cli.agent_runner import log_to, run_agent
 from orch_core.cli.job_dashboard import show_dashboard
 from orch_core.cli.multihost.token_and_address_options import TOKEN, check_addresses, token
@@ -35,7 +35,7 @@ from orch_core.contracts.launch import Launcher
 from orch_core.contracts.status import Offer
 from orch_core.network import links
 from orch_core.network.hosts import own_address
-from orch_core.protocol.leader.decision import initial_cluster_state
+from orch_core.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_torchrun.cli.job_search import find_job
 from orch_torchrun.settings import settings_of
 
@@ -163,7 +163,7 @@ def _earlier_coordinators(job: str, endpoint: str) -> list[str]:
     for path in folder.home().glob(f"{glob.escape(job)}@*"):
         with contextlib.suppress(ConfigurationError):
             described = folder.read_description(path)
-            saved = None if described.spec.cluster is None else saved_state.newest(path, described)
+            saved = None if described.spec.cluster is None else cluster_state_files.newest(path, described)
             if saved is None or not saved.status.final:
                 found += [one.address for one in described.coordinators]
     return sorted({*found} - {endpoint})
@@ -211,7 +211,7 @@ def _description(spec: JobSpec, meeting: Meeting, state: ClusterState, *, founds
         os.getcwd(),
         founder=FOUNDER if founds else "",
     )
-    return saved_state.moved(job, state.coordinators, state.revision)
+    return cluster_state_files.moved(job, state.coordinators, state.revision)
 
 
 def _no_launcher() -> Launcher:

@@ -16,11 +16,11 @@ from pathlib import Path
 from orch_core import plugins
 from orch_core.contracts import codec
 from orch_core.contracts.job import JobFile
-from orch_core.local import script_location, stacks
+from orch_core.local import script_location, stack_dump_signal
 from orch_core.worker import script_loader
 from orch_core.worker.internals import import_hooks
 from orch_torchrun import error_file, preloading
-from orch_torchrun.process.order import VARIABLE, Order, RankOrder
+from orch_torchrun.process.start_instructions import VARIABLE, Order, RankOrder
 
 SHUTDOWN_S = 10  # for the interpreter to end after an exception, once the script's exit handlers have run
 CANNOT_EXECUTE = 127  # as in a shell
@@ -44,7 +44,7 @@ def _run_rank(order: RankOrder) -> None:
     folder, worker = Path(os.environ["ORCH_JOB_FOLDER"]), os.environ["ORCH_WORKER"]
     spec = codec.decode(JobFile, (folder / "job.json").read_bytes()).spec
     with contextlib.suppress(OSError):  # the agent sees that there is no handler
-        stacks.write_on_signal(stacks.path_of(folder, worker))
+        stack_dump_signal.write_on_signal(stack_dump_signal.path_of(folder, worker))
     _observe_steps(order)
     pid, path = os.getpid(), os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     failed: list[Exception] = []

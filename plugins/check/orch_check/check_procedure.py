@@ -1,0 +1,128 @@
+"""The procedure of a check: which runs it makes, and what it concludes from them."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from orch_check import compare, report, sandbox, sandboxed_run
+from orch_check.report import NOT_CHECKED, SCRIPT_FAILS, Error, Report
+from orch_check.sandboxed_run import Outcome, Setup
+from orch_check.trace_files import MAIN, PLAIN, REPLACEMENT, Trace
+
+KILL_AFTER = 4  # the framework adapters split batches only after the first three steps
+STEPS_AFTER_KILL = 3  # a shorter script is killed earlier, to leave these
+HINTS = {
+    sandbox.OVERLAY: "The check gives it no network: if it downloads or streams something, add --allow-network.",
+    sandbox.READ_ONLY: "Here the check lets it write only below the working directory: give it relative output paths.",
+}
+
+Progress = Callable[[str, int], None]  # the name of a run, and the number of steps that it has made
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    setup: Setup
+    scratch: Path
+    progress: Progress
+    steps: int
+    tolerance: float | None  # None: chosen by the script's precision
+    accept_shards: bool
+    lossy: bool  # the chosen sync strategy or its options may compress gradients
+
+    def perform(self) -> Report:
+        """Run the script under plain Python, on two workers and with a kill, and return the comparison's report."""
+        result = Report(self.setup.isolation)
+        plain = self._run("plain Python", workers=False)
+        if error := self._plain_error(plain):
+            result.error = error
+            return result
+        calm = self._run("two workers", workers=True)
+        if error := _job_error(calm):
+            result.error = error
+            return result
+        reference, main = plain.traces[PLAIN], calm.traces[MAIN]
+        result.steps = len(main.steps)
+        result.tolerance = tolerance = self.tolerance or compare.default_tolerance(reference, main)
+        logged = {name for step in reference.steps for name in step.logged if not name.endswith("(optimizer)")}
+        result.compared = [compare.GRADIENTS, compare.WEIGHTS, "learning rates"]
+        result.compared += sorted(name for name in logged if not compare.MEASUREMENT.search(name))
+        if not logged:
+            result.not_compared.append(
+                "losses and metrics, because the script logs none in these steps: log more often"
+            )
+        self._check_kill(result, calm, tolerance)
+        self._check_shards(result, reference, main, tolerance)
+        return result
+
+    def _check_kill(self, result: Report, calm: Outcome, tolerance: float) -> None:
+        main = calm.traces[MAIN]
+        first = next(number for number, step in enumerate(main.steps, 1) if step.position[0] >= 0)
+        after = max(first, min(first - 1 + KILL_AFTER, len(main.steps) - STEPS_AFTER_KILL))
+        result.killed_after = after
+        stop_at = main.stopped_at or (2**62, 0)
+        killed = self._run(
+            f"two workers, w0 killed after step {after}", workers=True, kill_after=after, stop_at=stop_at
+        )
+        positions = {step.position for step in main.steps[after + 1 :]}  # the survivor finishes the open step alone
+        comparison = compare.Comparison()
+        if killed.traces.get(MAIN, Trace()).steps:
+            comparison = compare.compare_kill(calm.traces, killed.traces, tolerance, ended=not killed.failure)
+        result.not_compared += comparison.not_compared
+        if comparison.differences or killed.failure:
+            result.findings.append(report.kill_finding(comparison, killed.failure, killed.output, lossy=self.lossy))
+        elif positions.isdisjoint(step.position for step in killed.traces.get(REPLACEMENT, Trace()).steps):
+            result.error = Error(
+                NOT_CHECKED,
+                "The kill could not be tested, because the replacement worker made no step before the run ended: let "
+                "the script train longer, or raise --steps.",
+            )
+
+    def _check_shards(self, result: Report, reference: Trace, main: Trace, tolerance: float) -> None:
+        comparison = compare.compare_shards(reference, main, tolerance)
+        if comparison.differences:
+            varied = self._run("plain Python with other random numbers", workers=False, other_random_numbers=True)
+            if error := self._plain_error(varied):
+                result.error = error
+                return
+            comparison = compare.compare_shards(reference, main, tolerance, varied.traces[PLAIN])
+        result.not_compared += comparison.not_compared
+        if comparison.differences:
+            finding = report.shard_finding(comparison, main, lossy=self.lossy, accepted=self.accept_shards)
+            result.findings.append(finding)
+        elif not compare.start_alike(reference, main):
+            result.error = Error(NOT_CHECKED, "The dependence on the number of shards could not be tested.")
+
+    def _run(self, name: str, *, workers: bool, **orders: Any) -> Outcome:
+        self.progress(name, 0)
+        folder = self.scratch / "run"
+        return sandboxed_run.run(
+            self.setup, folder, lambda step: self.progress(name, step), workers=workers, steps=self.steps, **orders
+        )
+
+    def _plain_error(self, plain: Outcome) -> Error | None:
+        if plain.failure:
+            setup = self.setup
+            hint = "" if setup.network and setup.isolation == sandbox.OVERLAY else HINTS.get(setup.isolation, "")
+            message = f"The script fails under plain Python, so nothing was checked: {plain.failure}. {hint}"
+            return Error(SCRIPT_FAILS, message.strip(), plain.output)
+        if not plain.traces.get(PLAIN, Trace()).steps:
+            message = "The script ends without a step of a torch.optim.Optimizer: give it arguments that make it train."
+            return Error(NOT_CHECKED, message, plain.output)
+        return None
+
+
+def _job_error(job: Outcome) -> Error | None:
+    if job.failure:
+        message = f"The script runs under plain Python, but not on two workers: {job.failure}. Fix the error above."
+        return Error(NOT_CHECKED, message, job.output)
+    if any(not worker.endswith(".1") for worker in job.traces):
+        message = "A worker has died in the job without a kill. Check that this machine has memory for two workers."
+        return Error(NOT_CHECKED, message, job.output)
+    if all(step.position[0] < 0 for step in job.traces.get(MAIN, Trace()).steps):
+        message = (
+            "None of the script's first optimizer steps is made on orch: loop over run.epochs() or use a supported "
+            "framework (docs/training-api.md). If other steps come before its training, raise --steps."
+        )
+        return Error(NOT_CHECKED, message)
+    return None
