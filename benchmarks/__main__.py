@@ -92,7 +92,7 @@ BENCHMARKS = (
     Benchmark("telemetry", "telemetry.py", "--rounds 4", "--rounds 1 --seconds 5 --limit 5"),
     Benchmark("dashboard_ingest", "dashboard_ingest.py", "", "--seconds 1"),
     Benchmark("dashboard_page", "dashboard_page.py", "", "--visits 2 --watch 5"),
-    Benchmark("recording", "recording.py", "", None),
+    Benchmark("recording", "curve_recording_overhead.py", "", None),
     Benchmark("runs_page", "runs_page.py", "--visits 10", None),
     Benchmark("dashboard_hour", "dashboard_hour.py", "--live 10", None),
 )

@@ -1,4 +1,4 @@
-"""Workload of recording.py: a small MLP that logs three values, and times the recording of each step."""
+"""Workload of curve_recording_overhead.py: an MLP that logs three values, and times each step's recording."""
 
 import json
 import os

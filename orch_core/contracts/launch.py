@@ -161,5 +161,6 @@ class Launcher(ABC):
     def close(self) -> None:
         """Stop all agents that are still pending or running, and delete what the backend keeps of the job.
 
-        Called on the submitting host when the job has ended and the agents' output has been collected.
+        Called on the submitting host after the agents' output has been collected: when the job has ended, or to end a
+        job that has no leader.
         """

@@ -86,7 +86,7 @@ class Decision:
 
     @property
     def learnt(self) -> int:
-        """A checksum of part of shard 0's gradient; 0 if unknown."""
+        """A checksum of part of shard 0's gradient, which a joiner compares with its own; 0 if unknown."""
         return barrier.learnt(self.parts)
 
     @property

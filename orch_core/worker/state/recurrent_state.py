@@ -245,7 +245,7 @@ class Carried:
 
 
 def _is_same(one: Any, other: Any) -> bool:
-    """Return whether two values are the same object or are equal, such as a tensor and its detached copy."""
+    """Return whether two values are one object, or equal tensors, numbers, strings, or lists or tuples of them."""
     if one is other:
         return True
     if isinstance(one, Tensor) and isinstance(other, Tensor):

@@ -59,7 +59,7 @@ from orch_core.worker.checkpoint.writer import Checkpoints
 from orch_core.worker.diagnostics.reproducibility import is_watched
 from orch_core.worker.resume.initial_hyperparameters import options_of
 from orch_core.worker.resume.partial_epoch import PartialEpoch
-from orch_core.worker.sharded_optimizer.owners import Owners
+from orch_core.worker.sharded_optimizer.owned_parameter_updates import Owners
 from orch_core.worker.state.capture import Start, capture, weights_sha256
 from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.recurrent_state import CarriedValues

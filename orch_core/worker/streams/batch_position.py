@@ -44,8 +44,8 @@ class StreamOrder:
     def progress(self) -> Progress:
         """The positions of this loop's lanes.
 
-        Until the first batch is done, the number of lanes follows the shard count, so that `--shards` can reproduce a
-        scaled job.
+        Unless the stream has a fixed number of lanes, that number follows the shard count until the first batch is
+        done, so that `--shards` can reproduce a scaled job.
         """
         known, batching = self._steps.history.stream, self.batching
         if (

@@ -57,7 +57,7 @@ class Resign:
 
 @dataclass(frozen=True, slots=True)
 class Replace:
-    """An event: an operator declares to the leader of `term` that the disk of `replica` is permanently lost."""
+    """An input of the Raft node: an operator tells the leader of `term` that `replica` has lost its disk for good."""
 
     term: Term
     replica: CoordinatorId

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from orch_dashboard_panel import last_valid_rules
+from orch_dashboard_panel import rule_file_copy
 from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, restored
 from orch_dashboard_panel.connectivity import reach
 from orch_dashboard_panel.earlier_runs import EarlierRuns
@@ -82,7 +82,7 @@ class Board:
         if job.coordinators_move:
             self._due_s[self._measure_hosts] = 0.0
         self._is_relieved = False
-        self._copied: str | None = None  # the text of `last_valid_rules`
+        self._copied: str | None = None  # the text of `rule_file_copy`
         self._sent_s: dict[str, float] = {}
         self._new_phases: deque[Phase] = deque(maxlen=NEW_PHASES_LIMIT)
         self._new_spans: deque[Span] = deque(maxlen=NEW_SPANS_LIMIT)
@@ -191,7 +191,7 @@ class Board:
             here = (("host_name", socket.gethostname()),)
             self.store.set("orch.dashboard.standin", now_s, float(self.job.needs_stand_in), here)
         elif not self.rulebook.error and self._copied != (text := self.rulebook.text):
-            await asyncio.to_thread(last_valid_rules.write, self.job.folder, text)
+            await asyncio.to_thread(rule_file_copy.write, self.job.folder, text)
             self._copied = text
 
     def _record_transition(self, transition: Transition) -> None:

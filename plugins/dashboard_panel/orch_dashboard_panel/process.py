@@ -15,7 +15,7 @@ from typing import Any
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.exporter import Dashboard
 from orch_core.contracts.ids import JobName
-from orch_dashboard_panel import last_valid_rules
+from orch_dashboard_panel import rule_file_copy
 
 PORT = 8080
 START_S = 60.0  # enough for imports and for fetching the job's status on a busy machine
@@ -77,14 +77,14 @@ class DashboardProcess(Dashboard):
         self._options.append("--all-jobs")
 
     def alert_settings(self) -> str:
-        return last_valid_rules.read(self._folder)
+        return rule_file_copy.read(self._folder)
 
     def stand_in(self, alert_settings: str) -> None:
         try:
-            last_valid_rules.write(self._folder, alert_settings)
+            rule_file_copy.write(self._folder, alert_settings)
         except OSError as error:
             raise PluginError(f"the alert rules cannot be written to {self._folder}: {error}") from error
-        self._options += ["--stand-in", "--rules", str(self._folder / last_valid_rules.FILE)]
+        self._options += ["--stand-in", "--rules", str(self._folder / rule_file_copy.FILE)]
 
     def has_exited(self) -> bool:
         return self._child is not None and self._child.poll() is not None

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from orch_core.contracts.ids import SUBMITTER
-from orch_dashboard_panel import last_valid_rules
+from orch_dashboard_panel import rule_file_copy
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
 
@@ -58,11 +58,11 @@ def test_only_valid_rules_are_copied_for_other_hosts(run: Callable[..., Any], tm
         await rig.wait(1)
         (tmp_path / "alerts.yaml").write_text("groups: 5")
         await rig.wait(1)
-        assert last_valid_rules.read(tmp_path) == RULES
-        assert stat.S_IMODE((tmp_path / last_valid_rules.FILE).stat().st_mode) == 0o600
+        assert rule_file_copy.read(tmp_path) == RULES
+        assert stat.S_IMODE((tmp_path / rule_file_copy.FILE).stat().st_mode) == 0o600
         (tmp_path / "alerts.yaml").unlink()
         await rig.wait(1)
-        assert last_valid_rules.read(tmp_path) == ""
+        assert rule_file_copy.read(tmp_path) == ""
         await rig.board.close()
 
     run(main())

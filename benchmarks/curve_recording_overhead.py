@@ -1,6 +1,6 @@
 """Benchmark of what the recording of curves costs a job that makes hundreds of steps per second.
 
-    python benchmarks/recording.py [--workers 2] [--width 512] [--steps 3000] [--json]
+    python benchmarks/curve_recording_overhead.py [--workers 2] [--width 512] [--steps 3000] [--json]
 
 Recording cannot be switched off, and two jobs differ by more than it costs. So the benchmark compares processor times
 within one job: that of recording in all workers, plus that of the agent's merging, with that of the workers' steps.
