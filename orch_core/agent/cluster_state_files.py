@@ -42,7 +42,7 @@ def newest(folder: Path, job: JobFile, among: int | None = None) -> ClusterState
 
 
 def is_visible(folder: Path, job: JobFile, host: str) -> bool:
-    """Return whether the copies of the agent `host` are visible from `folder`, so that none of them can be missed."""
+    """Return whether the cluster state files of the agent `host` are visible from `folder`, so that none is missed."""
     own = f"{job.job}@{host}"
     return any(own in (file.parent.name, file.parent.name.rpartition("-")[0]) for _, file in _files(folder, job))
 

@@ -26,9 +26,9 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Status, WorkerStatus
+from orch_core.coordinator.consensus_membership import Membership
 from orch_core.coordinator.election_monitor import Elections
 from orch_core.coordinator.publish import Board
-from orch_core.coordinator.replica_group_changes import Membership
 from orch_core.coordinator.status_document import saved_at
 from orch_core.protocol.leader import next_cluster_state
 from orch_core.protocol.leader.leader_state import HEARD_LIMIT, Clock, Judge

@@ -14,7 +14,7 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_core.contracts.status import AgentStatus
-from orch_core.coordinator.replica_group_changes import Membership
+from orch_core.coordinator.consensus_membership import Membership
 from orch_core.protocol.agent import coordinator_restart_rule
 from orch_core.protocol.leader import fleet_manager_choice
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S, Observed, hear

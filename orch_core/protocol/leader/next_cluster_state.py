@@ -131,7 +131,8 @@ def took_over(cluster_state: ClusterState, term: Term, wall: float, name: str = 
 def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wall: float) -> ClusterState:
     """Apply a user's command and return the new cluster state. Raises ConfigurationError for an invalid command.
 
-    Repeating a command changes nothing, except for "checkpoint".
+    Repeating a command changes nothing, except for "checkpoint", and for "evict" of a coordinator, which adds an event
+    each time.
     """
     match name:
         case "stop":

@@ -12,7 +12,15 @@ from fastapi.exceptions import RequestValidationError
 from starlette.middleware.gzip import GZipMiddleware
 
 from orch_dashboard_panel.access_control import QUERIES
-from orch_dashboard_panel.api import actions, alerts, job, logged_values_export, metrics, traces, websocket_and_health
+from orch_dashboard_panel.api import (
+    actions,
+    alerts,
+    job,
+    logged_values_export,
+    metrics,
+    spans_and_events,
+    websocket_and_health,
+)
 from orch_dashboard_panel.api.form_post_middleware import PostedQueries
 from orch_dashboard_panel.api.metrics import BadQuery
 from orch_dashboard_panel.api.shared_types import REFUSED, TOKEN, Json
@@ -34,7 +42,7 @@ def create_app(board: Board) -> FastAPI:
     app.include_router(job.router(board), prefix=API, tags=["job"], responses=REFUSED)
     app.include_router(metrics.router(board), prefix=API, tags=["metrics"])
     app.include_router(logged_values_export.router(board), prefix=API, tags=["metrics"])
-    app.include_router(traces.router(board), prefix=API, tags=["traces and events"], responses=REFUSED)
+    app.include_router(spans_and_events.router(board), prefix=API, tags=["traces and events"], responses=REFUSED)
     app.include_router(alerts.router(board), prefix=API, tags=["alerts and insights"], responses=REFUSED)
     app.include_router(actions.router(board), prefix=API, tags=["actions"], responses=TOKEN)
     app.include_router(websocket_and_health.router(board))
