@@ -20,7 +20,7 @@ def for_arguments(arguments: Sequence[str]) -> str:
 
 
 def for_job(spec: JobSpec, processes: int = 0) -> str:
-    """Return the command that runs a job's script on the same hosts, by default with a process for each worker."""
+    """Return the `orch torchrun` command for a job's script and hosts, by default with a process for each worker."""
     processes = processes or spec.workers
     if (cluster := spec.cluster) is None:
         where = ["--nproc-per-node", str(processes)]

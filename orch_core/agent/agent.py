@@ -26,7 +26,7 @@ from orch_core.agent.folder import HOST, JobFolder
 from orch_core.agent.leader_connection import Connect, LeaderConnection
 from orch_core.agent.report.curve_keeper import CurveKeeper
 from orch_core.agent.report.display_interface import JobDisplay, JobSnapshot
-from orch_core.agent.report.event_delivery import EventReporter
+from orch_core.agent.report.event_log_and_hooks import EventReporter
 from orch_core.agent.report.status_and_summary import EventLog, Reporter, first_failure, stamped
 from orch_core.agent.spawn.environment import (
     COLD_START,

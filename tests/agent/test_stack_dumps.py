@@ -25,7 +25,7 @@ class FakeChild:
 
 @pytest.fixture
 def child(monkeypatch):
-    monkeypatch.setattr(stack_dumps.stacks, "answers", lambda pid: True)
+    monkeypatch.setattr(stack_dumps.stack_dump_signal, "answers", lambda pid: True)
     return FakeChild()
 
 
@@ -89,7 +89,7 @@ def test_another_place_is_another_question(asked, child):
 
 
 def test_who_would_die_of_the_signal_does_not_get_it(asked, child, monkeypatch):
-    monkeypatch.setattr(stack_dumps.stacks, "answers", lambda pid: False)
+    monkeypatch.setattr(stack_dumps.stack_dump_signal, "answers", lambda pid: False)
     look, heard, _ = asked
     look(0.0)
     look(ANSWER_S)

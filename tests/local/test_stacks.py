@@ -20,8 +20,8 @@ HANGS = {
 PROGRAM = """
 import itertools, sys, threading, time
 from pathlib import Path
-from orch_core.local import stacks
-stacks.write_on_signal(stacks.path_of(Path(sys.argv[1]), "w0.1"))
+from orch_core.local import stack_dump_signal
+stack_dump_signal.write_on_signal(stack_dump_signal.path_of(Path(sys.argv[1]), "w0.1"))
 threading.Thread(target=time.sleep, args=(600,), daemon=True).start()
 def hangs():
     print("ready", flush=True)

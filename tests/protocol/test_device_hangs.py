@@ -9,7 +9,7 @@ from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Phase
 from orch_core.protocol.leader.device_hangs import Outcome
 from orch_core.protocol.leader.hang_detector import STACKS_S
-from orch_core.protocol.worker.device_stall import Sample, Stall, StallClock
+from orch_core.protocol.worker.device_stall_clock import Sample, Stall, StallClock
 from tests.protocol.test_decision import B2, A, B, C, running
 
 D = "w3.1"

@@ -208,7 +208,7 @@ busy-is-silent: while its agent reports a process as running, it may be silent f
     leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
 death-said-once: an agent reports a death until the cluster state shows the worker as gone
     agent.worker_restart_rules.processes_to_report: return process.alive or incarnation == newest[slot] or not
-    gone(process.worker)
+        gone(process.worker)
         => return process.alive
 broken-view-stays: a broken view with no member at fault is followed by one with the same members
     leader.views._blameless: if not since: => if True:
@@ -230,7 +230,7 @@ hung-device-kept: a worker whose device hangs is replaced by default
 collective-is-blamed: a member that waits in a collective is not blamed
     leader.device_hangs.stalled_s: 0.0 if status.in_collective else =>
 collective-counts-afterwards: time in a collective does not count against a device when the collective has ended
-    worker.device_stall.StallClock.update: last = Sample() => pass
+    worker.device_stall_clock.StallClock.update: last = Sample() => pass
 hung-collective-kept: a collective that hangs without a culprit ends its view
     leader.hang_detector._check_collective: if not inside or => if True or
 slow-member-ends-the-collective: a collective that waits for a member's script is left alone

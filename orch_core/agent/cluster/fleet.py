@@ -315,7 +315,8 @@ class Fleet:
     def _start_failed(self, name: str, why: str, now: float) -> None:
         """Count a failed agent start, delay the next attempt, and report the reason.
 
-        If the attempts are used up and no agent has ever connected, fail the job: the command is most likely wrong.
+        If the attempts are used up, no agent has ever connected and no other is queued or starting, fail the job: the
+        command is most likely wrong.
         """
         self._failures += 1
         self._start_at = now + pause_s(self._failures)

@@ -76,7 +76,7 @@ class Formation:
 
     @property
     def island(self) -> tuple[int, ...]:
-        """The members of this member's island."""
+        """The members that share a process group with this one, including itself."""
         return next(island for island in self.islands if self._placement.me in island)
 
     @property
@@ -85,7 +85,7 @@ class Formation:
         return any(len(island) > 1 for island in self.islands)
 
     def report(self) -> str:
-        """Return this member's state for the next barrier."""
+        """Return, for the next barrier, whether this member can form its collective, or how far forming has got."""
         if self._has_begun:
             return json.dumps((READY, {}) if self.collective is None else self.collective.status())
         why = backends.why_not(self._device) or self._history.why_not(self._placement.addresses)

@@ -307,9 +307,9 @@ def _install_optimizer(
 def place_like_parameter(values: Any, parameter: Tensor, *, counts_there: bool) -> Any:
     """Copy a parameter's optimizer state, putting each tensor on the right device.
 
-    A tensor with the parameter's shape gets the parameter's device and memory format. Other tensors stay on their
-    device, with two exceptions. If all tensors are on the CPU, all but `step` move to the parameter's device, as in
-    `load_state_dict`. With `counts_there` (for `fused` and `capturable` optimizers), all of them move.
+    A non-scalar tensor with the parameter's shape gets the parameter's device and memory format. Other tensors stay on
+    their device, with two exceptions. If all tensors are on the CPU, all but `step` move to the parameter's device, as
+    in `load_state_dict`. With `counts_there` (for `fused` and `capturable` optimizers), all of them move.
     """
     known = any(not tensor.is_cpu for tensor in tensors_in([values]))
 

@@ -142,7 +142,7 @@ class CarriedValues:
         self._began_with, self._present = values, {}
 
     def end(self) -> Values:
-        """End the current pass, and return copies of the carried values that it read or set."""
+        """End the current pass, and return copies of the ``run.carry`` values that it has read or set."""
         present = {name: self._copied(name, value) for name, value in self._present.items()}
         self.leave()
         return present
@@ -152,7 +152,7 @@ class CarriedValues:
         self._began_with, self._present = None, {}
 
     def sent(self, shard: Shard) -> Tensor:
-        """Return the encoded values from the open step's pass over `shard`, or an empty tensor if none are here."""
+        """Return the serialized ``run.carry`` values of this step's pass over `shard`, or an empty tensor."""
         made = self._made.get(shard)
         return encode(made) if made else torch.empty(0, dtype=torch.uint8, device="cpu")
 

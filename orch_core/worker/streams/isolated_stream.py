@@ -25,7 +25,7 @@ from orch_core.worker.internals.dataloader_worker_info import LaneInfo, WorkerIn
 from orch_core.worker.seeds import Generators, seed_of, seed_sample
 from orch_core.worker.state.recurrent_state import decode, encode
 from orch_core.worker.streams import library_workarounds, reader_count_dependence_check
-from orch_core.worker.streams.stream_copying import check_apart, copy_of, parts_of
+from orch_core.worker.streams.stream_copy_per_lane import check_apart, copy_of, parts_of
 
 STATES_LIMIT = 16 << 20  # characters for all lanes together, because states are sent in a barrier
 

@@ -31,7 +31,7 @@ from orch_core.worker.streams.batch_position import StreamOrder
 from orch_core.worker.streams.isolated_stream import Stream
 from orch_core.worker.streams.reader import Answer, Request, collate
 from orch_core.worker.streams.reader_pool import Readers
-from orch_core.worker.streams.stream_copying import parts_of
+from orch_core.worker.streams.stream_copy_per_lane import parts_of
 
 if TYPE_CHECKING:
     from orch_core.worker.step.driver import StepDriver

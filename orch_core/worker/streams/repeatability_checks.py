@@ -9,7 +9,7 @@ from orch_core.worker.streams.isolated_stream import Stream
 from orch_core.worker.streams.reader import OPENING, Answer, Request
 from orch_core.worker.streams.reader_count_dependence_check import has_own_code
 from orch_core.worker.streams.reader_pool import Readers
-from orch_core.worker.streams.stream_copying import parts_of
+from orch_core.worker.streams.stream_copy_per_lane import parts_of
 
 COUNT_FOR_S = 3.0  # time limit for counting, during which the job waits
 COUNT_AT_ONCE = 16  # samples between two checks of the time limit

@@ -33,7 +33,7 @@ from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.protocol.sharding.shard_assignment import Position
 from orch_core.protocol.worker import leaderless_timeouts
 from orch_core.protocol.worker.catch_up import Joiner
-from orch_core.protocol.worker.device_stall import Stall, StallClock
+from orch_core.protocol.worker.device_stall_clock import Stall, StallClock
 from orch_core.protocol.worker.leaderless_timeouts import Leaderless, LeaderlessEnd, Vote
 from orch_core.protocol.worker.member import (
     EVICTED,

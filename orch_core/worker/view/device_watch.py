@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from orch_core.dataplane.device import wait_thread
-from orch_core.protocol.worker.device_stall import Sample
+from orch_core.protocol.worker.device_stall_clock import Sample
 
 POLL_S = 0.5
 TRUSTED_S = 5.0  # an older answer of the device proves nothing: the thread may be blocked in the driver

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from orch_launch_kubernetes.kubectl import Kubectl
 from orch_launch_kubernetes.pod_log_copier import Log, add_note
-from orch_launch_kubernetes.pods import Agent
+from orch_launch_kubernetes.pod_status import Agent
 
 LAST_WORDS_S = 2.0  # how long a call waits for the rest of the output of agents that have ended
 SILENT_S = 5.0  # a running pod's node that sends nothing for this long is skipped

@@ -19,11 +19,11 @@ from urllib.parse import urlsplit
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
-from orch_launch_kubernetes import manifests, permission_check, pods
+from orch_launch_kubernetes import manifests, permission_check, pod_status
 from orch_launch_kubernetes.agent_log_files import LAST_WORDS_S, Outputs
 from orch_launch_kubernetes.kubectl import Kubectl, NotFound
 from orch_launch_kubernetes.manifests import GRACE, JOIN, POD, STOP_DEADLINE_S, TOKEN, Manifest
-from orch_launch_kubernetes.pods import Agent
+from orch_launch_kubernetes.pod_status import Agent
 
 ASK_S, NEVER = 3.0, float("-inf")
 RETRY_S = 300.0  # how long the kubelet may try to start a container after its first failure
@@ -125,7 +125,7 @@ class Kubernetes(Launcher):
             if agent.why:
                 return agent.why
         events = self._kubectl.run("get", "events", "--field-selector=type=Warning", "--output=json")
-        return pods.newest(events, waiting) or (PULLED if any(agent.pod for agent in waiting.values()) else "")
+        return pod_status.newest(events, waiting) or (PULLED if any(agent.pod for agent in waiting.values()) else "")
 
     def stop(self, name: str) -> None:
         """Have Kubernetes send an agent SIGTERM, and SIGKILL after the pod's grace period.
@@ -199,7 +199,9 @@ class Kubernetes(Launcher):
     # ---------------------------------------------------------------- the agents in the cluster
 
     def _list(self) -> Mapping[str, Agent]:
-        return pods.agents(self._kubectl.run("get", "jobs,pods", manifests.selector(self._secret), "--output=json"))
+        return pod_status.agents(
+            self._kubectl.run("get", "jobs,pods", manifests.selector(self._secret), "--output=json")
+        )
 
     def _look(self) -> None:
         """Refresh the agents' states, copy their output, and release what ended agents hold."""

@@ -14,7 +14,7 @@ from orch_core.protocol.sharding import stream_sample_assignment
 from orch_core.protocol.sharding.stream_sample_assignment import Batching, Lane
 from orch_core.worker.streams.isolated_stream import Stream
 from orch_core.worker.streams.reader import MARK_EVERY, PROOF, Reader, Request
-from orch_core.worker.streams.stream_copying import copy_of
+from orch_core.worker.streams.stream_copy_per_lane import copy_of
 from tests.worker.streams.sources import Augmented, Numbers, Resumable, Unrepeatable, Whole
 
 ROWS = 2400

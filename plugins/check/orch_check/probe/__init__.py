@@ -7,7 +7,7 @@ the script's, and the coordinators and the agent of a job stay small.
 import json
 import os
 
-from orch_check.probe import disable_experiment_trackers, frameworks, orch_state_access, randomness
+from orch_check.probe import control_randomness, disable_experiment_trackers, frameworks, orch_state_access
 from orch_check.probe.patching import after_import
 from orch_check.probe.recorder import Recorder, process_name
 from orch_check.trace_files import PLAIN, VARIABLE, Instructions
@@ -20,11 +20,11 @@ def install() -> None:
     instructions = Instructions(**json.loads(os.environ[VARIABLE]))
     recorder = Recorder(instructions)
     after_import("torch", recorder.attach)
-    after_import("torch", randomness.disable_dropout)
+    after_import("torch", control_randomness.disable_dropout)
     orch_state_access.observe(recorder)
     frameworks.observe(recorder)
     disable_experiment_trackers.disable()
     if process_name() == PLAIN and not instructions.workers:
-        randomness.seed_like_a_worker(instructions.seed)
+        control_randomness.seed_like_a_worker(instructions.seed)
     if instructions.other_random_numbers:
-        randomness.vary(recorder)
+        control_randomness.vary(recorder)

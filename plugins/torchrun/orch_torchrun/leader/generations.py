@@ -24,7 +24,7 @@ from orch_core.protocol.leader import dashboard_placement, fleet_manager_choice
 from orch_core.protocol.leader.failure_detector import STALE_S, Observed
 from orch_core.protocol.leader.next_cluster_state import NextClusterState
 from orch_torchrun.leader import commands, first_failure, hangs, placement, progress, repeated_steps, restart_limit
-from orch_torchrun.leader.working_state import Draft, Presence
+from orch_torchrun.leader.decision_draft import Draft, Presence
 from orch_torchrun.state import Ending, Interruption, Member
 
 SETTLE_S = 1.0  # after follow-up errors only, the process that has caused them gets this long to exit by itself
