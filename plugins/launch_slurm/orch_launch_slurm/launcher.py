@@ -5,6 +5,7 @@ A Slurm job refers only to files in the job's folder, which the nodes share, whi
 writes the agents' output there, so there is nothing to collect.
 """
 
+import contextlib
 import functools
 import hashlib
 import json
@@ -83,7 +84,7 @@ class Slurm(Launcher):
 
     def start(self, count: int, workers: int) -> None:
         self._prepare()
-        for excluded in self._exclusions(count, workers):
+        for excluded in self._deal_nodes(count, workers):
             number = self._submit(workers, excluded)
             self._unlisted[number] = time.monotonic()
             self._submitted.add(number)
@@ -173,14 +174,26 @@ class Slurm(Launcher):
         os.replace(draft.name, self._environment_file)
         self._is_prepared = True
 
-    def _exclusions(self, count: int, workers: int) -> Sequence[Sequence[str]]:
+    def _deal_nodes(self, count: int, workers: int) -> Sequence[Sequence[str]]:
+        """Return the nodes to exclude for each of `count` new jobs.
+
+        Jobs that still wait get new shares of the nodes, too. Otherwise one could start on the same node as a new job.
+        """
         try:
             cpus = int(self._options.get("cpus-per-task", workers))
             self._refresh()
-            return Placement(self._commands, self._options).exclusions(count, cpus, self._ours().values())
+            jobs = self._ours()
+            waiting = [number for number, job in jobs.items() if job.state == "PD"]
+            exclusions = Placement(self._commands, self._options).exclusions(count + len(waiting), cpus, jobs.values())
         except (OrchError, ValueError) as error:
             logger.warning("event=agents-not-spread why=%r", str(error))
             return [()] * count
+        for number, excluded in zip(waiting, exclusions, strict=False):
+            if excluded:
+                with contextlib.suppress(OrchError):  # the job has just started
+                    self._commands.run("scontrol", "update", f"JobId={number}", f"ExcNodeList={','.join(excluded)}")
+                    self._restricted[number] = time.monotonic()
+        return exclusions[len(waiting) :]
 
     def _submit(self, workers: int, excluded: Sequence[str]) -> str:
         """Submit one job and return its number. If Slurm refuses it with the `excluded` nodes, try without."""

@@ -258,6 +258,16 @@ def test_jobs_exclude_each_others_nodes_until_they_have_waited(site: Site, monke
     assert site.typed("scontrol update") == [f"scontrol update JobId={n} ExcNodeList=d" for n in (101, 102)]
 
 
+def test_a_job_that_still_waits_shares_the_nodes_with_later_ones(site: Site) -> None:
+    site.nodes(a="", b="", c="")
+    slurm = site.launcher()
+    slurm.start(1, 1)
+    site.queue("101|PD||PartitionDown")
+    slurm.start(2, 1)
+    assert site.typed("scontrol update") == ["scontrol update JobId=101 ExcNodeList=b,c"]
+    assert site.excluded()[-2:] == ["a,c", "a,b"]
+
+
 def test_jobs_stay_apart_while_they_wait_for_something_else_than_a_node(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(launcher, "SPREAD_S", 0.0)
     monkeypatch.setattr(launcher, "ASK_S", 0.0)
