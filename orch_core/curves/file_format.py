@@ -30,7 +30,7 @@ Kind = Literal["step", "evaluation", "resume"]
 
 
 class Block(msgspec.Struct, omit_defaults=True, gc=False):
-    """One line of a file: rows of one kind with the same names, stored by column."""
+    """A line of a curve file, which stores rows of one kind and with the same names by column."""
 
     version: int
     kind: Kind

@@ -135,7 +135,7 @@ def read_curves(path: Path, parts: Sequence[Path] = ()) -> Curves:
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    """One start of a job. `end` is None while it may be running."""
+    """A run of a job, from a start or resume to its end. `end` is None while the run may be in progress."""
 
     path: Path
     started_at: float

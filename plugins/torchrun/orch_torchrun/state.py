@@ -43,7 +43,7 @@ class Ending:
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """One set of processes. Its store runs on the first member."""
+    """A generation: the script's processes between two restarts. Their store runs on the first member."""
 
     number: int
     members: tuple[Member, ...]

@@ -1,4 +1,4 @@
-"""One process of a generation as its agent sees it: its files, its step counters, and the report on it."""
+"""The agent's record of a rank's process: its files, its step counters, and its report for the leader."""
 
 import logging
 import os
