@@ -5,6 +5,7 @@ from hypothesis import strategies as st
 
 from orch_core.contracts.ids import WorkerId
 from orch_core.protocol.sharding import reduction_routes
+from orch_core.protocol.sharding.member_tree import together
 from orch_core.protocol.sharding.shard_assignment import among, carriers, even_assignment
 from orch_core.protocol.sharding.summation_tree import maximal, root
 
@@ -16,7 +17,7 @@ def views(draw):
     names = draw(st.lists(st.sampled_from("abc"), min_size=1, max_size=7))
     carried_by = draw(st.lists(st.integers(0, len(names) - 1), min_size=1, max_size=11))
     shards = [[shard for shard, its in enumerate(carried_by) if its == member] for member in range(len(names))]
-    return reduction_routes.together(names), shards, len(carried_by)
+    return together(names), shards, len(carried_by)
 
 
 def check(ways, own, shards):

@@ -32,6 +32,7 @@ from orch_core.dataplane.tensors.multi_tensor_flat_view import whole
 from orch_core.dataplane.tensors.side_stream import moment, pinned
 from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind
 from orch_core.protocol.sharding import reduction_routes
+from orch_core.protocol.sharding.member_tree import Sets
 from orch_core.protocol.sharding.summation_tree import Subtree, joined
 
 OUT, BACK = 0, 1
@@ -47,7 +48,7 @@ class Island:
 
     def __init__(
         self,
-        islands: reduction_routes.Sets,
+        islands: Sets,
         members: tuple[int, ...],
         collective: Collective | None,
         wait_thread: WaitThread,

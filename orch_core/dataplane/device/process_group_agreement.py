@@ -22,7 +22,7 @@ import torch
 
 from orch_core.dataplane.device import backends
 from orch_core.dataplane.device.process_group import FORMING, READY, TIMED_OUT, WAITING, Collective
-from orch_core.protocol.sharding.reduction_routes import Sets, together
+from orch_core.protocol.sharding.member_tree import Sets, together
 
 BUSY = "busy"  # the state of a member whose previous collective is still being aborted
 MOST_TIMEOUTS = 2  # after this many in a row, a worker no longer tries to form a collective

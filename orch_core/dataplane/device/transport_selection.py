@@ -20,7 +20,7 @@ from orch_core.dataplane.device.process_group_agreement import Formation, Histor
 from orch_core.dataplane.device.wait_thread import WaitThread
 from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
-from orch_core.protocol.sharding import reduction_routes
+from orch_core.protocol.sharding.member_tree import together
 
 PROVEN = 1000  # a view that ends after this many barriers does not count as a failure of its collective
 
@@ -71,7 +71,7 @@ class Transport:
         self.group, self._device, self._addresses = group, device, tuple(addresses)
         members = range(1 if group is None else group.members)
         names = [host_of(address) for address in addresses] or [""] * len(members)
-        self.hosts = reduction_routes.together(names)
+        self.hosts = together(names)
         self.barriers = 0
         self._wait_thread: WaitThread | None = None
         self._collective: Collective | None = None

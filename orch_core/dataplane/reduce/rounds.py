@@ -22,6 +22,7 @@ from orch_core.dataplane.tensors.multi_tensor_flat_view import Value, add, cut_o
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, bytes_of
 from orch_core.protocol.sharding import reduction_routes
+from orch_core.protocol.sharding.member_tree import Sets
 from orch_core.protocol.sharding.reduction_routes import Chunk
 from orch_core.protocol.sharding.summation_tree import Subtree, maximal
 
@@ -100,7 +101,7 @@ class RoundContext:
         shards: int,
         mark: int = 0,
         made: int | None = None,
-        hosts: reduction_routes.Sets = (),
+        hosts: Sets = (),
     ) -> None:
         """Create the context for protocol step `step`, with the shard assignment `deal`.
 

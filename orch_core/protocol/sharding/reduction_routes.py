@@ -14,12 +14,12 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
+from orch_core.protocol.sharding.member_tree import Sets
 from orch_core.protocol.sharding.summation_tree import Addition, Subtree, joined
 
 ALIGNED = 32  # slices start at multiples of this many elements
 
 Held = tuple[tuple[Subtree, ...], ...]  # each member's partial sums
-Sets = tuple[tuple[int, ...], ...]  # groups of members: hosts or islands
 
 
 class Route(NamedTuple):
@@ -38,11 +38,6 @@ class Chunk(NamedTuple):
     start: int  # an offset into this member's part of the tensor
     stop: int
     route: Route
-
-
-def together(hosts: Sequence[str]) -> Sets:
-    """Group member indices by host, given the host of each member."""
-    return tuple(tuple(member for member, its in enumerate(hosts) if its == host) for host in dict.fromkeys(hosts))
 
 
 @functools.lru_cache(maxsize=1024)

@@ -1,0 +1,76 @@
+"""The tree of hosts and members along which hellos, barriers and small values travel.
+
+The tree has up to `RADIX` *roots*, which all talk to each other. A value for everybody travels up from the leaves,
+across between the roots, and down again. In a view of at most `RADIX` members everybody is a root, so a value takes one
+hop. In larger views it takes O(log N) hops, and a member has about two neighbours on average.
+
+All members of a host hang below that host's first member, so only one of them talks to other hosts. Every branch covers
+a run of neighbouring hosts or members whose length is a power of `RADIX`. Shards are assigned in the same order, so a
+branch's shards usually add up to a single partial sum.
+"""
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+RADIX = 4
+
+Sets = tuple[tuple[int, ...], ...]  # groups of members: hosts or islands
+
+
+@dataclass(frozen=True, slots=True)
+class MemberTree:
+    """A tree over a view's members, which are identified by their indices in the view."""
+
+    roots: tuple[int, ...]
+    parents: tuple[int | None, ...]  # by member; None for a root
+    children: tuple[tuple[int, ...], ...]  # by member, smallest branch first
+
+    def other_roots(self, member: int) -> tuple[int, ...]:
+        """Return the roots other than `member` if it is a root itself, and otherwise nothing."""
+        return tuple(root for root in self.roots if root != member) if self.parents[member] is None else ()
+
+    def neighbours(self, member: int) -> tuple[int, ...]:
+        """Return the members with which `member` exchanges messages directly."""
+        parent = self.parents[member]
+        return (*(self.other_roots(member) if parent is None else (parent,)), *self.children[member])
+
+    def branch(self, member: int) -> tuple[int, ...]:
+        """Return `member` and all members below it."""
+        return (member, *(below for child in self.children[member] for below in self.branch(child)))
+
+
+def together(hosts: Sequence[str]) -> Sets:
+    """Group member indices by host, given the host of each member."""
+    members: dict[str, list[int]] = {}
+    for member, host in enumerate(hosts):
+        members.setdefault(host, []).append(member)
+    return tuple(map(tuple, members.values()))
+
+
+@functools.lru_cache(maxsize=16)
+def member_tree(hosts: Sets, radix: int = RADIX) -> MemberTree:
+    """Build the tree for the members of `hosts`, as :func:`together` groups them."""
+    count = sum(map(len, hosts))
+    parents: list[int | None] = [None] * count
+    children: list[tuple[int, ...]] = [()] * count
+
+    def heads(groups: Sets) -> tuple[int, ...]:
+        if len(groups) == 1:
+            groups = tuple((member,) for member in groups[0])
+        size = 1
+        while size * radix < len(groups):
+            size *= radix
+        return tuple(head(groups[at : at + size]) for at in range(0, len(groups), size))
+
+    def head(groups: Sets) -> int:
+        if len(groups) == 1 and len(groups[0]) == 1:
+            return groups[0][0]
+        first, *others = heads(groups)
+        children[first] += tuple(others)
+        for other in others:
+            parents[other] = first
+        return first
+
+    roots = tuple(range(count)) if count <= radix else heads(hosts)
+    return MemberTree(roots, tuple(parents), tuple(children))
