@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from orch_core.contracts.ids import WorkerId
 from orch_core.protocol.sharding import reduction_routes
-from orch_core.protocol.sharding.member_tree import together
+from orch_core.protocol.sharding.member_tree import RADIX, member_tree, together
 from orch_core.protocol.sharding.shard_assignment import among, carriers, even_assignment
 from orch_core.protocol.sharding.summation_tree import maximal, root
 
@@ -14,8 +14,9 @@ seeded = settings(derandomize=True, max_examples=100)
 
 @st.composite
 def views(draw):
-    names = draw(st.lists(st.sampled_from("abc"), min_size=1, max_size=7))
-    carried_by = draw(st.lists(st.integers(0, len(names) - 1), min_size=1, max_size=11))
+    hosts = draw(st.sampled_from([1, 3, 7, 40]))
+    names = draw(st.lists(st.integers(1, hosts).map(str), min_size=max(1, hosts // 2), max_size=hosts + 6))
+    carried_by = draw(st.lists(st.integers(0, len(names) - 1), min_size=1, max_size=hosts + 10))
     shards = [[shard for shard, its in enumerate(carried_by) if its == member] for member in range(len(names))]
     return together(names), shards, len(carried_by)
 
@@ -36,11 +37,25 @@ def check(ways, own, shards):
 
 @seeded
 @given(views())
-def test_by_hosts(view):
+def test_a_small_value_travels_only_between_neighbours_in_the_tree(view):
+    hosts, dealt, shards = view
+    held, tree = tuple(maximal(carried, shards) for carried in dealt), member_tree(hosts)
+    ways = {me: reduction_routes.along_tree(5, held, hosts, me, shards)[0].route for me in range(len(held))}
+    for me, route in ways.items():
+        assert {*dict(route.inputs), *route.down, *route.beside, route.up} - {None} <= set(tree.neighbours(me))
+    if len(held) > RADIX:
+        check(ways, held, shards)
+    else:
+        assert all(route.sums == (root(shards),) and route.up is None for route in ways.values())
+
+
+@seeded
+@given(views(), st.integers(0, 200))
+def test_by_hosts(view, bucket):
     hosts, dealt, shards = view
     held = tuple(maximal(carried, shards) for carried in dealt)
     for chunks in zip(
-        *(reduction_routes.by_hosts(65, 10, held, hosts, me, shards) for me in range(len(held))), strict=True
+        *(reduction_routes.by_hosts(65, 10, held, hosts, me, shards, bucket) for me in range(len(held))), strict=True
     ):
         check({me: chunk.route for me, chunk in enumerate(chunks)}, held, shards)
         for host in hosts:
@@ -57,7 +72,8 @@ def test_by_islands(view, size, parts):
         edges = reduction_routes.slices(size, len(island))
         for me, first in zip(island, edges, strict=False):
             own[me] = maximal([shard for member in island for shard in dealt[member]], shards)
-            for number, start, stop, route in reduction_routes.by_islands(size, 50, held, islands, me, shards, hosts):
+            chunks = reduction_routes.by_islands(size, 50, held, islands, me, shards, hosts, bucket=size % 7)
+            for number, start, stop, route in chunks:
                 ways.setdefault((number, first + start, first + stop), {})[me] = route
     assert [at for _, start, stop in sorted(ways) for at in range(start, stop)] == list(range(size))
     for one in ways.values():

@@ -1,9 +1,11 @@
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_core.contracts.ids import Shard, Step, WorkerId
+from orch_core.protocol.sharding.member_tree import together
 from orch_core.protocol.sharding.shard_assignment import (
     SETTLED,
     SETTLED_MAX,
@@ -249,3 +251,32 @@ def test_a_view_goes_on_from_the_highest_applied_step():
 def test_without_any_state_only_a_fresh_view_can_begin():
     assert start_of({A: Position(None)}, fresh=False) is None
     assert start_of({A: Position(None)}, fresh=True) == -1
+
+
+def partial_sums_of_hosts(each, dead, *, aligned=True):
+    """Count the partial sums that leave 32 hosts of 8 members, with `each` shards per slot and some slots `dead`."""
+    alive, shards = [slot for slot in range(256) if slot not in dead], 256 * each
+    hosts = [f"host{slot // 8}" for slot in alive]
+    dealt = initial_assignment([300_000 + slot * 7919 % 1000 for slot in alive], shards, hosts if aligned else ())
+    return sum(len(maximal([one for member in host for one in dealt[member]], shards)) for host in together(hosts))
+
+
+@pytest.mark.parametrize("each", [1, 2])
+@pytest.mark.parametrize("dead", [(3,), (100,), (255,), (9, 77, 78, 200)])
+def test_after_deaths_every_host_still_sends_a_single_partial_sum(each, dead):
+    assert partial_sums_of_hosts(each, dead) == 32
+
+
+@pytest.mark.parametrize("each", [3, 4, 12])
+@pytest.mark.parametrize("dead", [(100,), (255,), (9, 77, 78, 200)])
+def test_with_more_shards_per_member_aligning_hosts_still_saves_partial_sums(each, dead):
+    assert partial_sums_of_hosts(each, dead) < 0.8 * partial_sums_of_hosts(each, dead, aligned=False)
+
+
+@given(st.lists(st.tuples(st.sampled_from("abcd"), st.sampled_from([0, 90, 100, 300])), min_size=5), st.integers(0, 70))
+def test_aligning_hosts_gives_everybody_a_shard_and_costs_little_time(members, more):
+    hosts, costs = zip(*sorted(members, key=lambda member: member[0]), strict=True)
+    dealt = weighted(costs, len(costs) + more, hosts)
+    assert carried(dealt) == list(range(len(costs) + more))
+    assert all(dealt)
+    assert 100 * longest(dealt, costs) <= 110 * longest(weighted(costs, len(costs) + more), costs)

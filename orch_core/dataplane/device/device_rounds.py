@@ -137,7 +137,7 @@ class DeviceRound:
         if isinstance(self._by, Island):
             sizes = call.operation.size, rounds.CHUNK_BYTES // self._sum.itemsize
             chunks = reduction_routes.by_islands(
-                *sizes, context.subtrees, self._by.islands, context.me, context.shards, context.hosts
+                *sizes, context.subtrees, self._by.islands, context.me, context.shards, context.hosts, call.bucket
             )
         Round(call, context, self._come_back, self._arriving, chunks).start()
 

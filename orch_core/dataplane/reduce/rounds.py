@@ -22,11 +22,11 @@ from orch_core.dataplane.tensors.multi_tensor_flat_view import Value, add, cut_o
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, bytes_of
 from orch_core.protocol.sharding import reduction_routes
-from orch_core.protocol.sharding.member_tree import Sets
+from orch_core.protocol.sharding.member_tree import RADIX, Sets
 from orch_core.protocol.sharding.reduction_routes import Chunk
 from orch_core.protocol.sharding.summation_tree import Subtree, maximal
 
-SMALL_BYTES = 1024 * 1024  # bytes to all peers together, up to which one network hop is faster than two
+SMALL_BYTES = 1024 * 1024  # bytes to a member's neighbours together, up to which a value is not split
 CHUNK_BYTES = 2 * 1024 * 1024
 
 _ADDED_IN = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
@@ -166,11 +166,10 @@ class Round:
 
     def _all_chunks(self) -> Sequence[Chunk]:
         size, width, where = self._sum.numel(), self._dtype.itemsize, self._context
-        if size * width * (len(where.subtrees) - 1) <= SMALL_BYTES:
-            return reduction_routes.at_once(size, where.subtrees, where.me, where.shards)
-        return reduction_routes.by_hosts(
-            size, CHUNK_BYTES // width, where.subtrees, where.hosts, where.me, where.shards
-        )
+        view = where.subtrees, where.hosts, where.me, where.shards
+        if size * width * (min(len(where.subtrees), RADIX) - 1) <= SMALL_BYTES:
+            return reduction_routes.along_tree(size, *view)
+        return reduction_routes.by_hosts(size, CHUNK_BYTES // width, *view, self._call.bucket)
 
     def start(self) -> None:
         """Queue this member's frames, and register the frames that it expects."""

@@ -5,14 +5,18 @@ report each member's time per pass (its *cost*), and slow members get fewer shar
 the sum stays bitwise identical.
 """
 
+import heapq
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, is_server
+from orch_core.protocol.sharding.member_tree import RADIX, together
 
 ShardAssignment = tuple[tuple[Shard, ...], ...]  # by member, in the view's order
 MARGIN_PERCENT = 15  # a new assignment must save the slowest member at least this much time
+ALIGNING_PERCENT = 10  # the slowest member may take this much longer if hosts then send fewer partial sums
 IN_A_ROW = 3  # consecutive barriers that must favour a change, to filter out noise
 SETTLED, SETTLED_MAX = 8, 64  # steps between two changes, doubled each time; a member's first known cost ends the wait
 
@@ -58,8 +62,10 @@ def carriers(workers: Sequence[WorkerId], leaving: Collection[WorkerId] = (), ho
     """
     able = [member for member, worker in enumerate(workers) if not is_server(worker)] or list(range(len(workers)))
     if hosts:
-        able.sort(key=lambda member: hosts.index(hosts[member]))
-    return [member for member in able if workers[member] not in leaving] or able
+        kept = set(able)
+        able = [member for host in together(hosts) for member in host if member in kept]
+    gone = set(leaving)
+    return [member for member in able if workers[member] not in gone] or able
 
 
 def among(able: Sequence[int], assignment: ShardAssignment, members: int) -> ShardAssignment:
@@ -80,31 +86,65 @@ def even_assignment(members: int, shards: int) -> ShardAssignment:
     return _ranges([hi - lo for lo, hi in pairwise(cuts)] + [0] * (members - carriers))
 
 
-def weighted(costs: Sequence[int], shards: int) -> ShardAssignment:
+def weighted(costs: Sequence[int], shards: int, hosts: Sequence[str] = ()) -> ShardAssignment:
     """Return the shard assignment that lets the slowest member finish as early as possible.
 
     `costs` holds each member's time per pass in microseconds, or 0 if unknown. Given enough shards, every member gets
     at least one, or its cost would never be measured again. If some costs are known, a member with an unknown cost gets
-    just one, because a process's first pass takes several times as long as later ones.
+    just one, because a process's first pass takes several times as long as later ones. `hosts` names each member's
+    host, in the order of :func:`carriers`.
     """
-    known = [i for i, cost in enumerate(costs) if cost]
-    if len(costs) >= shards or not known:
+    if len(costs) > RADIX and len(set(hosts)) > 1 and len(costs) < shards:
+        return _ranges(_aligned_counts(costs if any(costs) else [1] * len(costs), shards, hosts))
+    if len(costs) >= shards or not any(costs):
         return even_assignment(len(costs), shards)
-    counts = [1] * len(costs)
-    for _ in range(shards - len(costs)):
-        counts[min(known, key=lambda i: ((counts[i] + 1) * costs[i], counts[i], i))] += 1
-    return _ranges(counts)
+    return _ranges(_counts(costs, shards))
 
 
-def rebalanced(present: ShardAssignment, costs: Sequence[int], shards: int) -> ShardAssignment:
+def rebalanced(
+    present: ShardAssignment, costs: Sequence[int], shards: int, hosts: Sequence[str] = ()
+) -> ShardAssignment:
     """Return the cost-weighted shard assignment if it is at least MARGIN_PERCENT faster, and otherwise `present`."""
-    other = weighted(costs, shards)
+    other = weighted(costs, shards, hosts)
     return other if 100 * _longest(other, costs) <= (100 - MARGIN_PERCENT) * _longest(present, costs) else present
 
 
-def initial_assignment(costs: Sequence[int], shards: int) -> ShardAssignment:
+def initial_assignment(costs: Sequence[int], shards: int, hosts: Sequence[str] = ()) -> ShardAssignment:
     """Return a view's initial shard assignment for whole steps, which applies from the step after the open one."""
-    return rebalanced(weighted([1 if cost else 0 for cost in costs], shards), costs, shards)
+    return rebalanced(weighted([1 if cost else 0 for cost in costs], shards, hosts), costs, shards, hosts)
+
+
+def _counts(costs: Sequence[int], shards: int) -> list[int]:
+    """Give every member one shard, and each further shard to the member with a known cost that finishes it first."""
+    counts = [1] * len(costs)
+    finishing = sorted((2 * cost, 1, member) for member, cost in enumerate(costs) if cost)
+    for _ in range(shards - len(costs)):
+        time, _, member = finishing[0]
+        counts[member] += 1
+        heapq.heapreplace(finishing, (time + costs[member], counts[member], member))
+    return counts
+
+
+def _aligned_counts(costs: Sequence[int], shards: int, hosts: Sequence[str]) -> list[int]:
+    """Return shard counts like :func:`_counts`, but move the boundaries between hosts onto those of large subtrees.
+
+    Otherwise one death shifts the ranges of most hosts by one shard, and each then sends up to four partial sums.
+    """
+    best = _counts(costs, shards)
+    limit = max(count * cost for count, cost in zip(best, costs, strict=True)) * (100 + ALIGNING_PERCENT) // 100
+    room = [limit // cost if cost else 1 for cost in costs]
+    counts: list[int] = []
+    end, best_end, later_room = 0, 0, sum(room)
+    for first, last in pairwise(accumulate(Counter(hosts).values(), initial=0)):
+        best_here, room_here = sum(best[first:last]), sum(room[first:last])
+        best_end, later_room = best_end + best_here, later_room - room_here
+        lowest = max(end + last - first, shards - later_room)
+        highest = min(end + room_here, shards - (len(costs) - last))
+        reach = min(shards % len(costs), best_here // 2, last - first)
+        ends = range(max(best_end - reach, lowest), min(best_end + reach, highest) + 1)
+        start, end = end, max(ends, key=lambda shard: shard & -shard, default=min(max(best_end, lowest), highest))
+        counts += _counts(costs[first:last], end - start)
+    return counts
 
 
 def _longest(assignment: ShardAssignment, costs: Sequence[int]) -> int:
@@ -119,7 +159,9 @@ def _ranges(counts: Sequence[int]) -> ShardAssignment:
     return tuple(assignment)
 
 
-def reassign_open_step(positions: Sequence[Position], open_step: Step, shards: int) -> ShardAssignment:
+def reassign_open_step(
+    positions: Sequence[Position], open_step: Step, shards: int, hosts: Sequence[str] = ()
+) -> ShardAssignment:
     """Return the shard assignment for the step that is open when a view starts, preserving work already begun.
 
     Partial sums stay with their holders, and shards being computed or promised stay with their workers; ties go to the
@@ -141,14 +183,16 @@ def reassign_open_step(positions: Sequence[Position], open_step: Step, shards: i
                 owner[shard] = i
                 to_compute[i] += 1
     if not owner:
-        return initial_assignment(costs, shards)
+        return initial_assignment(costs, shards, hosts)
     able = [i for i, cost in enumerate(costs) if cost] or list(range(len(positions)))
-    for v in range(shards):
-        if v not in owner:
-            i = min(able, key=lambda k: ((to_compute[k] + 1) * (costs[k] or 1), k))
-            owner[Shard(v)] = i
-            to_compute[i] += 1
-    return tuple(tuple(Shard(v) for v in range(shards) if owner[Shard(v)] == i) for i in range(len(positions)))
+    finishing = sorted(((to_compute[i] + 1) * (costs[i] or 1), i) for i in able)
+    assignment: list[list[Shard]] = [[] for _ in positions]
+    for shard in map(Shard, range(shards)):
+        if shard not in owner:
+            time, owner[shard] = finishing[0]
+            heapq.heapreplace(finishing, (time + (costs[owner[shard]] or 1), owner[shard]))
+        assignment[owner[shard]].append(shard)
+    return tuple(map(tuple, assignment))
 
 
 def moves_at_start(
@@ -158,16 +202,12 @@ def moves_at_start(
     if open_step == 0:
         return ()
     held = {w: _state_at(p, open_step) for w, p in zip(workers, positions, strict=True)}
-    holders: dict[Shard, WorkerId] = {}
-    for worker in workers:
-        for shard in held[worker]:
-            holders.setdefault(shard, worker)
-    return tuple(
-        Move(shard, holders.get(shard), worker)
-        for worker, carried in zip(workers, assignment, strict=True)
-        for shard in carried
-        if shard not in held[worker]
-    )
+    targets = zip(workers, assignment, strict=True)
+    missing = [(shard, worker) for worker, carried in targets for shard in carried if shard not in held[worker]]
+    if not missing:
+        return ()
+    holders = {shard: worker for worker in reversed(workers) for shard in held[worker]}
+    return tuple(Move(shard, holders.get(shard), worker) for shard, worker in missing)
 
 
 def _state_at(position: Position, open_step: Step) -> tuple[Shard, ...]:
@@ -223,6 +263,7 @@ class ShardAssignments:
         hosts: Sequence[str] = (),
     ) -> None:
         self._workers, self._able = tuple(workers), carriers(workers, leaving, hosts)
+        self._hosts = [hosts[member] for member in self._able] if hosts else []
         self._first = step
         self._assignments = {step: first}
         self._later = later
@@ -249,10 +290,8 @@ class ShardAssignments:
         """Switch to an even assignment of a new shard count after `step`, and forget the measured costs."""
         if step < self._first:
             return  # this view already began with the new shard count
-        self._later, self._shards = (
-            among(self._able, even_assignment(len(self._able), shards), len(self._workers)),
-            shards,
-        )
+        even = weighted([0] * len(self._able), shards, self._hosts)
+        self._later, self._shards = among(self._able, even, len(self._workers)), shards
         self._known, self._in_a_row, self._age, self._rest = frozenset(), 0, 0, SETTLED
 
     def applied(self, step: Step, costs: Sequence[int]) -> bool:
@@ -265,7 +304,8 @@ class ShardAssignments:
         known = frozenset(i for i, cost in enumerate(costs) if cost)
         self._has_new_cost = self._has_new_cost or not known <= self._known
         self._known, before = known, self._later
-        among_them = rebalanced(tuple(before[i] for i in self._able), [costs[i] for i in self._able], self._shards)
+        present = tuple(before[i] for i in self._able)
+        among_them = rebalanced(present, [costs[i] for i in self._able], self._shards, self._hosts)
         wanted = among(self._able, among_them, len(self._workers))
         self._age += 1
         longest = max(range(len(costs)), key=lambda i: len(before[i]) * costs[i])

@@ -52,20 +52,25 @@ def parent(subtree: Subtree, leaves: int) -> Addition | None:
 
     Raises ValueError if the tree has no such subtree.
     """
-    above = root(leaves)
-    if subtree == above:
+    lo, hi = subtree
+    span = 1 << (hi - lo - 1).bit_length()  # its size in a tree whose last leaves are not missing
+    if not 0 <= lo < hi or lo % span or hi != min(lo + span, leaves):
+        raise ValueError(f"{subtree} is no subtree of a tree of {leaves} leaves")
+    if hi < leaves and not lo & span:
+        above = Subtree(lo, min(hi + span, leaves))
+        return Addition(subtree, Subtree(hi, above.hi), above)
+    if not lo:
         return None
-    while above.hi - above.lo > 1:
-        left, right = split(above)
-        if subtree in (left, right):
-            return Addition(left, right, above)
-        above = left if subtree.hi <= left.hi else right
-    raise ValueError(f"{subtree} is no subtree of a tree of {leaves} leaves")
+    first = lo & (lo - 1)  # a right operand begins after a whole subtree, as large as the lowest bit of `lo`
+    return Addition(Subtree(first, lo), subtree, Subtree(first, hi))
 
 
 def maximal(held: Iterable[int], leaves: int) -> tuple[Subtree, ...]:
     """Return the largest subtrees whose leaves are all in `held`, from left to right."""
-    return _maximal(frozenset(held), leaves)
+    indices = frozenset(held)
+    if strangers := [index for index in indices if not 0 <= index < leaves]:
+        raise ValueError(f"{min(strangers)} is no leaf of a tree of {leaves}")
+    return joined([leaf(index) for index in indices], leaves)[1]
 
 
 def joined(held: Collection[Subtree], leaves: int) -> tuple[tuple[Addition, ...], tuple[Subtree, ...]]:
@@ -73,8 +78,14 @@ def joined(held: Collection[Subtree], leaves: int) -> tuple[tuple[Addition, ...]
 
     If no leaf is missing, only the root remains.
     """
-    left = maximal((index for subtree in held for index in range(*subtree)), leaves)
-    return tuple(addition for top in left for addition in _additions(frozenset(held), top)), left
+    additions: list[Addition] = []
+    remaining: list[Subtree] = []
+    for subtree in sorted(held):
+        remaining.append(subtree)
+        while len(remaining) > 1 and (addition := parent(remaining[-1], leaves)) and addition.left == remaining[-2]:
+            additions.append(addition)
+            remaining[-2:] = [addition.subtree]
+    return tuple(additions), tuple(remaining)
 
 
 def combine(values: Mapping[Subtree, V], leaves: int, add: Callable[[V, V], V]) -> V | None:
@@ -92,36 +103,3 @@ def _total(subtree: Subtree, values: Mapping[Subtree, V], add: Callable[[V, V], 
     if left is None or right is None:
         return right if left is None else left
     return add(left, right)
-
-
-@functools.lru_cache(maxsize=4096)
-def _maximal(held: frozenset[int], leaves: int) -> tuple[Subtree, ...]:
-    if strangers := [index for index in held if not 0 <= index < leaves]:
-        raise ValueError(f"{min(strangers)} is no leaf of a tree of {leaves}")
-
-    def below(subtree: Subtree) -> tuple[Subtree, ...]:
-        count = sum(subtree.lo <= index < subtree.hi for index in held)
-        if count == subtree.hi - subtree.lo:
-            return (subtree,)
-        if count == 0:
-            return ()
-        left, right = split(subtree)
-        return below(left) + below(right)
-
-    return below(root(leaves))
-
-
-@functools.lru_cache(maxsize=4096)
-def _additions(held: frozenset[Subtree], top: Subtree) -> tuple[Addition, ...]:
-    found: list[Addition] = []
-
-    def reach(subtree: Subtree) -> None:
-        if subtree in held:
-            return
-        left, right = split(subtree)
-        reach(left)
-        reach(right)
-        found.append(Addition(left, right, subtree))
-
-    reach(top)
-    return tuple(found)
