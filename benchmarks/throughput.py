@@ -8,15 +8,18 @@
     orch-shards   orch with --shards S, if that is given
     ddp           tuned DistributedDataParallel under torchrun
     ddp-passes    the same with gradient accumulation over as many passes per step as orch-shards
+    limit         the processes of ddp without any exchange, which nothing that exchanges gradients can beat by much
     alone         python train.py: orch in a single process
     plain         a typical PyTorch loop with a DataLoader
     whole         the same, but the DataLoader reads a TensorDataset by whole batches
 
 All train the same model on the same data with the same global batch and one thread per worker
 (`workloads/plain_ddp_orch_loops.py`). A speed of 1.25 means 1.25 times the other contestant's steps per second. It is
-the median over the pairs, and `middle` is the interquartile range. A turn's speed is that of its median step. Memory is
-the ratio of a worker's peak usage. Contestants stay alive while they wait (`take_turns.py`), so orch's agents and
-coordinators slow all of them equally.
+the median over the pairs, and `middle` is the interquartile range. A turn's speed is that of its median step. The
+column `of limit` has the first contestant's speed as a fraction of the limit's. Memory is the ratio of a worker's peak
+usage. Contestants stay alive while they wait (`take_turns.py`), so orch's agents and coordinators slow all equally.
+
+The workloads are perceptrons of four sizes, a convolutional network (digits) and a small transformer (bytegpt).
 
 `--only` takes names of workloads and contestants. `orch run` tunes malloc for large models (GLIBC_TUNABLES). If you set
 that variable, it applies to all contestants.
@@ -50,6 +53,7 @@ ORDER = (
     "ddp",
     "orch",
     "orch-loader",
+    "limit",
     "plain",
     "alone",
     "whole",
@@ -63,6 +67,7 @@ PAIRS = (
     ("alone", "plain"),
     ("alone", "whole"),
 )
+SINGLE = ("plain", "alone", "whole")  # one process each
 TORCHRUN = (  # workers are forked from a process that has imported torch, as orch's are
     *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"),
     *("--run-path", "--start-method", "fork"),
@@ -78,13 +83,13 @@ def taking_part(name: str, workload: str, batch: int, folder: Path, options: arg
     command = [str(SCRIPT), loop, workload, str(batch), str(options.seconds), str(folder)]
     processes, output = options.workers, folder / "output"
     with ExitStack() as stack:
-        gate = Gate(folder, processes if name.startswith(("orch", "ddp")) else 1, HANG_S)
+        gate = Gate(folder, 1 if name in SINGLE else processes, HANG_S)
         stack.callback(gate.close)
         if name.startswith("orch"):
             shards = options.shards if name == "orch-shards" else None
             job = stack.enter_context(LiveJob(folder, *command, workers=processes, shards=shards))
             process, output = job.process, job.output_path
-        elif name.startswith("ddp"):
+        elif name not in SINGLE:
             passes = str(max(1, (options.shards or 0) // processes))
             torchrun = [*TORCHRUN, "--nproc-per-node", str(processes), *command]
             process = stack.enter_context(started(torchrun, folder, PASSES=passes))
@@ -134,7 +139,8 @@ def started(command: Sequence[str], folder: Path, **more: str) -> Iterator[subpr
 
 def compare(workload: str, batch: int, folder: Path, options: argparse.Namespace) -> list[dict[str, Any]]:
     """Run the contestants in turns on one workload, and return a result row for each compared pair."""
-    names = [name for name in ORDER if any(name in pair for pair in options.compared)]
+    wanted = {name for pair in options.compared for name in pair}
+    names = [name for name in ORDER if name in wanted or (name == "limit" and wanted.difference(SINGLE))]
     runs: dict[str, list[Turn]] = {name: [] for name in names}
     for start in range(options.starts):
         with tempfile.TemporaryDirectory(dir=folder) as here, ExitStack() as stack:
@@ -144,11 +150,17 @@ def compare(workload: str, batch: int, folder: Path, options: argparse.Namespace
                     runs[name].append(gates[name].let_run(options.seconds))
                 steps = ", ".join(f"{name} {_ms(runs[name][-1].step_s)}" for name in names)
                 print(f"{workload}, batch {batch}, ms a step: {steps}", file=sys.stderr)
-    return [row(workload, batch, ours, runs[ours], other, runs[other]) for ours, other in options.compared]
+    return [row(workload, batch, ours, other, runs) for ours, other in options.compared]
 
 
-def row(workload: str, batch: int, name: str, runs: list[Turn], against: str, others: list[Turn]) -> dict[str, Any]:
-    speeds = [other.step_s / mine.step_s for mine, other in zip(runs, others, strict=True)]
+def row(workload: str, batch: int, name: str, against: str, turns: dict[str, list[Turn]]) -> dict[str, Any]:
+    def relative(first: str, second: str) -> list[float]:
+        return [other.step_s / mine.step_s for mine, other in zip(turns[first], turns[second], strict=True)]
+
+    def of_limit(contestant: str) -> float | None:
+        return None if contestant in SINGLE else round(statistics.median(relative(contestant, "limit")), 3)
+
+    runs, others, speeds = turns[name], turns[against], relative(name, against)
     quartiles = statistics.quantiles(speeds, method="inclusive") if len(speeds) > 1 else speeds
     memory = statistics.median(other.peak_kib for other in others)
     return {
@@ -160,6 +172,8 @@ def row(workload: str, batch: int, name: str, runs: list[Turn], against: str, ot
         "speed_lowest": round(min(speeds), 3),
         "speed_highest": round(max(speeds), 3),
         "speed_middle": [round(quartiles[0], 3), round(quartiles[-1], 3)],
+        "of_limit": of_limit(name),
+        "of_limit_against": of_limit(against),
         "memory": round(statistics.median(mine.peak_kib for mine in runs) / memory, 3),
         "step_ms": _ms(statistics.median(mine.step_s for mine in runs)),
         "step_ms_against": _ms(statistics.median(other.step_s for other in others)),
@@ -173,13 +187,13 @@ def _ms(seconds: float) -> float:
 
 
 def table(rows: Iterable[dict[str, Any]]) -> str:
-    lines = [f"{'workload':10}{'batch':>5}  {'compared':20}{'speed':>7}  {'middle':19}{'memory':>6}"]
+    lines = [f"{'workload':10}{'batch':>5}  {'compared':20}{'speed':>7}  {'middle':14}{'of limit':>8}{'memory':>8}"]
     for one in rows:
         compared = f"{one['contestant']} / {one['against']}"
         spread = "{:.2f} to {:.2f}".format(*one["speed_middle"])
-        lines.append(
-            f"{one['workload']:10}{one['batch']:5}  {compared:20}{one['speed']:7.2f}  {spread:19}{one['memory']:6.2f}"
-        )
+        fraction = "" if one["of_limit"] is None else f"{one['of_limit']:.2f}"
+        figures = f"{one['speed']:7.2f}  {spread:14}{fraction:>8}{one['memory']:8.2f}"
+        lines.append(f"{one['workload']:10}{one['batch']:5}  {compared:20}{figures}")
     return "\n".join(lines)
 
 
@@ -218,7 +232,13 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--starts", type=int, default=1, help="of each contestant, with so many turns each time")
     parser.add_argument("--workers", type=int, help="as many as cores, or a few less that divide the batches")
     parser.add_argument("--shards", type=int, help="let `orch run --shards` take part, too")
-    parser.add_argument("--only", nargs="+", choices=[*WORKLOADS, *ORDER], default=[], metavar="NAME")
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=[*WORKLOADS, *(name for name in ORDER if name != "limit")],
+        default=[],
+        metavar="NAME",
+    )
     parser.add_argument("--batch", type=int, nargs="+", default=[96, 960], help="global batch sizes")
     parser.add_argument("--output", type=Path, metavar="FILE", help="write the JSON there as well")
     parser.add_argument("--json", action="store_true", help="print it instead of the table")

@@ -1,6 +1,6 @@
 """Workload of throughput.py: one training, written for plain PyTorch, DistributedDataParallel and orch.
 
-    plain_ddp_orch_loops.py {plain,whole,ddp,ddp-passes,orch,orch-loader} WORKLOAD BATCH SECONDS FOLDER
+    plain_ddp_orch_loops.py {plain,whole,ddp,ddp-passes,limit,orch,orch-loader} WORKLOAD BATCH SECONDS FOLDER
 
 All variants use the same model, data, optimizer, seed and global batch. Each process writes its steps' end times and
 its peak memory to FOLDER. If FOLDER contains a gate socket, the process runs in turns instead: see `../gate.py`.
@@ -52,8 +52,13 @@ def plain(workload: "Workload", batch_size: int, seconds: float, folder: Path, *
     steps.write(folder)
 
 
-def ddp(workload: "Workload", batch_size: int, seconds: float, folder: Path, passes: int = 1) -> None:
-    """Train with DistributedDataParallel, accumulating gradients over `passes` passes per process and step."""
+def ddp(
+    workload: "Workload", batch_size: int, seconds: float, folder: Path, passes: int = 1, *, syncs: bool = True
+) -> None:
+    """Train with DistributedDataParallel, accumulating gradients over `passes` passes per process and step.
+
+    Without `syncs`, each process trains its own model on its part of the batch, and exchanges nothing.
+    """
     import torch.distributed as dist
     from torch.nn.parallel import DistributedDataParallel
     from torch.utils.data.distributed import DistributedSampler
@@ -63,7 +68,9 @@ def ddp(workload: "Workload", batch_size: int, seconds: float, folder: Path, pas
     dist.init_process_group("gloo" if shared else None)  # NCCL wants a GPU for each process
     torch.manual_seed(SEED)
     data = workload.data()
-    model = DistributedDataParallel(workload.model().to(there), gradient_as_bucket_view=True, static_graph=passes == 1)
+    model = workload.model().to(there)
+    if syncs:
+        model = DistributedDataParallel(model, gradient_as_bucket_view=True, static_graph=passes == 1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     steps, seen = timed(workload, seconds, folder, from_first_rank), 0.0
     mine = batch_size // dist.get_world_size() // passes
@@ -76,7 +83,7 @@ def ddp(workload: "Workload", batch_size: int, seconds: float, folder: Path, pas
         sampler.set_epoch(epoch)
         for batch in loader:
             number += 1
-            if number % passes:
+            if number % passes and isinstance(model, DistributedDataParallel):
                 with model.no_sync():
                     workload.loss(model, on(there, batch)).backward()
                 continue
@@ -308,6 +315,8 @@ def main() -> None:
             ddp(*given)
         case "ddp-passes":
             ddp(*given, passes=int(os.environ["PASSES"]))
+        case "limit":
+            ddp(*given, syncs=False)
         case _:
             orch(*given, ordinary=loop == "orch-loader")
 
