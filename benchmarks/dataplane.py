@@ -32,7 +32,8 @@ from orch_core.contracts.address import joined
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.device.transport_selection import Transport, TransportOptions
 from orch_core.dataplane.reduce.rounds import Call, Operation, RoundContext
-from orch_core.dataplane.wire.peer_links_poll_loop import Group, Link
+from orch_core.dataplane.wire.link_ends import Link
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.local.peer_memory import Window, reach
 from orch_core.protocol.sharding.summation_tree import leaf
 from orch_core.testing import netns

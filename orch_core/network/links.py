@@ -57,7 +57,14 @@ def opened() -> Sequence[socket.socket]:
 # ---- clients
 
 
-async def dial(address: str, timeout_s: float, token: str = "", *, spares_host: bool = False) -> socket.socket:
+async def dial(
+    address: str,
+    timeout_s: float,
+    token: str = "",
+    *,
+    spares_host: bool = False,
+    connected: Callable[[], None] = lambda: None,
+) -> socket.socket:
     """Open a TCP connection, through the proxy in ORCH_PROXY if there is one.
 
     Args:
@@ -67,6 +74,7 @@ async def dial(address: str, timeout_s: float, token: str = "", *, spares_host: 
             never encrypted.
         spares_host: Whether to skip encryption if the peer turns out to be on this host. The :class:`Server` must have
             this option, too.
+        connected: A function that is called when the peer's kernel has accepted, before any TLS handshake.
 
     Returns:
         A connected, non-blocking socket, which the caller must close.
@@ -77,6 +85,7 @@ async def dial(address: str, timeout_s: float, token: str = "", *, spares_host: 
     """
     via = network.proxy()
     sock = await (_dial_through(via, address, timeout_s) if via else dial_directly(address, timeout_s))
+    connected()
     if not token or not leaves_host(address) or (spares_host and not via and stays_here(sock)):
         return sock
     return _tracked(await tls.seal(sock, token, accepted=False))  # a proxy forwards TLS unchanged

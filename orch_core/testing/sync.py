@@ -32,7 +32,8 @@ from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.bucket_layout import Layout
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
-from orch_core.dataplane.wire.peer_links_poll_loop import Group, Link
+from orch_core.dataplane.wire.link_ends import Link
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.dataplane.wire.tcp_framing import Kind
 from orch_core.local.peer_memory import Window, reach
 from orch_core.testing.sync_rule_tracer import Broken, Gradients, Observation, RuleBroken, observe

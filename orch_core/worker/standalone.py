@@ -11,8 +11,8 @@ from orch_core.contracts.status import Progress
 from orch_core.local.atomic import write_atomically
 from orch_core.protocol.job_summary import summarize, summary_json
 from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.member import make_plan
 from orch_core.protocol.worker.stepper import Instructions
+from orch_core.protocol.worker.view_plan import make_plan
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.shared_thread_state import ControlBridge, Told
 

@@ -2,13 +2,16 @@ import asyncio
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import pytest
 import torch
 
 from orch_core.contracts.errors import MalformedMessage, ViewBroken
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group, Link, LinkLost
+from orch_core.dataplane.wire.link_ends import Link
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group, LinkLost
 from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, UnexpectedFrame, bytes_of
+from orch_core.dataplane.wire.tree_exchange import tell_all
 from orch_core.network import tls
 from orch_core.testing.sync import connect, side_by_side
 
@@ -179,6 +182,31 @@ def test_a_frame_may_come_before_it_is_expected() -> None:
     groups[2].expect(0, Key(Kind.SUM, 0, bucket=1), into(got["last"]))
     assert side_by_side([late, lambda: groups[2].run(to_come=to_come)]) == [None, None]
     assert got == {"first": b"1", "second": b"2", "last": b"3"}
+    for group in groups:
+        group.close()
+
+
+@pytest.mark.parametrize("size", [1, 100_000], ids=["sent", "offered"])
+def test_early_frames_do_not_block_the_frames_behind_them(size: int) -> None:
+    """Each link holds one bucket's second round in front of the first round that the other link's bucket needs."""
+    groups, got = connect(3), {(bucket, at): bytearray(size) for bucket in (0, 1) for at in (0, 1)}
+    side_by_side([partial(tell_all, group, Kind.BARRIER, 0, b"") for group in groups])  # they learn to offer memory
+    sent = {(bucket, at): bytearray([1 + 2 * bucket + at]) * size for bucket, at in got}
+
+    def send(peer: int) -> None:
+        for bucket, at in ((peer, 1), (1 - peer, 0)):
+            groups[peer].send(2, Header(Kind.SUM, 1, bucket, at, length=size), [memoryview(sent[bucket, at])])
+        groups[peer].run()
+
+    def first(bucket: int, header: Header) -> Fill:
+        yield [memoryview(got[bucket, 0])]
+        groups[2].expect(bucket, Key(Kind.SUM, 1, bucket, 1), into(got[bucket, 1]))
+
+    for bucket in (0, 1):
+        groups[2].expect(1 - bucket, Key(Kind.SUM, 1, bucket), partial(first, bucket))
+    receive = partial(groups[2].run, to_come=lambda key: key.round == 1)
+    assert side_by_side([partial(send, 0), partial(send, 1), receive]) == [None] * 3
+    assert got == sent
     for group in groups:
         group.close()
 

@@ -11,7 +11,8 @@ import time
 
 import pytest
 
-from orch_core.dataplane.wire.peer_links_poll_loop import Group, Link
+from orch_core.dataplane.wire.link_ends import Link
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.dataplane.wire.tcp_framing import SILENCE_MS, Header, Key, Kind, is_quiet, unreachable
 from orch_core.network.links import configure
 from orch_core.testing.sync import side_by_side
@@ -20,7 +21,8 @@ pytestmark = pytest.mark.slow
 
 CUT = """
 import fcntl, socket, struct, sys
-from orch_core.dataplane.wire.peer_links_poll_loop import Group, Link, LinkLost
+from orch_core.dataplane.wire.peer_links_poll_loop import Group, LinkLost
+from orch_core.dataplane.wire.link_ends import Link
 from orch_core.dataplane.wire.tcp_framing import Header, Key, Kind
 
 def loopback(up):

@@ -8,34 +8,36 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, Ending, Incar
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.member import (
-    CATCHING_DEADLINE_S,
-    EVICTED,
-    FORMING_DEADLINE_S,
+from orch_core.protocol.worker.hello_exchange import Hello, Introduction, Wave
+from orch_core.protocol.worker.link_deadlines import FORMING_DEADLINE_S, ON_DEMAND_DEADLINE_S, SLOW_PEER_S
+from orch_core.protocol.worker.member import CATCHING_DEADLINE_S, EVICTED, Member
+from orch_core.protocol.worker.member_events import (
     CloseGroup,
     ClusterStateSeen,
+    Dial,
     Ended,
     Exit,
     Fed,
     FormedSeen,
     Greet,
     GroupClosed,
-    Hello,
-    HelloDelivered,
-    HelloReceived,
+    HellosDelivered,
+    HellosReceived,
+    Introduced,
     Leave,
+    LinkAccepted,
     LinkBroken,
-    Member,
+    LinkOpened,
+    LinkWanted,
     OpenGroup,
+    Relay,
     Rest,
     SendStatus,
-    Standing,
     StateHeld,
     Tick,
     ViewSeen,
-    make_plan,
-    stand,
 )
+from orch_core.protocol.worker.view_plan import Standing, make_plan, stand
 
 A, B, C = WorkerId("w0.1"), WorkerId("w1.1"), WorkerId("w2.1")
 SHARDS = 4
@@ -48,14 +50,20 @@ def view(number, *workers, fresh=False, origin=()):
 
 
 def hello(seen, sender, position=START, **more):
-    return Hello(seen, sender, position, **more)
+    """Return the events of a root's link that arrives with its introduction and its own hello."""
+    wave = Wave((Hello.of(sender, position),))
+    return [Introduced(Introduction(seen, sender, **more)), HellosReceived(seen.number, sender, wave)]
+
+
+def delivered(number, peer):
+    return [LinkOpened(number, peer), HellosDelivered(number, peer)]
 
 
 def fed(member, *events, now=0.0):
-    """Pass `events` to the member, and return the effects of the last one."""
+    """Pass `events` to the member, and return the effects of the last one. A list of events counts as one."""
     effects = []
     for event in events:
-        effects = member.handle(event, now)
+        effects = [e for one in (event if isinstance(event, list) else [event]) for e in member.handle(one, now)]
     return effects
 
 
@@ -70,7 +78,7 @@ def opened(me=A, seen=None, position=START):
     member = greeting(me, seen, position)
     for other in seen.workers:
         if other != me:
-            fed(member, HelloReceived(hello(seen, other)), HelloDelivered(seen.number, other))
+            fed(member, hello(seen, other), delivered(seen.number, other))
     return member
 
 
@@ -88,17 +96,15 @@ def test_a_view_closes_the_group_before_anything_is_said():
 
 def test_a_closed_group_is_followed_by_a_hello_to_every_other():
     effects = fed(Member(A, SHARDS), ViewSeen(view(1, A, B, C)), GroupClosed(START))
-    assert effects[0] == Greet(hello(view(1, A, B, C), A), (B, C))
+    assert effects == [Greet(Introduction(view(1, A, B, C), A), (B, C)), Relay(1, (B, C), Wave((Hello(A, START),)))]
 
 
 def test_a_group_opens_when_all_hellos_are_in_and_the_own_is_out():
     seen = view(1, A, B, C)
     member = greeting(seen=seen)
-    assert not any(
-        isinstance(e, OpenGroup) for e in fed(member, HelloReceived(hello(seen, B)), HelloDelivered(seen.number, B))
-    )
-    assert not any(isinstance(e, OpenGroup) for e in fed(member, HelloReceived(hello(seen, C))))
-    assert plan_in(fed(member, HelloDelivered(seen.number, C))).step == 0
+    assert not any(isinstance(e, OpenGroup) for e in fed(member, hello(seen, B), delivered(seen.number, B)))
+    assert not any(isinstance(e, OpenGroup) for e in fed(member, hello(seen, C)))
+    assert plan_in(fed(member, delivered(seen.number, C))).step == 0
 
 
 def test_a_view_of_one_opens_at_once():
@@ -109,8 +115,8 @@ def test_a_view_of_one_opens_at_once():
 
 def test_a_peers_hello_brings_a_view_as_the_leader_does():
     member = Member(A, SHARDS)
-    assert fed(member, HelloReceived(hello(view(1, A, B), B))) == [CloseGroup()]
-    effects = fed(member, GroupClosed(START), HelloDelivered(ViewNumber(1), B))
+    assert fed(member, hello(view(1, A, B), B)) == [CloseGroup()]
+    effects = fed(member, GroupClosed(START), delivered(ViewNumber(1), B))
     assert plan_in(effects).donor == A
 
 
@@ -125,8 +131,8 @@ def test_views_may_be_skipped_and_never_go_back():
 def test_what_belongs_to_a_lower_view_is_dropped():
     old, new = view(1, A, B), view(2, A, B)
     member = greeting(seen=new)
-    assert fed(member, HelloReceived(hello(old, B))) == []
-    assert fed(member, HelloDelivered(old.number, B)) == []
+    assert fed(member, hello(old, B)) == []
+    assert fed(member, delivered(old.number, B)) == []
     assert fed(member, LinkBroken(old.number, B)) == []
     assert fed(member, StateHeld(old.number)) == []
     assert member.broken is None
@@ -135,16 +141,16 @@ def test_what_belongs_to_a_lower_view_is_dropped():
 def test_the_first_hello_of_a_peer_counts():
     seen = view(1, A, B)
     member = greeting(seen=seen, position=Position(BEFORE_FIRST_STEP, summed_in=1))
-    fed(member, HelloReceived(hello(seen, B, Position(Step(0), ended_in=1))))
-    fed(member, HelloReceived(hello(seen, B, Position(Step(9)))))
-    assert plan_in(fed(member, HelloDelivered(seen.number, B))).step == 1
+    fed(member, hello(seen, B, Position(Step(0), ended_in=1)))
+    fed(member, hello(seen, B, Position(Step(9))))
+    assert plan_in(fed(member, delivered(seen.number, B))).step == 1
 
 
 def test_a_hello_of_who_is_no_member_is_dropped():
     seen = view(1, A, B)
     member = greeting(seen=seen)
-    assert fed(member, HelloReceived(hello(seen, C))) == []
-    assert fed(member, HelloReceived(hello(seen, A))) == []
+    assert fed(member, hello(seen, C)) == []
+    assert fed(member, hello(seen, A)) == []
 
 
 def test_a_broken_link_ends_the_view_and_is_said():
@@ -178,14 +184,14 @@ def test_a_broken_view_never_opens():
     member = greeting(seen=seen)
     fed(member, LinkBroken(seen.number, B))
     for peer in (B, C):
-        assert not any(isinstance(e, OpenGroup) for e in fed(member, HelloReceived(hello(seen, peer))))
-        assert not any(isinstance(e, OpenGroup) for e in fed(member, HelloDelivered(seen.number, peer)))
+        assert not any(isinstance(e, OpenGroup) for e in fed(member, hello(seen, peer)))
+        assert not any(isinstance(e, OpenGroup) for e in fed(member, delivered(seen.number, peer)))
 
 
 def test_a_link_that_breaks_while_the_group_is_being_closed_breaks_the_view():
     member = Member(A, SHARDS)
     seen = view(1, A, B)
-    fed(member, HelloReceived(hello(seen, B)), LinkBroken(seen.number, B))
+    fed(member, hello(seen, B), LinkBroken(seen.number, B))
     assert member.broken == 1
     assert fed(member, GroupClosed(START)) == []
 
@@ -200,7 +206,7 @@ def test_the_next_view_makes_good_what_was_broken():
 def test_who_is_missed_past_the_deadline_is_reported():
     seen = view(1, A, B, C)
     member = greeting(seen=seen)
-    fed(member, HelloReceived(hello(seen, B)), HelloDelivered(seen.number, B))
+    fed(member, hello(seen, B), delivered(seen.number, B))
     assert fed(member, Tick(), now=FORMING_DEADLINE_S / 2) == []
     assert fed(member, Tick(), now=FORMING_DEADLINE_S) == [SendStatus()]
     assert member.unreachable == (C,)
@@ -211,10 +217,78 @@ def test_a_report_is_withdrawn_when_the_hello_comes():
     seen = view(1, A, B, C)
     member = greeting(seen=seen)
     fed(member, Tick(), now=FORMING_DEADLINE_S)
-    fed(member, HelloDelivered(seen.number, B))
+    fed(member, delivered(seen.number, B))
     assert member.unreachable == (B, C)
-    assert SendStatus() in fed(member, HelloReceived(hello(seen, B)))
+    assert SendStatus() in fed(member, hello(seen, B))
     assert member.unreachable == (C,)
+
+
+def test_the_deadline_runs_from_the_last_progress():
+    seen = view(1, A, B, C)
+    member = greeting(seen=seen)
+    fed(member, hello(seen, B), now=0.75)
+    assert fed(member, Tick(), now=FORMING_DEADLINE_S) == []
+    assert member.deadline == 0.75 + FORMING_DEADLINE_S
+
+
+def test_a_peer_whose_kernel_answers_is_only_slow():
+    member = greeting()
+    fed(member, LinkAccepted(1, B))
+    while member.deadline < SLOW_PEER_S:
+        assert fed(member, Tick(), now=member.deadline) == []
+    fed(member, Tick(), now=member.deadline)
+    assert member.unreachable == (B,)
+
+
+def test_a_member_that_was_held_up_itself_gives_its_peers_one_more_deadline():
+    member = greeting()
+    assert fed(member, Tick(), now=10.0) == []
+    assert fed(member, Tick(), now=20.0) == [SendStatus()]
+
+
+def leaf():
+    """Return the last of eight members on one host, after it has greeted, and the view."""
+    workers = [WorkerId(f"w{number}.1") for number in range(8)]
+    seen = replace(view(1), members=tuple(ViewMember(w, f"host:{w}") for w in workers))
+    member = greeting(workers[7], seen)
+    return member, seen
+
+
+def test_a_member_reports_no_neighbour_for_hellos_that_are_held_up_behind_it():
+    member, seen = leaf()
+    (parent,) = member.tree.neighbours(member.me)
+    fed(member, Introduced(Introduction(seen, parent)), delivered(1, parent))
+    assert (member.is_open, member.deadline) == (False, None)
+
+
+def test_a_link_on_demand_that_cannot_be_dialled_ends_the_view_and_names_its_peer():
+    member, seen = leaf()
+    (parent,) = member.tree.neighbours(member.me)
+    everybody = Wave(tuple(Hello(w, START) for w in seen.workers))
+    fed(member, Introduced(Introduction(seen, parent)), delivered(1, parent), HellosReceived(1, parent, everybody))
+    assert fed(member, LinkWanted(1, A)) == [Dial(1, seen.members[0])]
+    fed(member, LinkWanted(1, B), LinkOpened(1, B))
+    assert kinds(fed(member, Tick(), now=ON_DEMAND_DEADLINE_S)) == [CloseGroup, SendStatus]
+    assert (member.broken, member.unreachable) == (1, (A,))
+
+
+def test_a_hello_does_not_list_the_shards_of_a_strategy_without_state():
+    position = Position(Step(3), shard_state=tuple(range(1024)))
+    assert Hello.of(A, position).short_position.shard_state == ()
+    assert Hello.of(A, position).position == position
+
+
+def test_the_result_for_members_that_are_behind_goes_down_the_tree():
+    workers = [WorkerId(f"w{number}.1") for number in range(64)]
+    seen = replace(view(2), members=tuple(ViewMember(w, f"host{i // 8}:{i}") for i, w in enumerate(workers)))
+    positions = dict.fromkeys(workers, Position(Step(4), summed_in=1)) | {workers[9]: Position(Step(5), ended_in=1)}
+    plans = {w: make_plan(seen, w, positions, 64) for w in workers}
+    informed = [workers[9]]
+    for worker in informed:
+        assert all(plans[other].informer == worker for other in plans[worker].informs)
+        informed += plans[worker].informs
+    assert sorted(informed) == sorted(workers)
+    assert max(len(plan.informs) for plan in plans.values()) < 10
 
 
 def test_an_open_group_has_no_deadline():
@@ -254,19 +328,19 @@ def test_who_was_left_out_on_its_way_can_be_taken_back():
     fed(member, Leave(), ViewSeen(view(2, B)))
     again = view(3, A, C, fresh=True)
     assert fed(member, ViewSeen(again)) == [CloseGroup()]
-    fed(member, GroupClosed(Position(Step(4))), HelloReceived(hello(again, C, Position(None))))
-    assert plan_in(fed(member, HelloDelivered(again.number, C))).without_state == (C,)
+    fed(member, GroupClosed(Position(Step(4))), hello(again, C, Position(None)))
+    assert plan_in(fed(member, delivered(again.number, C))).without_state == (C,)
     assert fed(member, FormedSeen(ViewNumber(3))) == []
 
 
 def test_who_comes_back_with_an_old_state_gives_way_and_nobody_opens_that_view():
     seen = view(3, A, C, fresh=True)
     late = greeting(A, seen, Position(Step(4)))
-    fed(late, Leave(), HelloReceived(hello(seen, C, Position(Step(6)))))
-    effects = fed(late, HelloDelivered(seen.number, C))
+    fed(late, Leave(), hello(seen, C, Position(Step(6))))
+    effects = fed(late, delivered(seen.number, C))
     assert (kinds(effects), effects[1].code) == ([CloseGroup, Exit], EVICTED), "perhaps no leader knows that it leaves"
     ahead = greeting(C, seen, Position(Step(6)))
-    assert fed(ahead, HelloReceived(hello(seen, A, Position(Step(4)))), HelloDelivered(seen.number, A)) == []
+    assert fed(ahead, hello(seen, A, Position(Step(4))), delivered(seen.number, A)) == []
 
 
 def test_who_leaves_before_it_is_a_member_goes_at_once():
@@ -302,7 +376,7 @@ def test_other_kernels_are_refused():
     seen = view(1, A, B)
     member = Member(A, SHARDS, fingerprint="avx2")
     fed(member, ViewSeen(seen), GroupClosed(START))
-    effects = fed(member, HelloReceived(hello(seen, B, fingerprint="avx512")))
+    effects = fed(member, hello(seen, B, fingerprint="avx512"))
     assert effects[0].code == 2
     assert "avx512" in effects[0].reason
 
@@ -315,7 +389,7 @@ def test_another_model_is_refused_by_its_first_tensor(theirs, words):
     seen = view(1, A, B)
     member = Member(A, SHARDS, model=("w float32 [2]",))
     fed(member, ViewSeen(seen), GroupClosed(START))
-    exits = fed(member, HelloReceived(hello(seen, B, model=theirs)))
+    exits = fed(member, hello(seen, B, model=theirs))
     assert exits[0].code == 2
     assert words in exits[0].reason
 
@@ -383,12 +457,12 @@ events = st.one_of(
         lambda n, ws: ViewSeen(view(n, *ws)), st.integers(1, 4), st.sampled_from([(A, B), (A,), (B,), (A, B, C)])
     ),
     st.builds(
-        lambda n, s, p: HelloReceived(hello(view(n, A, B), s, p)),
+        lambda n, s, p: hello(view(n, A, B), s, p),
         st.integers(1, 4),
         st.sampled_from([A, B, C]),
         any_position,
     ),
-    st.builds(lambda n, p: HelloDelivered(ViewNumber(n), p), st.integers(1, 4), st.sampled_from([B, C])),
+    st.builds(lambda n, p: delivered(ViewNumber(n), p), st.integers(1, 4), st.sampled_from([B, C])),
     st.builds(lambda n, p: LinkBroken(ViewNumber(n), p), st.integers(1, 4), st.sampled_from([B, C])),
     st.builds(lambda n: StateHeld(ViewNumber(n)), st.integers(1, 4)),
     st.builds(lambda n: FormedSeen(ViewNumber(n)), st.integers(1, 4)),
@@ -403,10 +477,10 @@ def test_remote_input_never_raises_and_views_only_grow(happening):
     number, greeted, now = 0, set(), 0.0
     for event in happening:
         now += 0.3
-        for effect in member.handle(event, now):
+        for effect in fed(member, event, now=now):
             if isinstance(effect, Greet):
-                assert effect.hello.view.number not in greeted, "one hello per view"
-                greeted.add(effect.hello.view.number)
+                assert effect.introduction.view.number not in greeted, "one hello per view"
+                greeted.add(effect.introduction.view.number)
             if isinstance(effect, OpenGroup):
                 assert effect.plan.view.number in greeted, "no group without a hello"
         seen = member.view.number if member.view is not None else 0
@@ -419,65 +493,71 @@ def taken_in(had=3):
     seen = replace(view(2, A, B, C), joined=1)
     member = Member(C, SHARDS)
     fed(member, Fed(Step(had)))
-    assert fed(member, ViewSeen(seen)) == []
+    assert kinds(fed(member, ViewSeen(seen))) == [Greet, Relay]
     return member, seen
 
 
 def test_a_follower_that_is_taken_in_greets_when_all_hellos_tell_that_it_is_near_enough():
     member, seen = taken_in(had=3)
-    assert fed(member, HelloReceived(hello(seen, A, Position(Step(4), keeps=True)))) == []
-    assert kinds(fed(member, HelloReceived(hello(seen, B, Position(Step(4)))))) == [CloseGroup]
+    assert fed(member, hello(seen, A, Position(Step(4), keeps=True))) == []
+    assert kinds(fed(member, hello(seen, B, Position(Step(4))))) == [CloseGroup]
     effects = fed(member, GroupClosed(Position(Step(3))))
-    assert next(e for e in effects if isinstance(e, Greet)).hello.position == Position(Step(3))
+    assert effects == [Relay(seen.number, (A, B), Wave((Hello(C, Position(Step(3))),)))]
 
 
 def test_a_follower_that_is_too_far_behind_takes_results_until_it_is_not():
     member, seen = taken_in(had=1)
     for peer in (A, B):
-        assert fed(member, HelloReceived(hello(seen, peer, Position(Step(4), keeps=True)))) == []
+        assert fed(member, hello(seen, peer, Position(Step(4), keeps=True))) == []
     assert fed(member, Fed(Step(2))) == []
     assert kinds(fed(member, Fed(Step(3)))) == [CloseGroup]
 
 
 def test_a_follower_that_is_ahead_does_not_wait_for_the_others():
     member, seen = taken_in(had=4)
-    assert fed(member, HelloReceived(hello(seen, A, Position(Step(3))))) == []
-    assert kinds(fed(member, HelloReceived(hello(seen, B, Position(Step(3)))))) == [CloseGroup]
+    assert fed(member, hello(seen, A, Position(Step(3)))) == []
+    assert kinds(fed(member, hello(seen, B, Position(Step(3))))) == [CloseGroup]
 
 
 def test_a_follower_takes_the_last_results_too_if_no_member_could_send_them():
     member, seen = taken_in(had=3)
     for peer in (A, B):
-        assert fed(member, HelloReceived(hello(seen, peer, Position(Step(4))))) == []
+        assert fed(member, hello(seen, peer, Position(Step(4)))) == []
     assert kinds(fed(member, Fed(Step(4)))) == [CloseGroup]
 
 
-def test_a_follower_greets_from_where_it_is_when_the_deadline_passes():
-    member, _ = taken_in(had=1)
-    assert member.deadline == CATCHING_DEADLINE_S < FORMING_DEADLINE_S, "before the others complain"
-    assert kinds(fed(member, Tick(), now=CATCHING_DEADLINE_S)) == [CloseGroup]
+def test_a_follower_greets_from_where_it_is_when_no_more_results_come():
+    member, seen = taken_in(had=0)
+    for peer in (A, B):
+        fed(member, hello(seen, peer, Position(Step(4))), delivered(seen.number, peer), now=5.0)
+    assert member.deadline == 5.0 + CATCHING_DEADLINE_S
+    fed(member, Fed(Step(1)), now=5.25)
+    fed(member, Fed(Step(1)), now=5.5)
+    assert member.deadline == 5.25 + CATCHING_DEADLINE_S
+    assert kinds(fed(member, Tick(), now=member.deadline)) == [CloseGroup]
 
 
-def test_a_follower_does_not_wait_for_another_that_joins_with_it():
+def test_a_follower_does_not_wait_for_the_hello_of_another_that_joins_with_it():
     seen = replace(view(2, A, B, C), joined=2)
     member = Member(C, SHARDS)
     fed(member, Fed(Step(3)), ViewSeen(seen))
-    assert kinds(fed(member, HelloReceived(hello(seen, A, Position(Step(3)))))) == [CloseGroup]
+    fed(member, Introduced(Introduction(seen, B)), HellosReceived(seen.number, B, Wave((), last=False)))
+    assert kinds(fed(member, hello(seen, A, Position(Step(3))))) == [CloseGroup]
 
 
 def test_a_follower_goes_on_taking_results_when_the_view_that_takes_it_in_breaks():
     member, seen = taken_in(had=1)
     assert kinds(fed(member, LinkBroken(seen.number, A))) == [SendStatus]
     later = replace(view(3, B, C), joined=0)
-    assert fed(member, ViewSeen(later)) == []
-    assert fed(member, HelloReceived(hello(later, B, Position(Step(3), keeps=True)))) == []
+    assert CloseGroup() not in fed(member, ViewSeen(later))
+    assert fed(member, hello(later, B, Position(Step(3), keeps=True))) == []
     assert kinds(fed(member, Fed(Step(2)))) == [CloseGroup]
 
 
 def test_who_has_greeted_once_closes_at_once_from_then_on():
     member, seen = taken_in(had=3)
     for peer in (A, B):
-        fed(member, HelloReceived(hello(seen, peer, Position(Step(3)))))
+        fed(member, hello(seen, peer, Position(Step(3))))
     fed(member, GroupClosed(Position(Step(3))))
     assert fed(member, Fed(Step(4))) == [], "what it applies as a member was not fed"
     assert kinds(fed(member, ViewSeen(view(3, A, C)))) == [CloseGroup]

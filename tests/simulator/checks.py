@@ -12,7 +12,8 @@ from orch_core.contracts.ids import BEFORE_FIRST_STEP, MAIN, Shard, Step, ViewNu
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Phase
 from orch_core.protocol.sharding.shard_assignment import IN_A_ROW, Position, ShardAssignment
-from orch_core.protocol.worker.member import Hello, Plan
+from orch_core.protocol.worker.hello_exchange import Hello
+from orch_core.protocol.worker.view_plan import Plan
 from tests.simulator.bits import Results
 from tests.simulator.course import STEP
 from tests.simulator.weights import Digest
@@ -183,7 +184,7 @@ class Checks:
     # views
 
     def hello(self, worker: "Worker", hello: Hello) -> None:
-        key = (hello.view.number, worker.id)
+        key = (worker.member.saw, worker.id)
         hold(self.hellos.setdefault(key, hello) == hello, f"a hello is never amended: {hello}")
 
     def opened(self, worker: "Worker", plan: Plan) -> None:

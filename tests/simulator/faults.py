@@ -82,6 +82,14 @@ class Nemesis:
             self.kills_left -= 1
             self.simulation.kill(self.world.rng.choice(living))
 
+    def _kill_machine(self) -> None:
+        if (living := self.simulation.living()) and self.kills_left > 0:
+            self.kills_left -= 1
+            machine = self.swarm.machine_of(self.world.rng.choice(living).place)
+            for worker in living:
+                if self.swarm.machine_of(worker.place) == machine:
+                    self.simulation.kill(worker)
+
     def _kill_all(self) -> None:
         if self.world.chance(0.3):
             for worker in self.simulation.living():
@@ -123,6 +131,14 @@ class Nemesis:
 
     def _cut_one_way(self) -> None:
         self._block((self._two_places(),), self.world.rng.choice((0.3, 2.5, 5.0)))
+
+    def _cut_machine(self) -> None:
+        """The workers of one machine reach each other and the leader, but no other worker."""
+        if living := self.simulation.living():
+            machine = self.swarm.machine_of(self.world.rng.choice(living).place)
+            inside = [w.host for w in living if self.swarm.machine_of(w.place) == machine]
+            ways = [(a, w.host) for a in inside for w in living if w.host not in inside]
+            self._block([*ways, *((b, a) for a, b in ways)], self.world.rng.choice((0.3, 2.5, 5.0)))
 
     def _cut_from_leader(self) -> None:
         a = self.world.rng.choice(self.simulation.hosts)

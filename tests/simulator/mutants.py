@@ -27,7 +27,7 @@ interrupted-trains-on: an interrupted job starts no worker and ends after its cu
 
 # without a leader
 ends-without-all-votes: without a leader, training ends only when all members have finished
-    worker.leaderless_timeouts.Leaderless._vote: all(worker in digests for worker in others) => True
+    worker.leaderless_timeouts.Leaderless._count: if gather.is_complete: => if True:
 drift-ends-well: members that have finished with different states fail the job, also without a leader
     worker.leaderless_timeouts.Leaderless._vote: if self._drifted is None else => if True else
 agrees-without-the-main-worker: members do not end training by themselves while the main worker is missing
@@ -38,8 +38,8 @@ gives-up-unsaved: a worker that gives up for lack of a leader saves its state fi
     worker.leaderless_timeouts.Leaderless._save_and_exit: if saved or => if True or
 
 # the position and the hello
-hello-amended: a member plans with the position that its hello names
-    worker.member.Member._greet: Hello(view, self.me, position, => Hello(view, self.me, Position(position.applied),
+hello-amended: a hello names the member's whole position
+    worker.member.Member._greet: Hello.of(self.me, position, => Hello.of(self.me, Position(position.applied),
 applied-while-frozen: nothing is applied once the position is in a hello
     worker.stepper.Stepper.apply: if not self._is_open(): => if False:
 state-taken-while-frozen: no state is accepted once the position is in a hello
@@ -55,33 +55,48 @@ computing-unsaid: a hello names the shard that is being computed
     worker.stepper.Stepper.position: self._computing => None
 pass-while-greeting: while a view forms, the script starts no pass that its hello does not promise
     worker.stepper.Stepper.position: self._ahead => ()
-opens-before-own-hello: a group opens only when the member's own hello has reached all others, too
-    worker.member.Member._missing: (w not in self._hellos or w not in self._greeted) => w not in self._hellos
+opens-before-own-hello: a group opens only when the member has delivered all hellos that it must send
+    worker.member.Member._open_if_complete: or self._undelivered =>
 break-while-closing-forgotten: a link that breaks while the group is being closed breaks the view
     worker.member.Member._break: "closing", =>
 older-view-adopted: views may be skipped and never go back
     worker.member.Member._on_view: view.number <= newest.number => view.number == newest.number
 break-unsaid: a member that leaves a view because of a broken link reports it
-    worker.member.Member._break: self._state, self.broken, self.deadline = "broken", number, None
-        => self._state = "broken"
+    worker.member.Member._break: self._state, self.broken = "broken", number => self._state = "broken"
 complaint-not-withdrawn: a report is withdrawn when the hello comes
-    worker.member.Member._reached: missing = self._missing() => return []
-no-complaint: after the forming deadline a member reports which hellos are missing
-    worker.member.Member._on_deadline: self.unreachable = self._missing() => self.unreachable = ()
+    worker.member.Member._reached: if peer not in self.unreachable or => if True or
+no-complaint: after the forming deadline a member reports which links are missing
+    worker.member.Member._on_deadline: self.unreachable += added => pass
 state-zero-forgotten: a member of view 1 holds State(0) even if it skipped view 1
     leader.views.install: origin = begins if fresh => origin = () if fresh
 
+# the member tree
+relay-answers-early: a relay sends nothing down before it has the values of all members
+    worker.tree_gather.TreeGather.due: and self.is_complete: => and self.has_sent_up:
+blames-beyond-its-neighbours: a member reports as unreachable only those to which it needs a link itself
+    worker.member.Member._on_deadline: self._links.overdue(now) => (overdue := self._links.overdue(now)) and (*overdue,
+        *(w for w in self.view.workers if w != self.me and w not in self.tree.neighbours(self.me)))
+first-wave-waits-for-joiners: the first wave of hellos passes a joiner that waits for it
+    worker.hello_exchange.HelloExchange.postpone: self._first.receive(self._me, ()) => pass
+result-not-relayed: a member that is a step behind passes the barrier's result on to those below it
+    worker.stepper.Stepper._fetch: informs=plan.indices_of(plan.informs) => informs=()
+missing-link-unsaid: a link on demand that cannot be dialled ends the view
+    worker.member.Member._on_deadline: for peer in overdue for => for peer in () for
+slow-is-unreachable: a peer whose kernel answers is not reported as unreachable just because it is slow
+    worker.link_deadlines.LinkDeadlines.overdue: missing -= self._accepted => pass
+
 # resuming from the most advanced member
 any-holder-donates: the donor is a member at the highest applied step
-    worker.member.make_plan: donor=holders[0] => donor=next(w for w in view.workers if positions[w].applied is not None)
+    worker.view_plan.make_plan: == applied] => is not None]
 wrong-step-fed: the donor feeds the results of the last applied step
     worker.stepper.Stepper._next_in_view: return Give(plan.step, => return Give(Step(plan.step - 1),
 state-without-stop: a transferred state records whether it is the final one
     worker.stepper.Stepper.go_on_from: stateful, over => stateful, ""
 behind-not-fed: members that are a step behind receive that step's barrier result
-    worker.member.make_plan: behind=standing.behind => behind=()
+    worker.view_plan.make_plan: standing = Step(applied + 1), stand(positions)
+        => standing = Step(applied + 1), stand(positions)._replace(behind=())
 sums-that-nobody-keeps: a joiner gets the sums of a step from a member that has them
-    worker.member.stand: if p.keeps => if True
+    worker.view_plan.stand: if p.keeps => if True
 leaves-with-strategy-state: a leaving member first hands over the strategy state of its shards
     leader.views._hands_over_until: until if now < until else None => None
 evaluations-make-strategy-state: an evaluation leaves strategy state as it is
@@ -91,7 +106,7 @@ lost-state-claimed: strategy state that a view has declared lost is gone, also i
 
 # the shard assignment
 redeal-by-own-claims: all members compute the shard assignment from all hellos
-    worker.member.make_plan: [positions[w] for w in view.workers]
+    worker.view_plan.make_plan: [positions[w] for w in view.workers]
         => [positions[w] if w == me else Position(positions[w].applied) for w in view.workers]
 deal-overlaps: every shard is carried by exactly one member
     sharding.shard_assignment._ranges: range(at, at + count) => range(max(0, at - 1), at + count)
@@ -130,7 +145,7 @@ changed-deal-moves-nothing: strategy state moves with the shards when their assi
 
 # catching up
 follower-greets-at-once: an admitted joiner keeps receiving results until it is close enough to the members
-    worker.member.Member._freeze_if_level: if len(positions) < len(others) or => if False and
+    worker.member.Member._freeze_if_level: if (hellos := self._hellos.first_wave) is None: => if (hellos := ()):
 fed-with-a-gap: a joiner gets the results of every step
     worker.catch_up.need: missing <= 0 => missing <= 1
 fed-what-nobody-keeps: a joiner that lacks more than a member keeps exits to be replaced
@@ -179,7 +194,7 @@ leaver-not-taken-back: a leaving worker comes back if nobody in the view holds a
 unheard-parted-from-who-came-back: after a leaving worker returns, no member is removed before it reports what it holds
     leader.views._removals: set(living) - heard_in if restarting else set() => set()
 overtaken-goes-on: a worker that returned and is more than a step behind exits to be replaced
-    worker.member.stand: if w not in behind and w not in lagging) => if False)
+    worker.view_plan.stand: for w in late if w in rest) => for w in ())
 drained-place-filled: a drained slot stays empty
     leader.next_cluster_state.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.seats => False
     leader.commands.with_slots: drained=drained => drained=()
@@ -346,7 +361,7 @@ goes-on-with-less: if no member has the optimizer state of some parameter, train
 follower-before-checkpoint: a joiner without optimizer state exits in favour of workers that have read all of it
     worker.member.Member._open_if_complete: if lost(p.owned for p in ahead.values()) and => if False and
 servers-forget: servers that were alone finish what they have begun
-    worker.member.make_plan: sorted({*able, *busy}) => able
+    worker.view_plan.make_plan: {*able, *busy} => {*able}
 
 # the log of the only coordinator is lost
 lost-log-unnoticed: a leader with a new log collects the clients' cluster states before it decides

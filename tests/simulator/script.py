@@ -10,16 +10,17 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from orch_core.contracts.cursor import ExchangeKind, Resharding
-from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber, WorkerId
+from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
 from orch_core.contracts.status import Phase
 from orch_core.protocol.worker import stepper
-from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.optimizer_ownership import Ownership
 from orch_core.protocol.worker.stepper import Stepper, Task
+from orch_core.protocol.worker.tree_gather import TreeGather
+from orch_core.protocol.worker.view_plan import Plan
 from tests.simulator.bits import Contribution, Losses, Results, Snapshot, Sum
 from tests.simulator.course import STEP
 from tests.simulator.weights import SIZES, Digest, choose
-from tests.simulator.world import Connection, Violation
+from tests.simulator.world import Violation
 
 if TYPE_CHECKING:
     from tests.simulator.worker import Worker
@@ -33,11 +34,9 @@ class ViewBroken(Exception):
 
 @dataclass(slots=True, eq=False)
 class Group:
-    """The links of one view, after the hellos, and its plan."""
+    """The plan of one view, after the hellos, and whether its links are closed."""
 
     plan: Plan
-    outgoing: dict[WorkerId, Connection]
-    incoming: dict[WorkerId, Connection]
     closed: bool = False
 
 
@@ -329,6 +328,9 @@ class Script:
         results = yield from self._receive(task.donor, "results", task.step)
         if (results.digest is None) == task.whole:
             raise Violation(f"{self.worker.name} gets {results} for {task}")
+        for member in task.informs:
+            self._send(member, "results", task.step, results)
+            self.worker.point("fed")
         if not task.whole:
             if self._trip:
                 self._sum = self.bits.sum(results.logged)
@@ -425,7 +427,11 @@ class Script:
             while device.hangs or device.collective_hangs:
                 self._open_group()
                 yield None
-            theirs = yield from self._swap("round", step, dict.fromkeys(others if mine else (), parts), carriers)
+            if self.swarm.small_model:
+                theirs = yield from self._gather("round", step, parts)
+                del theirs[task.index]
+            else:
+                theirs = yield from self._swap("round", step, dict.fromkeys(others if mine else (), parts), carriers)
             device.leave_collective()
             self._sum = self._sum or self.bits.sum([*parts, *chain(*theirs.values())])
         if not self.steps.summed():
@@ -439,9 +445,8 @@ class Script:
         ends, saves = self.steps.ends(wanted=wanted), self.worker.saves
         willing = saves.saver.willing(self.steps.save, free=not saves.busy)
         logged = tuple(self._contributions.values()) if self._trip else ()
-        mine, others = Part(ends, self.steps.cost, self.steps.ordered, willing, logged), self._others(group)
-        parts = yield from self._swap("barrier", step, dict.fromkeys(others, mine), others, point="barrier part sent")
-        parts[group.plan.index] = mine
+        mine = Part(ends, self.steps.cost, self.steps.ordered, willing, logged)
+        parts = yield from self._gather("barrier", step, mine, point="barrier part sent")
         costs = tuple(parts[member].cost for member in sorted(parts))
         cut = min((part.cut for part in parts.values()), key=lambda cut: cut.number)
         stop, view = any(part.stop for part in parts.values()), group.plan.view.number
@@ -524,6 +529,22 @@ class Script:
             raise ViewBroken
         return self._group
 
+    def _gather(self, kind: str, step: Step, value: Any, point: str = "") -> Generator[None, None, dict[int, Any]]:
+        """All-gather one value from each member along the tree. `point` is reached after each frame that is sent."""
+        plan = self._open_group().plan
+        gather = TreeGather[tuple[int, Any]](plan.tree.indices, plan.index)
+        gather.give((plan.index, value))
+        missing = [*gather.neighbours]
+        while True:
+            for recipients, values in gather.due():
+                yield from self._swap(kind, step, dict.fromkeys(recipients, tuple(values)), (), point)
+            if gather.is_complete:
+                return dict(gather.values)
+            while (sender := next((member for member in missing if self._frames_of(member)), None)) is None:
+                yield None
+            missing.remove(sender)
+            gather.receive(sender, (yield from self._receive(sender, kind, step)))
+
     def _swap(
         self, kind: str, step: Step, given: Mapping[int, Any], sources: Collection[int], point: str = ""
     ) -> Generator[None, None, dict[int, Any]]:
@@ -538,8 +559,8 @@ class Script:
         return received
 
     def _send(self, member: int, kind: str, step: Step, value: Any) -> None:
-        group = self._open_group()
-        group.outgoing[group.plan.view.workers[member]].send(self.worker, (kind, step, value))
+        view = self._open_group().plan.view
+        self.worker.links.send(view.number, view.workers[member], (kind, step, value))
 
     def _receive(self, member: int, kind: str, step: Step) -> Generator[None, None, Any]:
         while not (frames := self._frames_of(member)):
@@ -550,5 +571,5 @@ class Script:
         return value
 
     def _frames_of(self, member: int) -> list[Any]:
-        group = self._open_group()
-        return group.incoming[group.plan.view.workers[member]].frames
+        view = self._open_group().plan.view
+        return self.worker.links.frames_from(view.number, view.workers[member])

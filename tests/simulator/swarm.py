@@ -8,8 +8,10 @@ import random
 from dataclasses import dataclass, field, fields
 
 from orch_core.contracts.ids import GlobalStep, SlotId
+from orch_core.protocol.sharding.member_tree import RADIX
 from tests.simulator.course import Course
 
+MOST_WORKERS = 12
 POINTS = (
     "ready",
     "status",
@@ -65,6 +67,9 @@ FAULTS = (
     "orch stop",
 )
 # "power cut" and "end all" are drawn where there are checkpoints, "lose the log" where there is one coordinator
+# drawn where there is a tree
+TREE_POINTS = ("hello", "hello sent", "dialled on demand", "fed", "barrier part sent")
+TREE_FAULTS = ("kill", "kill machine", "cut", "cut one way", "cut machine", "freeze", "reset")
 ORDERS = ("scale", "orch drain")  # a person's commands, in addition to faults
 
 
@@ -109,6 +114,9 @@ class Swarm:
     owners: int = 0  # members that have the optimizer state of each parameter; 0: all of them
     servers: int = 0  # which own all parameters
     ordinary: bool = False  # the script loops over `run.loader`: see `Script._begin_trip`
+    radix: int = RADIX  # of the member tree
+    machines: tuple[int, ...] = (0,)  # of the places, repeated as often as needed
+    small_model: bool = False  # its round follows the member tree, and needs no links on demand
     until_s: float = 4.0  # when faults stop
 
     def time(self, mean: float) -> float:
@@ -123,6 +131,10 @@ class Swarm:
         evaluations = self.steps // self.evaluate_every if self.evaluate_every else 0
         slowest_s = self.shards * self.pass_s * max(self.slow.values(), default=1.0)
         return (self.steps + evaluations) * (self.outer_s + slowest_s)
+
+    def machine_of(self, place: SlotId) -> str:
+        """Return the host in a place's address, which shapes the member tree. Faults can still hit each place alone."""
+        return f"m{self.machines[int(place[1:]) % len(self.machines)]}"
 
     def course(self) -> Course:
         return Course(self.steps, self.shards, evaluate_every=self.evaluate_every, updates=bool(self.owners))
@@ -195,7 +207,33 @@ def draw(rng: random.Random) -> Swarm:
     if swarm.coordinators == 1 and rng.random() < 0.4:
         swarm.faults["lose the log"] = rng.choice((0.3, 1.0))
     swarm.ordinary = rng.random() < 0.5
+    if (kind := rng.random()) < 0.08:
+        _enlarge(swarm, rng.randint(5, MOST_WORKERS))
+    if kind < 0.08 or (kind < 0.3 and workers > 2):
+        _draw_tree(swarm)
     return swarm
+
+
+def _enlarge(swarm: Swarm, workers: int) -> None:
+    """Give a job more workers, and few enough steps to keep it cheap."""
+    rng, more = swarm.rng, workers - swarm.workers
+    swarm.min_workers = 1 if swarm.min_workers == 1 else workers
+    swarm.workers, swarm.max_workers = workers, swarm.max_workers and swarm.max_workers + more
+    swarm.shards, swarm.steps = rng.randint(1, workers + 3), min(swarm.steps, 16)
+    if swarm.agents:
+        swarm.agents = dict.fromkeys("abcd", -(-(workers + 1) // 3))
+
+
+def _draw_tree(swarm: Swarm) -> None:
+    """Shape the member tree, and add faults that hit its relays."""
+    rng = swarm.rng
+    swarm.radix = rng.choice((2, 3, RADIX)) if swarm.workers > RADIX else 2
+    machines = rng.randint(1, min(swarm.workers, 6))
+    swarm.machines = tuple(rng.randrange(machines) for _ in range(swarm.workers + 1))
+    swarm.small_model = rng.random() < 0.6
+    swarm.faults[rng.choice(TREE_FAULTS)] = rng.choice((1.0, 3.0))
+    if rng.random() < 0.5:
+        swarm.points[rng.choice(TREE_POINTS)] = rng.choice((0.02, 0.1))
 
 
 def _agents(rng: random.Random, workers: int, least: int) -> dict[str, int]:

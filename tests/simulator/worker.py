@@ -4,25 +4,29 @@ from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 
-from orch_core.contracts.cluster_state import ClusterState, Finished, Training
+from orch_core.contracts.cluster_state import ClusterState, Finished, Training, ViewMember
 from orch_core.contracts.ids import SlotId, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.coordinator.publish import for_workers
 from orch_core.protocol.checkpoint.part_writers import News
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.protocol.worker import leaderless_timeouts
-from orch_core.protocol.worker import member as machine
+from orch_core.protocol.worker import member_events as machine
 from orch_core.protocol.worker.leaderless_timeouts import Leaderless, LeaderlessEnd, Vote
-from orch_core.protocol.worker.member import EVICTED, Effect, Event, Hello, Member, Plan
+from orch_core.protocol.worker.member import EVICTED, Member
+from orch_core.protocol.worker.member_events import Effect, Event
+from orch_core.protocol.worker.probe_targets import ProbeTargets
 from orch_core.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
 from orch_core.protocol.worker.stepper import Instructions
+from orch_core.protocol.worker.view_plan import Plan
 from tests.simulator.coordinator import Client
 from tests.simulator.device import Device
 from tests.simulator.follow import Feeds, Following, Label, Wish
+from tests.simulator.links import Links
 from tests.simulator.saves import Saves
 from tests.simulator.script import Group, Script
-from tests.simulator.world import Connection, Killed, Process, Violation
+from tests.simulator.world import Connection, Killed, Violation
 
 if TYPE_CHECKING:
     from tests.simulator.simulation import Simulation
@@ -39,6 +43,8 @@ class Worker(Client):
         self.pid = pid
         self.member = Member(worker, simulation.swarm.shards, simulation.swarm.min_workers)
         swarm = simulation.swarm
+        self.member.radix = swarm.radix
+        self.address = f"{swarm.machine_of(self.place)}:{pid}"
         self.saves = Saves(self, int(self.place[1:]) % swarm.stores + 1 if swarm.save_every_s else 0)
         self.member.store = self.saves.number
         self.first_step_at: float | None = None
@@ -50,13 +56,12 @@ class Worker(Client):
         self.stalled_s = 0.0  # set by a scenario: how long its script waits for a core next time
         self.busy = False  # frozen, but its agent sees a running process
         self.exit_code: int | None = None
-        self.links: dict[tuple[ViewNumber, WorkerId, bool], Connection] = {}  # (view, peer, dialled by me)
+        self.links = Links(self)
         self._life = self.script.life()
         self._blocked = False  # the script waits to be woken
         self._woken = False
         self._events: deque[Event] = deque()
         self._handling = False
-        self._hello: Hello | None = None  # the one with which peers are dialled
         self._armed: float | None = None
         self._sequence = 0
         self._announced = False
@@ -150,8 +155,8 @@ class Worker(Client):
             paused=script.paused,
             saved=bool(self._goes_with),
         ):
-            case leaderless_timeouts.SendVote(vote):
-                for peer in (self.simulation.workers[w] for w in members if w != self.id):
+            case leaderless_timeouts.SendVote(vote, peers):
+                for peer in (self.simulation.workers[w] for w in peers):
                     if (connection := self.world.connect(self, peer, "vote")) is not None:
                         connection.send(self, vote)
             case leaderless_timeouts.Stop(end_at):
@@ -186,7 +191,7 @@ class Worker(Client):
             sequence=self._sequence,
             pid=self.pid,
             host=self.host,
-            address=self.id,
+            address=self.address,
         )
         stall = self.device.stall(self.world.now)
         return replace(
@@ -209,10 +214,9 @@ class Worker(Client):
     def _reached(self) -> list[WorkerId]:
         """Workers that answer its probes: not if the network is cut in either direction, nor if they are stopped."""
         cluster_state = self.cluster_state
-        places = () if cluster_state is None else cluster_state.places
-        members = () if cluster_state is None or cluster_state.view is None else cluster_state.view.workers
-        known = {*members, *(place.worker for place in places)}
-        others = [self.simulation.workers[worker] for worker in known - {self.id}]
+        if cluster_state is None or cluster_state.view is None:
+            return []
+        others = [self.simulation.workers[w] for w in ProbeTargets(cluster_state).of(ViewMember(self.id, self.address))]
         return [o.id for o in others if o.alive and not o.frozen and self.world.is_open(self.host, o.host)]
 
     def ready(self) -> None:
@@ -234,8 +238,6 @@ class Worker(Client):
     def receive(self, connection: Connection, payload: Any) -> None:
         if connection is self.uplink:
             self._hear(for_workers(payload))
-        elif isinstance(payload, Hello):
-            self._greeted_by(connection, payload)
         elif isinstance(payload, Vote):
             self._leaderless.receive(payload, self.world.now)
         elif isinstance(payload, Wish):
@@ -243,8 +245,7 @@ class Worker(Client):
         elif isinstance(connection.label, Label):
             self.following.hear(connection, payload)
         else:
-            connection.frames.append(payload)
-            self.wake()
+            self.links.receive(connection, payload)
 
     def lost(self, connection: Connection) -> None:
         if connection is self.uplink:
@@ -252,19 +253,7 @@ class Worker(Client):
         elif isinstance(connection.label, Label):
             (self.following if connection.label.follower == self.id else self.feeds).lost(connection)
         elif isinstance(connection.label, tuple):
-            view, peer, _ = key = self._key(connection)
-            if self.links.get(key) is connection:
-                del self.links[key]
-                others = {w: link.peer_of(self).host for (v, w, _), link in self.links.items() if v == view}
-                for other in sorted(
-                    w for w, host in others.items() if w != peer and self.world.is_quiet(self.host, host)
-                ):
-                    self.feed(machine.LinkBroken(view, other, True))
-                self.feed(machine.LinkBroken(view, peer, self.host in connection.silent_at))
-
-    def _key(self, connection: Connection) -> tuple[ViewNumber, WorkerId, bool]:
-        view, dialler, answerer = connection.label
-        return (view, answerer, True) if dialler == self.id else (view, dialler, False)
+            self.links.lost(connection)
 
     def _hear(self, cluster_state: ClusterState) -> None:
         if not self.takes(cluster_state):
@@ -319,7 +308,11 @@ class Worker(Client):
         self._handling = True
         try:
             while self._events:
-                for effect in self.member.handle(self._events.popleft(), self.world.now):
+                event, hello = self._events.popleft(), self.member.hello
+                effects = self.member.handle(event, self.world.now)
+                if self.member.hello is not None and self.member.hello is not hello:
+                    self.simulation.checks.hello(self, self.member.hello)
+                for effect in effects:
                     self._perform(effect)
         finally:
             self._handling = False
@@ -337,11 +330,13 @@ class Worker(Client):
         match effect:
             case machine.CloseGroup():
                 self._close_group()
-            case machine.Greet(hello, peers):
-                self._hello = hello
-                self.simulation.checks.hello(self, hello)
+            case machine.Greet(introduction, peers):
+                self.links.greet(introduction, peers)
+            case machine.Relay(view, peers, wave):
                 for peer in peers:
-                    self._dial_after(0.0, hello, peer)
+                    self.links.send(view, peer, wave)
+            case machine.Dial(view, other):
+                self.links.dial(view, other.worker)
             case machine.OpenGroup(plan):
                 self._open_group(plan)
             case machine.SendStatus():
@@ -378,60 +373,28 @@ class Worker(Client):
             self.device.abort(self.world.now)
             self.group = None
             self.wake()
-        self._hello = None
         view = self.member.view
         if view is None:
             return
         self.following.stop()
-        for key in [k for k in self.links if k[0] < self.member.drops_below]:
-            self.links.pop(key).close(self)
+        self.links.drop(self.member.drops_below)
         position = self.script.steps.close()
         delay = self.simulation.swarm.freeze_s * self.world.rng.random()
         if delay:
             self.later(delay, self._group_closed, view.number, position)
         else:
-            self._events.append(machine.GroupClosed(position))
+            self._group_closed(view.number, position)
 
     def _group_closed(self, view: ViewNumber, position: Any) -> None:
         if self.member.view is not None and self.member.view.number == view:
             self.feed(machine.GroupClosed(position))
 
-    def _dial_after(self, delay: float, hello: Hello, peer: WorkerId) -> None:
-        self.later(delay + self.world.latency(), self._dial, hello, peer)
-
-    def _dial(self, hello: Hello, peer: WorkerId) -> None:
-        if self._hello is not hello:
-            return
-        answers: Process | None = self.simulation.workers.get(peer)
-        assert answers is not None
-        number = hello.view.number
-        connection = self.world.connect(self, answers, (number, self.id, peer))
-        if connection is None:
-            self._dial_after(0.05 + 0.1 * self.world.rng.random(), hello, peer)
-            return
-        self.links[number, peer, True] = connection
-        self.point("hello")
-        connection.send(self, hello)
-        self.point("hello sent")
-        self.feed(machine.HelloDelivered(number, peer))
-
-    def _greeted_by(self, connection: Connection, hello: Hello) -> None:
-        key = (hello.view.number, hello.sender, False)
-        if key in self.links:
-            connection.close(self)
-            return
-        self.links[key] = connection
-        self.feed(machine.HelloReceived(hello))
-
     def _open_group(self, plan: Plan) -> None:
-        number = plan.view.number
-        others = [w for w in plan.view.workers if w != self.id]
-        missing = [w for w in others for mine in (True, False) if (number, w, mine) not in self.links]
-        if missing:
+        number, links = plan.view.number, self.links
+        neighbours = plan.tree.neighbours(self.id)
+        if missing := [w for w in neighbours if (number, w) not in links.outgoing or (number, w) not in links.incoming]:
             raise Violation(f"{self.name} opens view {number} without its links to {missing}")
-        outgoing = {w: self.links[number, w, True] for w in others}
-        incoming = {w: self.links[number, w, False] for w in others}
-        self.group = Group(plan, outgoing, incoming)
+        self.group = Group(plan)
         self.feeds.drops.forget(plan.view.workers)
         self.script.steps.offer(plan, self.group)
         if not plan.alone:

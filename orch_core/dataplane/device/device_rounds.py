@@ -30,7 +30,8 @@ from orch_core.dataplane.reduce.rounds import Call, CursorMismatch, Operation, R
 from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.tensors.multi_tensor_flat_view import whole
 from orch_core.dataplane.tensors.side_stream import moment, pinned
-from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind
+from orch_core.dataplane.wire.tcp_framing import Fill, Header, Kind
+from orch_core.dataplane.wire.tree_exchange import AllGather
 from orch_core.protocol.sharding import reduction_routes
 from orch_core.protocol.sharding.member_tree import Sets
 from orch_core.protocol.sharding.summation_tree import Subtree, joined
@@ -63,10 +64,14 @@ class Island:
         assert group is not None
         turns = sorted((at + way * lag, way, bucket) for at, bucket in enumerate(buckets) for way in (OUT, BACK))
         self._order, self._absent = deque((way, bucket) for _, way, bucket in turns), len(self.members) - 1
+        header = Header(Kind.ROLL_CALL, context.step, mark=context.mark)
+        if len(self.islands) == 1:  # it may span any number of hosts
+            AllGather(group, header, lambda _: self._count(self._absent), partial(_check, context.mark)).start(b"")
+            return
         for member in self.members:
             if member != context.me:
-                group.send(member, Header(Kind.ROLL_CALL, context.step, mark=context.mark))
-                group.expect(member, Key(Kind.ROLL_CALL, context.step), partial(self._answered, member, context.mark))
+                group.send(member, header)
+                group.expect(member, header.key, partial(self._answered, member, context.mark))
 
     def give(self, way: int, bucket: int, job: Job) -> None:
         self._ready[way, bucket] = job._replace(collective=self.collective is not None)
@@ -76,10 +81,12 @@ class Island:
         self._ready.clear()
 
     def _answered(self, member: int, mark: int, header: Header) -> Fill:
-        if header.mark != mark:
-            raise CursorMismatch(member)
+        _check(mark, member, header)
         yield ()
-        self._absent -= 1
+        self._count(1)
+
+    def _count(self, present: int) -> None:
+        self._absent -= present
         self._submit_ready()
 
     def _submit_ready(self) -> None:
@@ -184,6 +191,11 @@ class DeviceRound:
         if self._collective is not None:
             with _ending_the_view():
                 self._collective.gather(self._padded, self._sum)
+
+
+def _check(mark: int, member: int, header: Header) -> None:
+    if header.mark != mark:
+        raise CursorMismatch(member)
 
 
 @contextmanager

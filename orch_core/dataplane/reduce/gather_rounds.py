@@ -1,10 +1,14 @@
 """The implementation of ``comm.gather``, which delivers every shard's value to every member, in shard order.
 
-Each member sends the values of its shards to all others in one frame: their row counts, then their bytes. Nothing is
-added, so the order in which frames arrive does not matter, and a reassigned shard is simply sent by its new member.
+Each member sends the values of its shards to all others in one message: their row counts, then their bytes. Nothing is
+added, so the order in which messages arrive does not matter, and a reassigned shard is simply sent by its new member.
+
+Unless the view is fully connected, small messages are relayed along the member tree. Only a member itself knows the
+size of its message. So for a large one it relays only a notice, and then sends the message to each member directly.
 """
 
 import functools
+import struct
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,13 +19,15 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.reduce.partial_sums import Partials
-from orch_core.dataplane.reduce.rounds import Call, CursorMismatch, RoundContext
+from orch_core.dataplane.reduce.rounds import SMALL_BYTES, Call, CursorMismatch, RoundContext
 from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.tensors.multi_tensor_flat_view import Value
-from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, bytes_of
+from orch_core.dataplane.wire.tcp_framing import Fill, Header, Kind, bytes_of
+from orch_core.dataplane.wire.tree_exchange import AllGather
 from orch_core.protocol.sharding.summation_tree import Subtree, leaf
 
 _ALIGNED = 16  # bytes, as required by the widest dtype
+_SENDER = struct.Struct("<I")  # begins a relayed message; a notice has nothing else
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,50 +77,76 @@ class GatherRound:
         self._values: dict[Shard, Tensor] = {}
         self._waiting = 0  # members that have not sent their values yet
         self._rows = torch.empty(0)  # this member's row counts; peers may read them until the barrier completes
+        self._views: list[memoryview] = []  # this member's message
+        where = context.step, call.bucket, call.round
+        self._header = Header(Kind.PARTIALS, *where, signature=call.operation.signature, mark=context.mark)
 
     def start(self) -> None:
         """Queue this member's frames, and register the frames that it expects."""
-        context = self._context
+        context, group = self._context, self._context.group
         mine = context.deal[context.me]
         self._values = {shard: _only(self._call.partials, shard) for shard in mine}
-        others = [member for member, carried in enumerate(context.deal) if carried and member != context.me]
-        self._waiting = len(others)
-        if context.group is not None and mine:
+        if group is not None and mine:
             self._rows = _row_counts([self._values[shard] for shard in mine])
-            views = [bytes_of(self._rows), *(bytes_of(self._values[shard]) for shard in mine)]
-            length = sum(len(view) for view in views)
-            call = self._call
-            signature = call.operation.signature
-            where = (context.step, call.bucket, call.round, 0, signature, length)
-            for member in context.peers:
-                context.group.send(member, Header(Kind.PARTIALS, *where, mark=context.mark), views)
-        for member in others:
-            assert context.group is not None
-            key = Key(Kind.PARTIALS, context.step, self._call.bucket, self._call.round)
-            context.group.expect(member, key, functools.partial(self._fill, member=member))
+            self._views = [bytes_of(self._rows), *(bytes_of(self._values[shard]) for shard in mine)]
+        if group is None or len(group.tree.roots) == group.members:
+            self._exchange_directly(Kind.PARTIALS, [member for member, carried in enumerate(context.deal) if carried])
+            return
+        is_small = sum(map(len, self._views)) * group.members <= SMALL_BYTES
+        message = b"".join([_SENDER.pack(context.me), *(self._views if is_small else ())])
+        AllGather(group, self._header, self._take_relayed, self._check).start(message)
+
+    def _take_relayed(self, messages: Sequence[bytearray]) -> None:
+        direct = []
+        for message in messages:
+            (member,) = _SENDER.unpack_from(message)
+            if len(message) > _SENDER.size:
+                self._take(member, torch.frombuffer(message, dtype=torch.uint8, offset=_SENDER.size).clone())
+            elif self._context.deal[member]:
+                direct.append(member)
+        self._exchange_directly(Kind.GATHERED, direct)
+
+    def _exchange_directly(self, kind: Kind, senders: Sequence[int]) -> None:
+        """Send this member's message to all others if it is among `senders`, and expect the other senders' messages."""
+        context = self._context
+        header = self._header._replace(kind=kind, length=sum(map(len, self._views)))
+        others = [member for member in senders if member != context.me]
+        self._waiting = len(others)
+        if context.group is not None:
+            for member in context.group.peers if context.me in senders else ():
+                context.group.send(member, header, self._views)
+            for member in others:
+                context.group.expect(member, header.key, functools.partial(self._fill, member=member))
         if not others:
             self._end()
 
-    def _fill(self, header: Header, *, member: int) -> Fill:
-        operation, shards = self._call.operation, self._context.deal[member]
+    def _check(self, member: int, header: Header) -> None:
         if header.mark != self._context.mark:
             raise CursorMismatch(member)
-        if header.signature != operation.signature:
+        if header.signature != self._header.signature:
             raise self._disagreement(member)
+
+    def _fill(self, header: Header, *, member: int) -> Fill:
+        self._check(member, header)
         memory = empty_once(header.length, torch.uint8)
         yield [bytes_of(memory)]
+        self._take(member, memory)
+        self._waiting -= 1
+        if not self._waiting:
+            self._end()
+
+    def _take(self, member: int, memory: Tensor) -> None:
+        """Record the values in a member's message, as views of its bytes in `memory`."""
+        operation, shards = self._call.operation, self._context.deal[member]
         at = _aligned(8 * len(shards))
-        rows = memory[: 8 * len(shards)].view(torch.int64).tolist() if header.length >= at else []
-        if len(rows) != len(shards) or min(rows) < 0 or at + sum(rows) * operation.row_bytes != header.length:
+        rows = memory[: 8 * len(shards)].view(torch.int64).tolist() if len(memory) >= at else []
+        if len(rows) != len(shards) or min(rows) < 0 or at + sum(rows) * operation.row_bytes != len(memory):
             raise self._disagreement(member)
         for shard, count in zip(shards, rows, strict=True):
             size = count * operation.row_bytes
             shape = () if operation.row is None else (count, *operation.row)
             self._values[shard] = memory[at : at + size].view(operation.dtype).view(shape)
             at += size
-        self._waiting -= 1
-        if not self._waiting:
-            self._end()
 
     def _end(self) -> None:
         self._ended(tuple(self._values[shard] for shard in sorted(self._values)))

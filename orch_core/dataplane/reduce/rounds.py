@@ -21,6 +21,7 @@ from orch_core.dataplane.tensors.buffer_pool import empty
 from orch_core.dataplane.tensors.multi_tensor_flat_view import Value, add, cut_out, within
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, bytes_of
+from orch_core.dataplane.wire.tree_exchange import check_in
 from orch_core.protocol.sharding import reduction_routes
 from orch_core.protocol.sharding.member_tree import RADIX, Sets
 from orch_core.protocol.sharding.reduction_routes import Chunk
@@ -113,7 +114,6 @@ class RoundContext:
         self.me = me
         self.group = group
         self.shards = shards
-        self.peers = group.peers if group is not None else ()
         self.deal, self.subtrees = _held(tuple(map(tuple, deal)), shards)  # by member: its shards, and its partials
         self.hosts = hosts or (tuple(range(len(deal))),)
 
@@ -159,6 +159,7 @@ class Round:
         self._dtype = operation.added_in
         self._signature = operation.signature
         self._sum = empty(operation.size, self._dtype) if out is None else out
+        self._is_small = chunks is None and self._sum.nbytes * (min(len(context.subtrees), RADIX) - 1) <= SMALL_BYTES
         self._chunks = self._all_chunks() if chunks is None else chunks
         self._waiting: dict[int, int] = {}  # by unfinished chunk: the number of members whose partials are missing
         # received partials and their sums; a peer may be reading them
@@ -167,12 +168,16 @@ class Round:
     def _all_chunks(self) -> Sequence[Chunk]:
         size, width, where = self._sum.numel(), self._dtype.itemsize, self._context
         view = where.subtrees, where.hosts, where.me, where.shards
-        if size * width * (min(len(where.subtrees), RADIX) - 1) <= SMALL_BYTES:
+        if self._is_small:
             return reduction_routes.along_tree(size, *view)
         return reduction_routes.by_hosts(size, CHUNK_BYTES // width, *view, self._call.bucket)
 
     def start(self) -> None:
         """Queue this member's frames, and register the frames that it expects."""
+        call, where = self._call, self._context
+        if where.group is not None and not (self._is_small and all(where.subtrees)):  # otherwise all send up the tree
+            header = Header(Kind.PARTIALS, where.step, call.bucket, call.round, 0, self._signature, mark=where.mark)
+            check_in(where.group, header, functools.partial(self._check, count=0))
         self._waiting = {chunk.number: len(chunk.route.inputs) for chunk in self._chunks}
         if not self._chunks:
             self._ended(self._sum)

@@ -6,6 +6,7 @@ from inside its step, so a member that has applied a step knows that every membe
 
 import json
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -160,8 +161,11 @@ def cut(parts: Parts) -> Resharding:
 
 def uncovered(parts: Parts, shards: int) -> tuple[int, ...]:
     """Return the shards that were not computed by exactly one member. The result is empty unless orch has a bug."""
-    carried = [shard for part in parts for shard in part.shards]
-    return tuple(shard for shard in range(shards) if carried.count(Shard(shard)) != 1)
+    carried = sorted(shard for part in parts for shard in part.shards)
+    if carried == [*range(shards)]:
+        return ()
+    times = Counter(carried)
+    return tuple(shard for shard in range(shards) if times[Shard(shard)] != 1)
 
 
 def difference(parts: Parts) -> Difference | None:
@@ -170,6 +174,8 @@ def difference(parts: Parts) -> Difference | None:
     A digest of `NOT_HERE` agrees with every other one.
     """
     reported = {part.member: part.digests for part in parts if part.digests is not None}
+    if len({*reported.values()}) <= 1:
+        return None
     if len({len(digests) for digests in reported.values()}) > 1:
         return Difference(None, _grouped({member: len(digests) for member, digests in reported.items()}))
     for index, column in enumerate(zip(*reported.values(), strict=True)):

@@ -72,6 +72,7 @@ from orch_core.dataplane.tensors.model_buffers import BufferLayout
 from orch_core.dataplane.tensors.torch_mode_isolation import in_plain_mode
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group
 from orch_core.dataplane.wire.tcp_framing import Kind, UnexpectedFrame
+from orch_core.dataplane.wire.tree_exchange import tell_all
 from orch_core.protocol.sharding.summation_tree import maximal
 
 
@@ -528,7 +529,10 @@ class GradientReducer:
         parts = [part]
         if group is not None:
             kind = Kind.BARRIER if self._open.buckets else Kind.EVALUATION
-            parts += map(barrier.unpack, group.tell_all(kind, self.step, barrier.pack(part), self._barrier_sent))
+            own = barrier.pack(part)
+            parts += (
+                barrier.unpack(one) for one in tell_all(group, kind, self.step, own, self._barrier_sent) if one != own
+            )
         parts.sort(key=lambda part: part.member)
         if wrong := barrier.uncovered(parts, self.shards):
             raise StrategyError(

@@ -159,5 +159,7 @@ class OpenStep:
 
     def _to_come(self, key: Key) -> bool:
         """Return whether an unexpected frame is merely early, because its bucket has not reached that round here."""
-        of_round = key.kind in (Kind.PARTIALS, Kind.SUM) and key.step == self.step and key.bucket < len(self.buckets)
-        return of_round and self.buckets[key.bucket].may_expect(key.round)
+        if key.kind not in (Kind.PARTIALS, Kind.SUM, Kind.GATHERED) or key.step != self.step:
+            return False
+        follows = key.kind is Kind.GATHERED  # such a frame is expected only at the end of its round
+        return key.bucket < len(self.buckets) and self.buckets[key.bucket].may_expect(key.round + follows)

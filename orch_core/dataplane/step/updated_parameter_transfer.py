@@ -16,6 +16,7 @@ from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.tensors.buffer_pool import empty
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, bytes_of
+from orch_core.dataplane.wire.tree_exchange import check_in
 
 Values = Mapping[int, Tensor]  # by the index of the parameter
 
@@ -28,6 +29,7 @@ def exchange(group: Group, step: int, mark: int, sends: Mapping[int, Values], re
     """
     arrived: list[tuple[Tensor, Tensor]] = []
     lasting: list[Tensor] = []  # kept alive until all frames are sent
+    check_in(group, Header(Kind.UPDATE, step, mark=mark), functools.partial(_check_mark, mark))
     for member, values in receives.items():
         if values:
             fill = functools.partial(_fill, member=member, mark=mark, values=values, arrived=arrived)
@@ -47,14 +49,18 @@ def exchange(group: Group, step: int, mark: int, sends: Mapping[int, Values], re
 
 def _fill(header: Header, *, member: int, mark: int, values: Values, arrived: list[tuple[Tensor, Tensor]]) -> Fill:
     """Check a frame's header, then yield the memory into which its values are received."""
-    if header.mark != mark:
-        raise CursorMismatch(member)
+    _check_mark(mark, member, header)
     if header.signature != _signature(values) or header.length != sum(tensor.nbytes for tensor in values.values()):
         raise StrategyError(
             f"member {member} sends new values of other parameters than this one expects: optimizers must have the "
             f"same parameters on every worker, and the strategy's owners() must be a pure function"
         )
     yield list(_targets(values.values(), arrived))
+
+
+def _check_mark(mark: int, member: int, header: Header) -> None:
+    if header.mark != mark:
+        raise CursorMismatch(member)
 
 
 def _targets(parameters: Iterable[Tensor], arrived: list[tuple[Tensor, Tensor]]) -> Iterable[memoryview]:

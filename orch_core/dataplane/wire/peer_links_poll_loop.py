@@ -2,7 +2,7 @@
 
 ::
 
-    group = Group(me, {peer_index: Link(sender=socket, receiver=socket), ...})   # after the handshakes; owns them
+    group = Group(me, {peer_index: Link(sender=socket, receiver=socket), ...}, tree, dial)   # owns the sockets
     group.send(peer, header, buffers); group.expect(peer, key, fill); group.run()   # used by the gradient reducer
     blobs = group.exchange_blobs(Kind.RESULTS, step, {peer: Blob(header, tensors)}, [peer, ...])  # used by the worker
     group.abort()      # from any thread: run() raises ViewBroken now or at its next call
@@ -11,14 +11,15 @@
 A link is two connections: one only for sending and one only for receiving. A group identifies members by their index in
 the view, and knows nothing of handshakes, ids or protocol rules. After it has raised any exception it is unusable.
 
+A group begins with the links to its neighbours in the member tree, but can send to and expect from any member: see
+:mod:`.link_ends`. Exchanges among all members, such as the barrier, are in :mod:`.tree_exchange`.
+
 Errors: :class:`LinkLost` (a ViewBroken, with `.peer`) for a link that has ended, ViewBroken after :meth:`Group.abort`,
 and MalformedMessage (UnexpectedFrame) for a peer that sends something unexpected.
 """
 
 import json
 import select
-import socket
-import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -30,9 +31,9 @@ from orch_core.contracts.errors import MalformedMessage, ViewBroken
 from orch_core.dataplane.tensors.buffer_pool import empty, empty_once
 from orch_core.dataplane.tensors.dtypes import DTYPES, name_of
 from orch_core.dataplane.wire.callback_queue import CallbackQueue
+from orch_core.dataplane.wire.link_ends import Link, LinkEnds
 from orch_core.dataplane.wire.spin_wait import Spinning, has_cores_for
 from orch_core.dataplane.wire.tcp_framing import (
-    CAN_READ,
     Fill,
     Header,
     Key,
@@ -45,8 +46,8 @@ from orch_core.dataplane.wire.tcp_framing import (
     is_silent,
     unreachable,
 )
-from orch_core.local.peer_memory import MOST_PIECES, Neighbour, Seal
-from orch_core.network.links import configure
+from orch_core.local.peer_memory import MOST_PIECES, Seal
+from orch_core.protocol.sharding.member_tree import MemberTree, member_tree
 
 JSON_LIMIT = 64 * 1024 * 1024  # bytes of a blob's header
 LOOK_AFTER_MS = 500  # after this long without progress, ask the kernel whether the peers are reachable
@@ -73,15 +74,6 @@ class LinkLost(ViewBroken):
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
-    """The two connections to another member, one for each direction."""
-
-    sender: socket.socket
-    receiver: socket.socket
-    neighbour: Neighbour | None = None  # set if this process can read the peer's memory
-
-
-@dataclass(frozen=True, slots=True)
 class Blob:
     """A message of any size, consisting of a JSON value and tensors. The tensors arrive on the CPU."""
 
@@ -101,29 +93,30 @@ class Blob:
 
 
 class Group:
-    """The links to all other members of a view, with the I/O loop that drives them."""
+    """The links to the other members of a view, with the I/O loop that drives them.
 
-    def __init__(self, me: int, links: Mapping[int, Link]) -> None:
+    Without a `tree`, all members are on one host and `links` has a link to each. Otherwise it needs only those to the
+    neighbours in `tree`, and `dial(peer)` must have any other one added to :attr:`ends`.
+    """
+
+    def __init__(
+        self,
+        me: int,
+        links: Mapping[int, Link],
+        tree: MemberTree | None = None,
+        dial: Callable[[int], None] | None = None,
+    ) -> None:
         self.me = me
-        self.peers = tuple(sorted(links))
-        self._links = dict(links)
-        self._senders = {
-            peer: Sender(peer, link.sender, CAN_READ if link.neighbour else 0) for peer, link in links.items()
-        }
-        self._receivers = {peer: Receiver(peer, link.receiver, link.neighbour) for peer, link in links.items()}
+        self.tree = tree or member_tree((tuple(range(len(links) + 1)),))
+        self.peers = tuple(peer for peer in range(len(self.tree.parents)) if peer != me)
+        self.ends = LinkEnds(links, dial)
         self._seal = Seal()
-        self._ends: list[End] = [self._senders[peer] for peer in self.peers]
-        self._ends += [self._receivers[peer] for peer in self.peers]
-        self._lock = threading.Lock()  # abort must not shut down a descriptor that close has freed
         self._aborted = False
-        self._closed = False
         self._callbacks: CallbackQueue | None = None
         self._at_abort: list[Callable[[], None]] = []
         self._waits: list[tuple[int, int]] = []
         is_here = all(link.neighbour for link in links.values())
         self._spinning = Spinning() if is_here and has_cores_for(self.members) else None
-        for sock in self._sockets():
-            configure(sock)
 
     @property
     def members(self) -> int:
@@ -138,7 +131,6 @@ class Group:
         """The I/O loop's callback queue. It is created on first access, which must not happen during :meth:`run`."""
         if self._callbacks is None:
             self._callbacks = CallbackQueue()
-            self._ends.append(self._callbacks)
             self.at_abort(self._callbacks.ring)
         return self._callbacks
 
@@ -150,12 +142,12 @@ class Group:
 
     @property
     def last_heard(self) -> dict[int, float]:
-        """The time.monotonic() of the last read from each peer, or of the group's creation if nothing was read yet."""
-        return {peer: receiver.last_heard for peer, receiver in self._receivers.items()}
+        """The time.monotonic() of the last read from each peer with a link, or of that link's creation before that."""
+        return {peer: receiver.last_heard for peer, receiver in self.ends.receivers.copy().items()}
 
     @property
     def bytes_sent(self) -> int:
-        return sum(sender.sent for sender in self._senders.values())
+        return sum(sender.sent for sender in self.ends.senders.values())
 
     def take_waits(self) -> list[tuple[int, int]]:
         """Return and clear the intervals in which this member only waited for others, in time.perf_counter_ns()."""
@@ -168,20 +160,20 @@ class Group:
         The buffers must not change until :meth:`run` has returned. For the kinds in `OFFERED`, they must not change
         until the step's barrier has completed or the group is closed.
         """
-        if header.length >= OFFERED_FROM and header.kind in OFFERED and self._receivers[peer].is_neighbour:
+        if header.length >= OFFERED_FROM and header.kind in OFFERED and self.ends.is_read_by(peer):
             filled = [buffer for buffer in buffers if len(buffer)]
             offer = self._seal.offer(filled) if len(filled) < MOST_PIECES else None
             if offer is not None:
-                self._senders[peer].offer(header, len(filled), offer)
+                self.ends.sender(peer).offer(header, len(filled), offer)
                 return
-        self._senders[peer].put(header, buffers)
+        self.ends.sender(peer).put(header, buffers)
 
     def expect(self, peer: int, key: Key, fill: Callable[[Header], Fill]) -> None:
         """Register a frame that is expected from `peer`.
 
         `fill(header)` is called when the frame's header arrives. It yields the buffers for the payload, and may send.
         """
-        self._receivers[peer].expect(key, fill)
+        self.ends.receiver(peer).expect(key, fill)
 
     def run(
         self,
@@ -195,26 +187,26 @@ class Group:
         Args:
             sent: Called once, when everything is sent and before anything more is read.
             go_on: Called after each round of I/O. It may send and expect more frames.
-            to_come: Returns whether an unexpected frame will be expected later. If so, its link is not read until then.
+            to_come: Returns whether an unexpected frame will be expected later. If so, it is kept until then.
                 Otherwise the frame raises UnexpectedFrame.
             is_enough: Returns whether to stop early and leave the remaining frames to the next call.
         """
-        ready: Collection[End] = [end for end in self._ends if end.pending]
+        ready: Collection[End] = self._pending()
         self._check()
         while True:
             for end in ready:
-                if sent is not None and not any(sender.pending for sender in self._senders.values()):
+                if sent is not None and not any(sender.pending for sender in self.ends.senders.values()):
                     sent()
                     sent = None
                 self._pump(end)
             go_on()
-            pending = [end for end in self._ends if end.pending]
+            pending = self._pending()
             if not pending or is_enough():
-                return
-            ready = [end for end in pending if not end.blocked]
-            if not ready:
-                ready = self._wait(self._moving(pending, to_come))
+                break
+            ready = [end for end in pending if not end.blocked] or self._unblock(pending, to_come)
             self._check()
+        if sent is not None and not pending:
+            sent()
 
     def exchange_blobs(
         self,
@@ -239,26 +231,9 @@ class Group:
         self.run()
         return received
 
-    def tell_all(self, kind: Kind, step: int, text: bytes, sent: Callable[[], None] | None = None) -> list[bytearray]:
-        """Send a short message to every peer, and return their messages in order of arrival. See :meth:`run` for
-        `sent`.
-        """
-        received: list[bytearray] = []
-
-        def fill(header: Header) -> Fill:
-            received.append(_room_for_text(header))
-            yield [memoryview(received[-1])]
-
-        key, header, views = Key(kind, step), Header(kind, step, length=len(text)), [memoryview(text)]
-        for peer in self.peers:
-            self.expect(peer, key, fill)
-            self.send(peer, header, views)
-        self.run(sent)
-        return received
-
     def quiet(self) -> frozenset[int]:
         """Return the peers whose hosts have stopped responding. Call this before :meth:`close`."""
-        return frozenset(peer for peer, link in self._links.items() if is_quiet(link.sender) or is_quiet(link.receiver))
+        return frozenset(end.peer for end in self.ends.all if is_quiet(end.sock))
 
     def abort(self) -> None:
         """Shut down all links, which ends the view on this member and on its peers.
@@ -269,27 +244,21 @@ class Group:
         self._seal.break_()
         for act in self._at_abort:
             act()
-        with self._lock:
-            if not self._closed:
-                for sock in self._sockets():
-                    try:
-                        sock.shutdown(socket.SHUT_RDWR)
-                    except OSError:
-                        pass  # broken already
+        self.ends.shut_down()
 
     def close(self) -> None:
         """Abort the group and close its file descriptors. Call only from the thread that calls :meth:`run`."""
         self.abort()
-        with self._lock:
-            self._closed = True
-            for sock in self._sockets():
-                sock.close()
+        self.ends.close()
         self._at_abort = []
-        for end in self._ends:
-            end.drop()
+        if self._callbacks is not None:
+            self._callbacks.drop()
 
-    def _sockets(self) -> list[socket.socket]:
-        return [sock for link in self._links.values() for sock in (link.sender, link.receiver)]
+    def _pending(self) -> list[End]:
+        pending: list[End] = [end for end in self.ends.all if end.pending]
+        if self._callbacks is not None and self._callbacks.pending:
+            pending.append(self._callbacks)
+        return pending
 
     def _check(self) -> None:
         if self._aborted:
@@ -299,6 +268,11 @@ class Group:
         if isinstance(end, CallbackQueue):
             end.pump()
             return
+        if end in self.ends.unconnected:
+            self.ends.connect()
+        if end in self.ends.unconnected:
+            end.blocked = True
+            return
         try:
             end.pump()
         except (OSError, EOFError) as error:
@@ -307,23 +281,33 @@ class Group:
         except MalformedMessage as error:
             raise MalformedMessage(f"member {end.peer}: {error}") from error
 
-    def _moving(self, blocked: list[End], to_come: Callable[[Key], bool]) -> list[End]:
-        """Return the blocked ends that are worth polling, leaving out links whose peer is ahead of this member.
+    def _unblock(self, blocked: list[End], to_come: Callable[[Key], bool]) -> list[End]:
+        """Return the ends that can continue, after waiting if necessary.
 
-        Raises UnexpectedFrame if such a peer's frame will never be expected.
+        A link whose peer is ahead of this member is left unread while another thread may still make its next frame
+        expected, which saves a copy. Raises UnexpectedFrame if such a frame will never be expected.
         """
-        moving = [end for end in blocked if not isinstance(end, Receiver) or end.early is None]
-        for end in blocked:
-            if isinstance(end, Receiver) and end.early is not None and not (moving and to_come(end.early)):
-                self._check()
-                raise UnexpectedFrame(end.early, end.expected, end.peer)
-        return moving
+        ahead = [end for end in blocked if isinstance(end, Receiver) and (end.early is not None or end.set_aside)]
+        for end in ahead:
+            for key in (*end.set_aside, end.early):
+                if key is not None and (not to_come(key) or (key == end.early and end.is_overtaken)):
+                    self._check()
+                    raise UnexpectedFrame(key, end.expected, end.peer)
+        stopped = [end for end in ahead if end.early is not None]
+        if not stopped:
+            return self._wait(blocked)
+        if self._callbacks in blocked:
+            return self._wait([end for end in blocked if end not in stopped])
+        for end in stopped:
+            end.read_early_frame()
+        return [*stopped]
 
     def _wait(self, blocked: Sequence[End]) -> list[End]:
         poll = select.poll()
         by_fd = {end.sock.fileno(): end for end in blocked}
-        for fd, end in by_fd.items():
-            poll.register(fd, select.POLLOUT if isinstance(end, Sender) else select.POLLIN)
+        for fd, end in by_fd.items():  # unconnected ends share a descriptor, and pumping one of them connects all
+            writes = isinstance(end, Sender) and end not in self.ends.unconnected
+            poll.register(fd, select.POLLOUT if writes else select.POLLIN)
         began = time.perf_counter_ns()
         spinning = (
             self._spinning if self._callbacks is None or not self._callbacks.pending else None

@@ -22,7 +22,7 @@ from torch import Tensor
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.local.peer_memory import Neighbour, size_of_offer
 
-VERSION = 4
+VERSION = 5
 MAGIC = 0x6F44
 SILENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 SILENCE_MS = 2_000  # data in flight and no acknowledgement for this long: the peer's host cannot be reached
@@ -51,6 +51,7 @@ class Kind(enum.IntEnum):
     UPDATE = 11  # new values of parameters, from one of their owners
     OWNED = 12  # optimizer state, to a new owner
     ROLL_CALL = 13  # the sender is about to call its collective
+    GATHERED = 14  # a member's values in a gather round, if they are too large to be relayed
 
 
 OFFER = 0x80  # the frame has the payload's location instead of the payload
@@ -107,7 +108,7 @@ class Key(NamedTuple):
 
     def __str__(self) -> str:
         match self.kind:
-            case Kind.PARTIALS | Kind.SUM:
+            case Kind.PARTIALS | Kind.SUM | Kind.GATHERED:
                 return f"round {self.round} of bucket {self.bucket} in step {self.step}"
             case _:
                 return f"the {self.kind.name.lower().replace('_', ' ')} of step {self.step}"
@@ -231,6 +232,7 @@ class Receiver:
         self.blocked = False  # the last pump ended because no data was available
         self.last_heard = time.monotonic()
         self.early: Key | None = None  # the next frame if it is not expected yet; its payload stays unread
+        self.set_aside: dict[Key, tuple[Header, bytearray]] = {}  # early frames that were read to get past them
         self._expected: dict[Key, Callable[[Header], Fill]] = {}
         self._head = bytearray(_HEADER.size)
         self._queue: deque[memoryview] = deque()  # the buffers being filled
@@ -250,12 +252,34 @@ class Receiver:
 
     def drop(self) -> None:
         """Release the rounds that wait for this link, and their memory, after the link has been closed."""
-        self._expected, self._fill = {}, None
+        self._expected, self.set_aside, self._fill = {}, {}, None
 
     def expect(self, key: Key, fill: Callable[[Header], Fill]) -> None:
         self._expected[key] = fill
-        if key == self.early:
+        if key == self.early or key in self.set_aside:
             self.blocked = False
+
+    @property
+    def is_overtaken(self) -> bool:
+        """Whether the early frame shows that an expected one will never come, because its round is over on the peer."""
+        early = self.early
+        return early is not None and any(
+            key.bucket == early.bucket and key.round < early.round for key in self.expected
+        )
+
+    def read_early_frame(self) -> None:
+        """Read the early frame of a round into a buffer, so that the frames behind it can be read.
+
+        Otherwise two links could each hold an early frame in front of one that the other link's bucket needs.
+        """
+
+        def fill(header: Header) -> Fill:
+            payload = bytearray(header.length)
+            yield [memoryview(payload)]
+            self.set_aside[header.key] = header, payload
+
+        assert self.early is not None
+        self.expect(self.early, fill)
 
     def pump(self) -> None:
         """Read the available data of expected frames, until BYTES_PER_TURN is reached.
@@ -266,6 +290,8 @@ class Receiver:
         if self.early is not None:
             self._begin()
         while self.pending and budget > 0:
+            if self.set_aside and self._deliver_set_aside():
+                continue
             if self.early is not None:
                 self.blocked = True
                 return
@@ -284,6 +310,18 @@ class Receiver:
             _advance(self._queue, done)
             if not self._queue:
                 budget -= self._filled()
+
+    def _deliver_set_aside(self) -> bool:
+        """Deliver a frame that was set aside and is expected by now. Return False if there is none."""
+        key = next((key for key in self.set_aside if key in self._expected), None)
+        if key is None:
+            return False
+        header, payload = self.set_aside.pop(key)
+        rest = memoryview(payload)
+        for buffers in self._expected.pop(key)(header):
+            for buffer in filter(len, buffers):
+                buffer[:], rest = rest[: len(buffer)], rest[len(buffer) :]
+        return True
 
     def _filled(self) -> int:
         """Continue with the frame once the current buffers are full. Return the bytes read from the peer's memory."""

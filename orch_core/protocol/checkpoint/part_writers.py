@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from orch_core.contracts.ids import ViewNumber, WorkerId
-from orch_core.protocol.worker.member import Plan
+from orch_core.protocol.worker.view_plan import Plan
 
 
 @dataclass(frozen=True, slots=True)

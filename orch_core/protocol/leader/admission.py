@@ -1,7 +1,7 @@
 """The rules for which workers may join the next view.
 
 Unlike a death, a join can wait, because no member is blocked by it. So a worker is admitted only if it is ready, has
-reported recently, and has reached every other member of the new view. Otherwise that view might break at once.
+reported recently, and has reached the members of the new view that it probes. Otherwise that view might break at once.
 
 A slot that was removed from views repeatedly because of its links rejoins only after they have been stable for a time
 that doubles with each removal. This keeps a flapping link from making views flap.
@@ -14,6 +14,7 @@ from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import Phase
 from orch_core.protocol.leader.device_faults import may_join
 from orch_core.protocol.leader.failure_detector import Observed, is_stale, leaves, steady_since
+from orch_core.protocol.worker.probe_targets import ProbeTargets
 
 FLAPS_FORGOTTEN_S = 300.0
 FIRST_HOLD_S = 0.5  # after a slot's second removal; doubles with each further one
@@ -31,8 +32,8 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
     if cluster_state.ended or cluster_state.finished is not None:
         return []
     view = cluster_state.view
-    present = view.workers if view else ()
-    living = [observed.status(w) for w in present if w not in cluster_state.dead]
+    present, dead = {*(view.workers if view else ())}, {*cluster_state.dead}
+    living = [observed.status(w) for w in present - dead]
     train = any(s is None or not (s.paused or s.phase is Phase.DONE) for s in living)
     waiting = (Phase.READY,) if train else (Phase.READY, Phase.FOLLOWING, Phase.DONE)
     regular = all(s is None or s.training is None or s.training.regular for s in living)
@@ -40,11 +41,7 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
     for slot in cluster_state.places:
         status = observed.status(slot.worker)
         waits = status is not None and status.phase in waiting and not leaves(slot.worker, cluster_state, observed)
-        fine = (
-            slot.worker not in cluster_state.dead
-            and slot.worker not in present
-            and slot.state is not IncarnationState.GONE
-        )
+        fine = slot.worker not in dead and slot.worker not in present and slot.state is not IncarnationState.GONE
         can_begin = status is not None and (status.applied is not None or regular or not train)
         if cluster_state.checkpoints and not living and status is not None:
             can_begin = status.applied is not None or status.starts_anew  # otherwise it must read a checkpoint first
@@ -56,14 +53,17 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
 def joiners(
     cluster_state: ClusterState, observed: Observed, stay: list[ViewMember], room: int, now: float, wall: float
 ) -> list[ViewMember]:
-    """Select up to `room` ready workers to join the members in `stay`, requiring stable links to all of them."""
+    """Select up to `room` ready workers to join the members in `stay`, requiring stable links to them."""
     taken: list[ViewMember] = []
-    for candidate in ready(cluster_state, observed):
+    if not room or not (candidates := ready(cluster_state, observed)):
+        return taken
+    targets, members = ProbeTargets(cluster_state), {member.worker for member in stay}
+    for candidate in candidates:
         if len(taken) >= room:
             break
         if is_stale(candidate.worker, observed, now):
             continue
-        if not all(_in_reach(candidate.worker, m.worker, observed) for m in (*stay, *taken)):
+        if not all(_in_reach(candidate.worker, other, observed) for other in targets.of(candidate) if other in members):
             continue
         until = steady_since(candidate.worker, observed) + hold_s(
             slot_and_incarnation(candidate.worker)[0], cluster_state, wall
@@ -72,6 +72,7 @@ def joiners(
             observed.workers[candidate.worker].at >= until
         ):  # compare with the time of its status, because `reached` is soon out of date
             taken.append(candidate)
+            members.add(candidate.worker)
     return taken
 
 

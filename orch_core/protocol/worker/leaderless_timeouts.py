@@ -1,8 +1,8 @@
 """The rules that bound a worker's waits while it can reach no leader. They perform no I/O.
 
 Normally the leader commits the end of training. Without one, the members of a view agree on the end themselves: each
-member that has left its loops sends the others a :class:`Vote` with its result, and completes the script once *all*
-members have sent the same result. A majority would not be enough:
+member that has left its loops gives a :class:`Vote` with its result, and completes the script once *all* members have
+voted for the same result. A majority would not be enough:
 
 * A member that is a step behind needs the others' state, and one that has drifted must fail the job.
 * Every later view keeps a member of this one while any is alive (``leader.views``). So if all of them have finished,
@@ -12,12 +12,15 @@ The main worker must be one of the members, because the code after the loops may
 member that finds a leader again withdraws its vote by not repeating it. Members that have all called ``run.stop()``
 after the same step agree on that in the same way, before they leave their loops.
 
+Votes travel along the member tree. A member sends its vote to a neighbour only when it has the votes that it would
+relay there, so one vote stands for all of those.
+
 A worker that can neither train nor complete its script for GIVE_UP_S saves its state and exits. That is not a failure
 of the job, which may be healthy on the other side of a partition. See :class:`Leaderless` for the jobs whose workers
 wait without limit until they have finished training.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import Failure, Finished
@@ -25,6 +28,7 @@ from orch_core.contracts.ids import MAIN, Step, ViewNumber, WorkerId, slot_and_i
 from orch_core.contracts.status import Progress
 from orch_core.protocol.worker.member import Member
 from orch_core.protocol.worker.save_before_exit import STAGGER_S
+from orch_core.protocol.worker.tree_gather import TreeGather
 
 OUTAGE_S = 15.0  # a shorter time without a leader changes nothing
 VOTE_EVERY_S = 1.0
@@ -43,13 +47,15 @@ class Vote:
     sender: WorkerId
     digest: str  # of its final state; "" with `stops`
     stops: Step | None = None
+    drifted: WorkerId | None = None  # a member whose digest differs from the sender's
 
 
 @dataclass(frozen=True, slots=True)
 class SendVote:
-    """An instruction to try once to send `vote` to each other member of the view."""
+    """An instruction to try once to send `vote` to each of `peers`."""
 
     vote: Vote
+    peers: tuple[WorkerId, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +106,7 @@ class Leaderless:
     _gives_up_at: float | None = None  # once set, a leader comes too late
     _next_vote_at: float = 0.0
     _next_save_at: float = 0.0
+    _voted_to: tuple[WorkerId, ...] = ()  # the recipients of the last vote
     _drifted: WorkerId | None = None
     _votes: dict[WorkerId, tuple[Vote, float]] = field(default_factory=dict)  # each with its time of arrival
 
@@ -160,20 +167,30 @@ class Leaderless:
             return None
         if (own := Vote(view.number, member.me, digest, stops)) != self._own:
             self._own, self._all_voted_at = own, None
-        others = [worker for worker in view.workers if worker != member.me]
-        valid = [vote for vote, at in self._votes.values() if now < at + VOTE_VALID_S]
-        digests = {vote.sender: vote.digest for vote in valid if (vote.view, vote.stops) == (view.number, stops)}
-        if self._all_voted_at is None and all(worker in digests for worker in others):
-            self._all_voted_at = now
-            self._drifted = next((w for w, other in digests.items() if other != digest), None)
+        peers = member.tree.neighbours(member.me) if self._all_voted_at is not None else self._count(member, own, now)
         if self._all_voted_at is not None and now >= self._all_voted_at + LINGER_S:
             if stops is not None:
                 return Stop(stops + 1)
             return Complete() if self._drifted is None else Drifted(self._drifted)
-        if now < self._next_vote_at:
+        if not peers or (now < self._next_vote_at and {*peers} <= {*self._voted_to}):
             return None
-        self._next_vote_at = now + VOTE_EVERY_S
-        return SendVote(own)
+        self._next_vote_at, self._voted_to = now + VOTE_EVERY_S, peers
+        return SendVote(replace(own, drifted=self._drifted), peers)
+
+    def _count(self, member: Member, own: Vote, now: float) -> tuple[WorkerId, ...]:
+        """Count the neighbours' valid votes, and return the neighbours to which this member may send its own."""
+        tree = member.tree
+        gather = TreeGather[Vote](tree.indices, tree.index_of[member.me])
+        gather.give(own)
+        valid = [vote for vote, at in self._votes.values() if now < at + VOTE_VALID_S]
+        valid = [vote for vote in valid if (vote.view, vote.stops) == (own.view, own.stops)]
+        for vote in valid:
+            gather.receive(tree.index_of[vote.sender], (vote,))
+        drifted = (vote.sender if vote.digest != own.digest else vote.drifted for vote in valid)
+        self._drifted = next(filter(None, drifted), None)
+        if gather.is_complete:
+            self._all_voted_at = now
+        return tuple(tree.view.workers[index] for to, _ in gather.due() for index in to)
 
     def _save_and_exit(self, member: Member, tried_s: float, now: float, *, saved: bool) -> Action | None:
         if saved or member.view is None or not member.store or tried_s >= SAVING_S:

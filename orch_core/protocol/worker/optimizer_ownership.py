@@ -15,8 +15,8 @@ from typing import TypeAlias
 
 from orch_core.contracts.ids import Step
 from orch_core.protocol.sharding.optimizer_state_holders import Holdings, pack, unpack, value_senders
-from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.stepper import Stepper
+from orch_core.protocol.worker.view_plan import Plan
 
 Routes: TypeAlias = dict[int, list[int]]  # by member: parameters
 

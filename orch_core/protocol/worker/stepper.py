@@ -42,7 +42,7 @@ from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
 from orch_core.protocol.sharding.optimizer_state_holders import nothing
 from orch_core.protocol.sharding.shard_assignment import Move, Position, ShardAssignment, ShardAssignments
 from orch_core.protocol.sharding.summation_tree import maximal
-from orch_core.protocol.worker.member import Plan
+from orch_core.protocol.worker.view_plan import Plan
 
 PASSES_KEPT = 15  # recent passes whose median duration is the cost of a pass
 FORMING_US = 20_000  # forming a view takes about this long: a hello promises passes for as much time
@@ -177,13 +177,14 @@ class Fetch:
     """The task of receiving from `donor`, and applying, the barrier result of a step that others have applied.
 
     If `whole` is true, the step's sums are received too. The result and the sums must first be forwarded to the members
-    in `on_to`.
+    in `on_to`, and the result alone to those in `informs`.
     """
 
     step: Step
     donor: int
     whole: bool = False
     on_to: tuple[int, ...] = ()
+    informs: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -540,9 +541,9 @@ class Stepper:
         if self._looks_back:
             return LookBack(step)
         if self._owes(plan):
-            behind, without = (plan.behind, plan.without_state) if plan.me == plan.donor else ((), ())
+            without = plan.without_state if plan.me == plan.donor else ()
             lagging = plan.lagging if plan.me == plan.feeder else ()
-            return Give(plan.step, plan.indices_of(behind), plan.indices_of(without), plan.indices_of(lagging))
+            return Give(plan.step, plan.indices_of(plan.informs), plan.indices_of(without), plan.indices_of(lagging))
         if self.applied is None:
             return Take(plan.step, plan.index_of(plan.donor))
         if self.stage is Stage.DONE:
@@ -566,13 +567,13 @@ class Stepper:
     def _owes(self, plan: Plan) -> bool:
         if self._given or plan.me in plan.behind:
             return False  # a member that was behind has passed on everything before it applied the step
-        return plan.me == plan.donor and bool(plan.behind or plan.without_state) or plan.me == plan.feeder
+        return bool(plan.informs) or (plan.me == plan.donor and bool(plan.without_state)) or plan.me == plan.feeder
 
     def _fetch(self, plan: Plan, step: Step) -> Fetch:
         if plan.me in plan.lagging:
             return Fetch(step, plan.index_of(plan.feeder), whole=True)
         on_to = plan.indices_of(plan.lagging) if plan.me == plan.feeder else ()
-        return Fetch(step, plan.index_of(plan.donor), on_to=on_to)
+        return Fetch(step, plan.index_of(plan.informer), on_to=on_to, informs=plan.indices_of(plan.informs))
 
     def _moves(self, plan: Plan, step: Step) -> tuple[Move, ...]:
         """Return the transfers of strategy state that this member must send or receive before `step`."""

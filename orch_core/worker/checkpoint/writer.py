@@ -30,7 +30,7 @@ from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.buffer_pool import empty_once, room_for
 from orch_core.protocol.checkpoint.part_writers import News, SaveAgreement, Writers
 from orch_core.protocol.checkpoint.retention import Rule
-from orch_core.protocol.worker.member import Plan
+from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.checkpoint.best_metric import LoggedMetrics
 from orch_core.worker.checkpoint.cost_metrics import Costs
 from orch_core.worker.checkpoint.part_writer import POLL_S, PartWriter

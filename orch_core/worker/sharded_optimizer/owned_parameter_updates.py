@@ -20,8 +20,8 @@ from orch_core.dataplane.step import updated_parameter_transfer
 from orch_core.dataplane.step.barrier import NOT_HERE
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group
 from orch_core.dataplane.wire.tcp_framing import Kind
-from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.optimizer_ownership import Ownership
+from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.state import owned_optimizer_state
 from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.view.shared_thread_state import ControlBridge

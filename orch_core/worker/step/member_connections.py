@@ -8,8 +8,8 @@ from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.wire.peer_links_poll_loop import Group, LinkLost
-from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.stepper import Stepper
+from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.diagnostics.divergence_messages import StatesDiffer, describe_peer_position
 from orch_core.worker.view.shared_thread_state import ControlBridge
 

@@ -12,7 +12,7 @@ from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group
 from orch_core.dataplane.wire.tcp_framing import Kind
 from orch_core.protocol.sharding.shard_assignment import Move
-from orch_core.protocol.worker.stepper import Give, MoveState
+from orch_core.protocol.worker.stepper import Fetch, Give, MoveState
 from orch_core.worker.state.snapshot import Snapshot
 
 
@@ -45,9 +45,12 @@ def take(links: Group, step: Step, donor: int) -> Snapshot:
     return Snapshot.unpack(Blob(first.header, [*first.tensors, *second.tensors]), step)
 
 
-def fetch(links: Group, step: Step, donor: int) -> Blob:
-    """Receive the encoded barrier decision of `step` from member `donor`, with the sums if this worker lacks them."""
-    return links.exchange_blobs(Kind.RESULTS, step, {}, [donor])[donor]
+def fetch(links: Group, task: Fetch) -> Blob:
+    """Receive the encoded barrier decision of a step, with the sums if this worker lacks them, and relay it."""
+    blob = links.exchange_blobs(Kind.RESULTS, task.step, {}, [task.donor])[task.donor]
+    if task.informs:
+        links.exchange_blobs(Kind.RESULTS, task.step, dict.fromkeys(task.informs, blob), ())
+    return blob
 
 
 def pass_on(links: Group, step: Step, results: Results, to: Sequence[int]) -> None:

@@ -115,7 +115,7 @@ class StepEnd:
     def apply_fetched(self, task: Fetch, work: Work) -> None:
         """Receive the step's results from a member that has already applied it, and apply them. Raises ViewBroken."""
         links, reducer = self._links.to_others, self._state.reducer
-        blob = state_transfers.fetch(links, task.step, task.donor)
+        blob = state_transfers.fetch(links, task)
         keep = self._state.wants_results
         if task.whole:
             results = reducer.finish_from(Results.decode(blob))

@@ -16,8 +16,8 @@ from orch_core.contracts.ids import GlobalStep, Shard, Step
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
-from orch_core.protocol.worker.member import Plan
 from orch_core.protocol.worker.stepper import Give, MoveState, Stepper, Take
+from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.checkpoint.writer import Checkpoints
 from orch_core.worker.diagnostics.reproducibility import Reproducibility
 from orch_core.worker.resume.adapt_state import fitted

@@ -22,7 +22,7 @@ from typing import Any
 from orch_core import recovery_spans, telemetry
 from orch_core.contracts import codec
 from orch_core.contracts.address import split
-from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Recovery, View, ViewMember
+from orch_core.contracts.cluster_state import ClusterState, Failure, Recovery, View, ViewMember
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import ViewNumber, WorkerId, worker_order
 from orch_core.contracts.status import Progress, WorkerStatus
@@ -35,10 +35,11 @@ from orch_core.protocol.worker import leaderless_timeouts
 from orch_core.protocol.worker.catch_up import Joiner
 from orch_core.protocol.worker.device_stall_clock import Stall, StallClock
 from orch_core.protocol.worker.leaderless_timeouts import Leaderless, LeaderlessEnd, Vote
-from orch_core.protocol.worker.member import (
-    EVICTED,
+from orch_core.protocol.worker.member import EVICTED, Member
+from orch_core.protocol.worker.member_events import (
     CloseGroup,
     ClusterStateSeen,
+    Dial,
     Ended,
     Event,
     Exit,
@@ -46,22 +47,21 @@ from orch_core.protocol.worker.member import (
     GoAlone,
     Greet,
     GroupClosed,
-    Hello,
-    HelloDelivered,
-    HelloReceived,
+    Introduced,
     Leave,
     LinkBroken,
-    Member,
     OpenGroup,
-    Plan,
+    Relay,
     Rest,
     SendStatus,
     StateHeld,
     Tick,
 )
+from orch_core.protocol.worker.probe_targets import ProbeTargets
 from orch_core.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_core.protocol.worker.status_report import phase_of, status_of
 from orch_core.protocol.worker.stepper import Instructions
+from orch_core.protocol.worker.view_plan import Plan
 from orch_core.rpc.leader_stream import LeaderStream
 from orch_core.worker import close_on_fork
 from orch_core.worker.settings import WorkerSettings
@@ -195,7 +195,7 @@ class ControlThread:
         setting, loop = self._setting, asyncio.get_running_loop()
         loop.set_exception_handler(self._unhandled)
         self._loop, self._hint = loop, asyncio.Event()
-        listener = Listener(self._greeted, self._hello_received, self._broken, self._reached, self._failed, self._voted)
+        listener = Listener(self._happened, self._broken, self._reached, self._failed, self._voted)
         peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token)
         self._peers = peers
         peers.start()
@@ -302,8 +302,8 @@ class ControlThread:
             paused=told.paused,
             saved=bool(told.goes_with),
         ):
-            case leaderless_timeouts.SendVote(vote) if view is not None and self._peers is not None:
-                self._peers.send_vote(vote, [member.address for member in view.members if member.worker != me])
+            case leaderless_timeouts.SendVote(vote, peers) if view is not None and self._peers is not None:
+                self._peers.send_vote(vote, [member.address for member in view.members if member.worker in peers])
             case leaderless_timeouts.Stop(end_at):
                 with self._bridge as stepper:
                     stepper.end_at = end_at
@@ -380,6 +380,7 @@ class ControlThread:
 
     def _handle(self, event: Event) -> None:
         """Feed `event` to the state machine, and carry out its effects before anything else happens."""
+        assert self._peers is not None
         todo: list[Event] = [event]
         while todo:
             effects = self._member.handle(todo.pop(0), time.monotonic())
@@ -388,9 +389,12 @@ class ControlThread:
                 match effect:
                     case CloseGroup():
                         todo.append(GroupClosed(self._close_group()))
-                    case Greet(hello, others):
-                        assert self._peers is not None
-                        self._peers.greet(hello, others)
+                    case Greet(introduction, neighbours):
+                        self._peers.greet(introduction, neighbours)
+                    case Relay(view, neighbours, wave):
+                        self._peers.relay(view, neighbours, wave)
+                    case Dial(view, peer):
+                        self._peers.dial(view, peer)
                     case OpenGroup(plan):
                         self._open_group(plan)
                     case SendStatus():
@@ -431,12 +435,7 @@ class ControlThread:
 
     def _open_group(self, plan: Plan) -> None:
         assert self._peers is not None
-        others = [worker for worker in plan.view.workers if worker != plan.me]
-        group = None
-        if others:
-            links = self._peers.links(plan.view.number, others)
-            index_of = {worker: index for index, worker in enumerate(plan.view.workers)}
-            group = Group(plan.index, {index_of[worker]: link for worker, link in zip(others, links, strict=True)})
+        group = self._peers.open_group(plan) if len(plan.view.members) > 1 else None
         self._group = (plan, group)
         telemetry.STEPS_TOLD.enter_view(plan.view.number, len(plan.view.members))
         logger.info("event=view-open view=%d step=%d members=%d", plan.view.number, plan.step, len(plan.view.members))
@@ -447,27 +446,20 @@ class ControlThread:
         self._hint.set()
 
     def _aim_probe(self, cluster_state: ClusterState) -> None:
-        """Point the probe at every possible member of the next view while this worker waits to join, or pause it."""
+        """Point the probe at this worker's neighbours in the next view while it waits to join, or pause it."""
         assert self._peers is not None
-        view = cluster_state.view
-        if view is None or self._member.view is not None:
-            self._peers.probe.aim({})
-            return
-        others = {
-            p.worker: p.address for p in cluster_state.places if p.state is not IncarnationState.GONE and p.address
-        }
-        others |= {member.worker: member.address for member in view.members}
-        others.pop(self._setting.worker, None)
-        self._peers.probe.aim(others)
-
-    def _greeted(self, view: ViewNumber, peer: WorkerId) -> None:
-        self._handle(HelloDelivered(view, peer))
+        waits = cluster_state.view is not None and self._member.view is None
+        me = ViewMember(self._setting.worker, self._peers.address)
+        self._peers.probe.aim(ProbeTargets(cluster_state).of(me) if waits else {})
 
     def _voted(self, vote: Vote) -> None:
         self._leaderless.receive(vote, time.monotonic())
 
-    def _hello_received(self, hello: Hello) -> None:
-        self._see(hello.view, HelloReceived(hello))
+    def _happened(self, event: Event) -> None:
+        if isinstance(event, Introduced):
+            self._see(event.introduction.view, event)
+        else:
+            self._handle(event)
 
     def _broken(self, view: ViewNumber, peer: WorkerId, silent: bool) -> None:
         assert self._peers is not None
@@ -493,7 +485,7 @@ class ControlThread:
         present = self._member.view
         if present is None or present.number != lost.view:
             return
-        others = [worker for worker in present.workers if worker != self._setting.worker]
+        others = self._member.tree.neighbours(self._setting.worker)
         named = present.workers[lost.peer] if lost.peer is not None and lost.peer < len(present.workers) else None
         if named is not None or others:
             quiet = {present.workers[index] for index in lost.quiet if index < len(present.workers)}

@@ -1,80 +1,86 @@
-"""A worker's links to the other members: listening, dialling, hellos and watching. Runs in the control thread's loop.
+"""A worker's links to the other members: listening, dialling and hellos. Runs in the control thread's loop.
 
-**Links are simplex.** For each ordered pair of members there is one connection per view, dialled by the sender. Its
-first frame is the hello, and everything after that belongs to the data plane. So members need not agree on who dials
-whom, the hello always comes first, and frames of an old view cannot arrive in a new one.
+**Links are simplex.** For each ordered pair of members there is at most one connection per view, dialled by the sender.
+So members need not agree on who dials whom, and frames of an old view cannot arrive in a new one.
 
-After the hello, the control thread reads nothing from a link. It only watches for the link's end, through a separate
-epoll that reports only hang-ups and errors.
+Links between neighbours in the member tree are dialled when a view starts, and begin with the introduction and the
+waves of hellos. Any other link is dialled when the group first sends on it, and begins with a greeting that gets one
+byte as an answer. Everything after that belongs to the data plane, and the control thread only watches for its end.
 """
 
 import asyncio
 import hmac
 import logging
-import select
 import socket
-import struct
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import Literal
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
 
 from orch_core import failpoints
 from orch_core.contracts import codec
 from orch_core.contracts.address import joined
+from orch_core.contracts.cluster_state import ViewMember
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.dataplane.wire.peer_links_poll_loop import Link
-from orch_core.dataplane.wire.tcp_framing import SILENT, is_quiet
+from orch_core.contracts.ids import ViewNumber, WorkerId
+from orch_core.dataplane.wire.link_ends import Link
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
+from orch_core.dataplane.wire.tcp_framing import is_silent
 from orch_core.local.peer_memory import Neighbour, Window, reach
 from orch_core.network import links
 from orch_core.network.hosts import leaves_host, to_listen_on
+from orch_core.protocol.worker.hello_exchange import Introduction, Wave
 from orch_core.protocol.worker.leaderless_timeouts import VOTE_VALID_S, Vote
-from orch_core.protocol.worker.member import Hello
+from orch_core.protocol.worker.link_deadlines import SLOW_PEER_S
+from orch_core.protocol.worker.member_events import (
+    Event,
+    HellosDelivered,
+    HellosReceived,
+    Introduced,
+    LinkAccepted,
+    LinkOpened,
+    LinkWanted,
+)
+from orch_core.protocol.worker.view_plan import Plan
+from orch_core.worker.view.greetings import READS_MEMORY, READS_SOCKET, Greeting, exactly, framed, read_frame
+from orch_core.worker.view.link_watch import LinkWatch
 from orch_core.worker.view.reachability_probe import ANSWER, Probe
 from orch_core.worker.view.state_sender import Feeds
 
 CONNECT_S, REDIAL_S = 0.2, 0.02
-HELLO_S = 2.0  # from an accepted connection to its whole hello
-_LENGTH = struct.Struct("<I")
-_ENDED = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
 
 logger = logging.getLogger(__name__)
-
-Key = tuple[ViewNumber, WorkerId]
-
-
-@dataclass(frozen=True, slots=True)
-class Greeting:
-    """The first frame on a connection between workers: a hello, a vote, a request to catch up, or a probe."""
-
-    token: str
-    hello: Hello | None = None
-    # instead of a hello: the joiner that asks to catch up. With neither, this is a probe, which gets one byte as an
-    # answer
-    follower: WorkerId | None = None
-    had: Step | None = None  # the last step that the joiner has received; None: it has no state yet
-    memory: Window | None = None  # for members on the same host
-    vote: Vote | None = None  # instead of a hello; it is answered like a probe
-    version: Literal[1] = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Listener:
     """The callbacks through which :class:`Peers` notifies the control thread. They are called in its event loop."""
 
-    greeted: Callable[[ViewNumber, WorkerId], None]  # our hello is written
-    heard: Callable[[Hello], None]  # a peer's hello has arrived
+    happened: Callable[[Event], None]  # an event for the membership state machine
     broken: Callable[[ViewNumber, WorkerId, bool], None]  # a link ended; True: because the peer went silent
     reached: Callable[[], None]  # the set of reachable workers has changed
     failed: Callable[[BaseException], None]  # an error in orch itself
     voted: Callable[[Vote], None] = lambda vote: None  # a peer's vote has arrived
 
 
+@dataclass(slots=True)
+class _ViewLinks:
+    """The connections of one view. The sockets are closed by `group` once there is one."""
+
+    dialled: dict[WorkerId, socket.socket] = field(default_factory=dict)
+    arrived: dict[WorkerId, tuple[socket.socket, Neighbour | None]] = field(default_factory=dict)
+    # by neighbour: the encoded waves that wait to be sent, each with whether it is the last
+    waves: dict[WorkerId, "asyncio.Queue[tuple[bytes, bool]]"] = field(default_factory=dict)
+    tasks: set["asyncio.Task[None]"] = field(default_factory=set)
+    group: tuple[Plan, Group] | None = None
+
+
 class Peers:
     """The owner of a worker's listening socket and of its connections to the other members.
 
-    Call ``start()`` once. For each view, call :meth:`greet`, then :meth:`links` when all hellos have arrived, and
-    :meth:`drop` when the view is over.
+    Call ``start()`` once. For each view, call :meth:`greet`, then :meth:`relay` for each wave, :meth:`open_group` when
+    all hellos have arrived, and :meth:`drop` when the view is over.
     """
 
     def __init__(self, host: str, token: str, listener: Listener, feeds: Feeds, tls_token: str = "") -> None:
@@ -87,214 +93,252 @@ class Peers:
         self.address = joined(host, accepting.getsockname()[1])
         sealed_by = tls_token if leaves_host(self.address) else ""
         self._server = links.Server(accepting, self._receive, listener.failed, sealed_by, spares_host=True)
-        self._epoll = select.epoll()
-        self._watched: dict[int, tuple[Key, socket.socket]] = {}
-        self._dialled: dict[Key, socket.socket] = {}
-        self._arrived: dict[Key, socket.socket] = {}
+        self._watch = LinkWatch(listener.broken)
+        self._views: dict[ViewNumber, _ViewLinks] = {}
+        self._dropped_below = ViewNumber(0)
         self._memory = Window.open()
-        self._neighbours: dict[WorkerId, Neighbour | None] = {}  # by the newest hello of each
-        self._given: set[Key] = set()  # their sockets belong to a group
         self.probe = Probe(framed(codec.encode(Greeting(token))), listener.reached, tls_token)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._dialling: set[asyncio.Task[None]] = set()
 
     def start(self) -> None:
-        asyncio.get_running_loop().add_reader(self._epoll.fileno(), self._ended)
+        self._watch.start()
         self._server.start()
-        self._spawn(self.probe.run(), "probe", self._tasks)
+        self._spawn(self.probe.run(), "probe")
 
     async def close(self) -> None:
-        asyncio.get_running_loop().remove_reader(self._epoll.fileno())
         await self._server.close()
-        tasks = [*self._tasks, *self._dialling]
-        for task in tasks:
+        self.drop(ViewNumber(max(self._views, default=0) + 1))
+        self._watch.close()
+        for task in self._tasks:
             task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
-        self._forget()
-        self._epoll.close()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
 
-    def greet(self, hello: Hello, peers: tuple[WorkerId, ...]) -> None:
-        """Send `hello` to each of `peers` on a new connection, redialling until it answers or until :meth:`drop`."""
-        addresses = {member.worker: member.address for member in hello.view.members}
-        frame = framed(codec.encode(Greeting(self._token, hello, memory=self._memory)))
+    def greet(self, introduction: Introduction, peers: tuple[WorkerId, ...]) -> None:
+        """Dial each of `peers` until it answers or until :meth:`drop`, and send it `introduction`."""
+        number = introduction.view.number
+        self.drop(number)
+        ours = self._views.setdefault(number, _ViewLinks())
+        frame = framed(codec.encode(Greeting(self._token, introduction, memory=self._memory)))
+        for member in introduction.view.members:
+            if member.worker in peers:
+                ours.waves[member.worker] = asyncio.Queue()
+                self._spawn(self._send_hellos(number, member, frame), f"dial {member.worker}", ours)
+
+    def relay(self, view: ViewNumber, peers: Iterable[WorkerId], wave: Wave) -> None:
+        """Queue a wave of hellos for `peers`, which :meth:`greet` has been called for."""
+        frame = framed(codec.encode(wave))
         for peer in peers:
-            self._spawn(self._dial((hello.view.number, peer), addresses[peer], frame), f"dial {peer}", self._dialling)
+            self._views[view].waves[peer].put_nowait((frame, wave.last))
+
+    def open_group(self, plan: Plan) -> Group:
+        """Return the group for a view whose hellos are complete. It must close the sockets, which stay watched."""
+        number, index_of, loop = plan.view.number, plan.tree.index_of, asyncio.get_running_loop()
+        ours, neighbours = self._views[number], plan.tree.neighbours(plan.me)
+
+        def want(peer: int) -> None:
+            try:
+                loop.call_soon_threadsafe(self._listener.happened, LinkWanted(number, plan.view.workers[peer]))
+            except RuntimeError:
+                group.abort()  # the control thread has ended
+
+        first = {index_of[peer]: Link(ours.dialled[peer], *ours.arrived[peer]) for peer in neighbours}
+        group = Group(plan.index, first, plan.tree.indices, want if len(first) + 1 < len(index_of) else None)
+        ours.group = plan, group
+        for peer in ours.arrived.keys() - neighbours:
+            self._hand_over(ours, peer)
+        return group
+
+    def dial(self, view: ViewNumber, peer: ViewMember) -> None:
+        """Dial `peer` until it answers or until :meth:`drop`, and add the link to the open group."""
+        self._spawn(self._add_link(view, peer), f"dial {peer.worker}", self._views[view])
 
     def send_vote(self, vote: Vote, addresses: Iterable[str]) -> None:
         """Try once to send `vote` to each address, on a new connection."""
         frame = framed(codec.encode(Greeting(self._token, vote=vote)))
         for address in addresses:
-            self._spawn(self._deliver(address, frame), f"vote to {address}", self._tasks)
-
-    def links(self, view: ViewNumber, peers: list[WorkerId]) -> list[Link]:
-        """Return the links to `peers` in `view`, in order. The group must close the sockets; this object keeps
-        watching.
-        """
-        self._given.update((view, peer) for peer in peers)
-        return [
-            Link(self._dialled[view, peer], self._arrived[view, peer], self._neighbours.get(peer)) for peer in peers
-        ]
+            self._spawn(self._deliver(address, frame), f"vote to {address}")
 
     def silent(self, view: ViewNumber) -> set[WorkerId]:
         """Return the members of `view` whose links have gone quiet, even if the kernel has not timed them out yet."""
-        return {peer for (number, peer), sock in self._watched.values() if number == view and is_quiet(sock)}
+        return self._watch.silent(view)
 
     def drop(self, below: ViewNumber) -> None:
-        """Stop all dialling, stop watching the links of views before `below`, and close those that no group owns."""
-        for task in self._dialling:
-            task.cancel()
-        self._forget(below)
+        """Stop dialling, reading and watching the links of views before `below`, and close those that no group owns."""
+        self._dropped_below = max(self._dropped_below, below)
+        self._watch.forget(below)
+        for ours in [self._views.pop(number) for number in [*self._views] if number < below]:
+            for task in ours.tasks:
+                task.cancel()
+            if ours.group is None:
+                for sock in (*ours.dialled.values(), *(sock for sock, _ in ours.arrived.values())):
+                    _close_in_use(sock)
 
-    # ---------------------------------------------------------------- the tasks
+    # ---------------------------------------------------------------- incoming connections
 
     async def _receive(self, sock: socket.socket) -> None:
         try:
-            async with asyncio.timeout(HELLO_S):
-                greeting = codec.decode(Greeting, await _read_frame(sock))
-        except (OSError, EOFError, TimeoutError, MalformedMessage) as error:
+            async with asyncio.timeout(SLOW_PEER_S):  # keepalives find a vanished host much sooner
+                greeting = await read_frame(sock, Greeting)
+        except (OSError, EOFError, MalformedMessage) as error:
             logger.info("event=hello-unread cause=%r", str(error) or type(error).__name__)
             sock.close()
             return
-        hello, joiner = greeting.hello, greeting.follower
+        theirs, joiner = greeting.introduction, greeting.follower
+        link = greeting.link if theirs is None else (theirs.view.number, theirs.sender)
         if not hmac.compare_digest(greeting.token.encode(), self._token.encode()):
-            sender = hello.sender if hello is not None else joiner
-            logger.warning("event=hello-refused sender=%s cause='wrong token'", sender)
+            logger.warning("event=hello-refused sender=%s cause='wrong token'", joiner if link is None else link[1])
             sock.close()
-            return
-        if hello is None:
-            if joiner is not None:
-                logger.info("event=followed follower=%s had=%s", joiner, greeting.had)
-                self._feeds.accept(joiner, sock, greeting.had)
-            else:
-                _answer(sock)
+        elif link is not None:
+            self._accept_link(*link, sock, greeting)
+        elif joiner is not None:
+            logger.info("event=followed follower=%s had=%s", joiner, greeting.had)
+            self._feeds.accept(joiner, sock, greeting.had)
+        else:
+            with sock:
+                _answer(sock, ANSWER)
             if greeting.vote is not None:
                 self._listener.voted(greeting.vote)
-            return
-        key = (hello.view.number, hello.sender)
-        if key in self._arrived:
-            logger.info("event=hello-again view=%d sender=%s", *key)
+
+    def _accept_link(self, view: ViewNumber, peer: WorkerId, sock: socket.socket, greeting: Greeting) -> None:
+        if view < self._dropped_below or peer in (ours := self._views.setdefault(view, _ViewLinks())).arrived:
+            logger.info("event=link-refused view=%d sender=%s", view, peer)
             sock.close()
             return
-        self._arrived[key] = sock
-        self._neighbours[hello.sender] = reach(greeting.memory)
-        self._watch(sock, key)
-        self._listener.heard(hello)
+        memory = reach(greeting.memory)
+        ours.arrived[peer] = sock, memory
+        self._watch.add(view, peer, sock)
+        if greeting.introduction is not None:
+            self._spawn(self._read_hellos(view, peer, sock), f"hellos from {peer}", ours)
+            self._listener.happened(Introduced(greeting.introduction))
+        else:
+            _answer(sock, READS_MEMORY if memory else READS_SOCKET)
+            self._hand_over(ours, peer)
 
-    async def _dial(self, key: Key, address: str, frame: bytes) -> None:
+    def _hand_over(self, ours: _ViewLinks, peer: WorkerId) -> None:
+        """Give the link from `peer` to the group. A peer may dial before this member has opened the group."""
+        if ours.group is not None:
+            plan, group = ours.group
+            group.ends.add_incoming(plan.index_of(peer), *ours.arrived[peer])
+
+    async def _read_hellos(self, view: ViewNumber, peer: WorkerId, sock: socket.socket) -> None:
         while True:
             try:
-                sock = await self._greeted(address, frame)
-            except ConfigurationError as error:
-                logger.info("event=address-unknown peer=%s address=%s cause=%r", key[1], address, str(error))
-                await asyncio.sleep(CONNECT_S)
-                continue
-            except OSError:
-                await asyncio.sleep(REDIAL_S)
-                continue
-            self._dialled[key] = sock
-            self._watch(sock, key)
-            failpoints.reach("hello-sent", int(key[0]))
-            self._listener.greeted(*key)
+                wave = await read_frame(sock, Wave)
+            except (OSError, EOFError, MalformedMessage) as error:
+                self._lost(view, peer, error)
+                return
+            self._listener.happened(HellosReceived(view, peer, wave))
+            if wave.last or view < self._dropped_below:
+                return
+
+    # ---------------------------------------------------------------- outgoing connections
+
+    async def _send_hellos(self, view: ViewNumber, peer: ViewMember, frame: bytes) -> None:
+        ours, is_last = self._views[view], False
+        waves = ours.waves[peer.worker]
+        while not waves.empty():  # in a small view, that is all
+            wave, is_last = waves.get_nowait()
+            frame += wave
+        sock = ours.dialled[peer.worker] = await self._connect(view, peer, frame)
+        self._watch.add(view, peer.worker, sock)
+        failpoints.reach("hello-sent", view)
+        self._listener.happened(LinkOpened(view, peer.worker))
+        while not is_last:
+            wave, is_last = await waves.get()
+            try:
+                await asyncio.get_running_loop().sock_sendall(sock, wave)
+            except OSError as error:
+                self._lost(view, peer.worker, error)
+                return
+        self._listener.happened(HellosDelivered(view, peer.worker))
+
+    async def _add_link(self, view: ViewNumber, peer: ViewMember) -> None:
+        opened = self._views[view].group
+        assert opened is not None
+        plan, group = opened
+        frame = framed(codec.encode(Greeting(self._token, link=(view, plan.me), memory=self._memory)))
+        sock = await self._connect(view, peer, frame)
+        try:
+            answer = await exactly(sock, len(READS_MEMORY))
+        except BaseException as error:
+            _close_in_use(sock)
+            if not isinstance(error, OSError | EOFError):
+                raise
+            self._lost(view, peer.worker, error)
             return
+        self._watch.add(view, peer.worker, sock)
+        group.ends.add_outgoing(plan.index_of(peer.worker), sock, is_reader=answer == READS_MEMORY)
+        self._listener.happened(LinkOpened(view, peer.worker))
+
+    async def _connect(self, view: ViewNumber, peer: ViewMember, frame: bytes) -> socket.socket:
+        """Dial `peer` until `frame` has been sent to it, and return the socket.
+
+        A timeout that is noticed late shows an overloaded host, so the next attempt gets that much longer.
+        """
+        accepted, timeout_s = partial(self._listener.happened, LinkAccepted(view, peer.worker)), CONNECT_S
+        while True:
+            due = time.monotonic() + timeout_s
+            try:
+                return await self._greeted(peer.address, frame, timeout_s, accepted)
+            except ConfigurationError as error:
+                logger.info("event=address-unknown peer=%s address=%s cause=%r", peer.worker, peer.address, str(error))
+                await asyncio.sleep(CONNECT_S)
+            except OSError:
+                timeout_s = min(CONNECT_S + 2 * max(0.0, time.monotonic() - due), SLOW_PEER_S)
+                await asyncio.sleep(REDIAL_S)
 
     async def _deliver(self, address: str, frame: bytes) -> None:
         try:
             async with asyncio.timeout(VOTE_VALID_S):
-                with await self._greeted(address, frame) as sock:
+                with await self._greeted(address, frame, VOTE_VALID_S) as sock:
                     await asyncio.get_running_loop().sock_recv(sock, len(ANSWER))
         except (OSError, ConfigurationError) as error:
             logger.info("event=vote-unsent address=%s cause=%r", address, str(error) or type(error).__name__)
 
-    async def _greeted(self, address: str, frame: bytes) -> socket.socket:
+    async def _greeted(
+        self, address: str, frame: bytes, timeout_s: float, accepted: Callable[[], None] = lambda: None
+    ) -> socket.socket:
         """Connect to `address`, send `frame`, and return the socket. Raises the same errors as `links.dial`."""
-        sock = await links.dial(address, CONNECT_S, self._tls_token, spares_host=True)
+        sock = await links.dial(address, timeout_s, self._tls_token, spares_host=True, connected=accepted)
         try:
             await asyncio.get_running_loop().sock_sendall(sock, frame)
         except BaseException:
-            sock.close()
+            _close_in_use(sock)
             raise
         return sock
 
-    # ---------------------------------------------------------------- watching
+    def _lost(self, view: ViewNumber, peer: WorkerId, error: Exception) -> None:
+        logger.info("event=hellos-interrupted view=%d peer=%s cause=%r", view, peer, str(error))
+        self._listener.broken(view, peer, isinstance(error, OSError) and is_silent(error))
 
-    def _watch(self, sock: socket.socket, key: Key) -> None:
-        self._watched[sock.fileno()] = (key, sock)
-        self._epoll.register(sock.fileno(), _ENDED | select.EPOLLET)
-
-    def _ended(self) -> None:
-        for fd, _ in self._epoll.poll(0):
-            watched = self._watched.pop(fd, None)
-            if watched is not None:
-                (view, peer), sock = watched
-                # The script may have consumed the error already. Then only the kernel's timers reveal a silent peer.
-                self._listener.broken(view, peer, _error(sock) in SILENT or is_quiet(sock))
-
-    def _forget(self, below: ViewNumber | None = None) -> None:
-        for fd, (key, _) in list(self._watched.items()):
-            if below is None or key[0] < below:
-                del self._watched[fd]
-                try:
-                    self._epoll.unregister(fd)
-                except OSError:
-                    pass  # closed already, and so forgotten
-        for table in (self._dialled, self._arrived):
-            for key in [key for key in table if below is None or key[0] < below]:
-                sock = table.pop(key)
-                if key not in self._given:
-                    sock.close()
-        self._given = {key for key in self._given if below is not None and key[0] >= below}
-
-    def _spawn(
-        self, coroutine: "asyncio._CoroutineLike[None]", name: str, tasks: set[asyncio.Task[None]]
-    ) -> "asyncio.Task[None]":
+    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str, view: _ViewLinks | None = None) -> None:
+        """Run `coroutine` in a task, until :meth:`close` or until its `view` is dropped."""
         task = asyncio.get_running_loop().create_task(coroutine, name=name)
-        tasks.add(task)
-        task.add_done_callback(tasks.discard)
+        for tasks in (self._tasks,) if view is None else (self._tasks, view.tasks):
+            tasks.add(task)
+            task.add_done_callback(tasks.discard)
         task.add_done_callback(self._report_failure)
-        return task
 
     def _report_failure(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._listener.failed(error)
 
 
-def framed(body: bytes) -> bytes:
-    """Prefix an encoded greeting with its 4-byte length."""
-    return _LENGTH.pack(len(body)) + body
-
-
-def _answer(sock: socket.socket) -> None:
-    """Answer a probe with one byte, and close its socket."""
-    with sock:
-        try:
-            sock.send(ANSWER)
-        except OSError as error:
-            logger.debug("event=probe-unanswered cause=%r", str(error))
-
-
-def _error(sock: socket.socket) -> int:
-    """Return the socket's pending error number, or 0 if there is none or the script has just closed the socket."""
+def _answer(sock: socket.socket, answer: bytes) -> None:
     try:
-        return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-    except OSError:
-        return 0
+        sock.send(answer)
+    except OSError as error:
+        logger.debug("event=greeting-unanswered cause=%r", str(error))
 
 
-async def _read_frame(sock: socket.socket) -> bytes:
-    (length,) = _LENGTH.unpack(await _exactly(sock, _LENGTH.size))
-    if length > codec.MESSAGE_LIMIT:
-        raise MalformedMessage(f"a hello of {length} bytes is larger than {codec.MESSAGE_LIMIT}")
-    return await _exactly(sock, length)
+def _close_in_use(sock: socket.socket) -> None:
+    """Close a socket for which a cancelled task may still be waiting.
 
-
-async def _exactly(sock: socket.socket, size: int) -> bytes:
-    """Read exactly `size` bytes and no more, because the following bytes belong to the data plane."""
+    The event loop would unregister the descriptor only later, when its number may belong to a new connection.
+    """
     loop = asyncio.get_running_loop()
-    data = bytearray()
-    while len(data) < size:
-        more = await loop.sock_recv(sock, size - len(data))
-        if not more:
-            raise EOFError("the peer has gone")
-        data += more
-    return bytes(data)
+    if (fd := sock.fileno()) >= 0:
+        loop.remove_reader(fd)
+        loop.remove_writer(fd)
+    sock.close()

@@ -28,8 +28,9 @@ from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.local import cgroups
 from orch_core.protocol.checkpoint.part_writers import News
 from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.member import EVICTED, Plan
+from orch_core.protocol.worker.member import EVICTED
 from orch_core.protocol.worker.stepper import ApplyBeside, End, Instructions, Stepper, Task, Wait
+from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.view.state_sender import Feeds
 

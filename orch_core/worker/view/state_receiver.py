@@ -27,7 +27,7 @@ from orch_core.local.priority import carry_data
 from orch_core.network.links import dial_and_wait
 from orch_core.protocol.worker.catch_up import Joiner
 from orch_core.worker.state.snapshot import Snapshot
-from orch_core.worker.view.peers import Greeting, framed
+from orch_core.worker.view.greetings import Greeting, framed
 from orch_core.worker.view.shared_thread_state import ControlBridge
 
 CONNECT_S = 1.0

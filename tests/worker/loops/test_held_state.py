@@ -13,8 +13,8 @@ from orch_core.contracts.ids import JobName, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, JobSpec
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.member import make_plan
 from orch_core.protocol.worker.stepper import Instructions
+from orch_core.protocol.worker.view_plan import make_plan
 from orch_core.worker.run import Run
 from orch_core.worker.session import Session
 from orch_core.worker.settings import WorkerSettings

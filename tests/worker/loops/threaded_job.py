@@ -20,10 +20,12 @@ from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import JobName, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.dataplane.wire.peer_links_poll_loop import Group, Link
+from orch_core.dataplane.wire.link_ends import Link
+from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.protocol.leader.next_cluster_state import latest_newcomer
-from orch_core.protocol.worker.member import FORMING_DEADLINE_S, make_plan, stand
+from orch_core.protocol.worker.link_deadlines import FORMING_DEADLINE_S
 from orch_core.protocol.worker.stepper import Instructions
+from orch_core.protocol.worker.view_plan import make_plan, stand
 from orch_core.worker.run import Run
 from orch_core.worker.session import Session
 from orch_core.worker.settings import WorkerSettings
@@ -126,7 +128,7 @@ class Door:
             def ignore(*_):
                 pass
 
-            peers = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, ignore, ignore), served)
+            peers = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, ignore), served)
             peers.start()
             self._peers[peers.address] = peers
             return peers.address

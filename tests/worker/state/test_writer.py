@@ -22,7 +22,7 @@ from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.protocol.checkpoint.part_writers import News, alone
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.member import make_plan
+from orch_core.protocol.worker.view_plan import make_plan
 from orch_core.testing.checkpoint import MemoryStore, write_empty
 from orch_core.worker.checkpoint import store_connection, write_queue
 from orch_core.worker.checkpoint.cleanup import RESERVE

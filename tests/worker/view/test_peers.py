@@ -6,8 +6,7 @@ import pytest
 
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.member import Hello
+from orch_core.protocol.worker.hello_exchange import Introduction
 from orch_core.worker.view.peers import Listener, Peers
 from orch_core.worker.view.state_sender import Feeds
 
@@ -26,14 +25,14 @@ def test_an_error_of_our_own_behind_a_hello_is_told():
         def breaks(_):
             raise RuntimeError("a bug")
 
-        listener = Peers("127.0.0.1", "token", Listener(ignore, breaks, ignore, ignore, failed.set_result), Feeds())
-        caller = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, ignore, ignore), Feeds())
+        listener = Peers("127.0.0.1", "token", Listener(breaks, ignore, ignore, failed.set_result), Feeds())
+        caller = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, ignore), Feeds())
         members = (ViewMember(A, listener.address), ViewMember(B, caller.address))
         view = View(ViewNumber(1), members, Cause.START, "a test's", Step(0), 0.0)
         listener.start()
         caller.start()
         try:
-            caller.greet(Hello(view, B, Position(), "same", ()), (A,))
+            caller.greet(Introduction(view, B), (A,))
             async with asyncio.timeout(HANG_S):
                 with pytest.raises(RuntimeError, match="a bug"):
                     raise await failed
@@ -50,14 +49,12 @@ def test_an_address_that_is_none_is_a_peer_that_does_not_answer(nonsense):
 
     async def scenario():
         failed = asyncio.get_running_loop().create_future()
-        caller = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, ignore, failed.set_result), Feeds())
+        caller = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, failed.set_result), Feeds())
         members = (ViewMember(A, nonsense), ViewMember(B, caller.address))
         caller.start()
         try:
-            caller.greet(
-                Hello(View(ViewNumber(1), members, Cause.START, "a test's", Step(0), 0.0), B, Position()), (A,)
-            )
-            (dialling,) = caller._dialling
+            caller.greet(Introduction(View(ViewNumber(1), members, Cause.START, "a test's", Step(0), 0.0), B), (A,))
+            (dialling,) = caller._views[1].tasks
             done, _ = await asyncio.wait([dialling, failed], timeout=0.5)
             assert not done
         finally:

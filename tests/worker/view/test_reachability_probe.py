@@ -17,7 +17,7 @@ def ignore(*_):
 
 
 def peers(token, reached=ignore):
-    return Peers("127.0.0.1", token, Listener(ignore, ignore, ignore, reached, ignore), Feeds())
+    return Peers("127.0.0.1", token, Listener(ignore, ignore, reached, ignore), Feeds())
 
 
 def probing(scenario, *, token="token"):

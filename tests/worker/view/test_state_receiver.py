@@ -16,7 +16,7 @@ from orch_core.dataplane.wire.peer_links_poll_loop import Blob, pack_blob
 from orch_core.dataplane.wire.tcp_framing import Header, Kind
 from orch_core.protocol.worker.stepper import ApplyBeside, Open, Pass, TakeBeside
 from orch_core.worker.view import shared_thread_state as module
-from orch_core.worker.view.peers import _LENGTH, Greeting
+from orch_core.worker.view.greetings import LENGTH, Greeting
 from orch_core.worker.view.shared_thread_state import ControlBridge
 from orch_core.worker.view.state_receiver import Following
 from tests.worker.view.test_state_sender import snapshot
@@ -42,7 +42,7 @@ class Member:
         self._sock, _ = self._listener.accept()
         self._sock.settimeout(HANG_S)
         self._files += [self._sock, file := self._sock.makefile("rb")]
-        greeting = codec.decode(Greeting, file.read(_LENGTH.unpack(file.read(_LENGTH.size))[0]))
+        greeting = codec.decode(Greeting, file.read(LENGTH.unpack(file.read(LENGTH.size))[0]))
         assert greeting.follower == "w9.1"
         return greeting.had
 

@@ -1,0 +1,221 @@
+"""The plan with which a view starts, which every member computes from the view and all hellos."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import NamedTuple
+
+from orch_core.contracts.cluster_state import View
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, WorkerId, workers_in
+from orch_core.protocol.sharding.member_tree import RADIX, MemberTree, member_tree, together
+from orch_core.protocol.sharding.shard_assignment import (
+    Move,
+    Position,
+    ShardAssignment,
+    ShardAssignments,
+    among,
+    carriers,
+    initial_assignment,
+    moves_at_start,
+    reassign_open_step,
+    start_of,
+)
+
+
+@dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
+class ViewTree:
+    """The member tree of a view, in terms of workers."""
+
+    view: View
+    radix: int = RADIX
+
+    @cached_property
+    def indices(self) -> MemberTree:
+        """The same tree in terms of indices in the view."""
+        return member_tree(together(self.view.hosts), self.radix)
+
+    @cached_property
+    def index_of(self) -> Mapping[WorkerId, int]:
+        return {worker: index for index, worker in enumerate(self.view.workers)}
+
+    def neighbours(self, worker: WorkerId) -> tuple[WorkerId, ...]:
+        return tuple(self.view.workers[index] for index in self.indices.neighbours(self.index_of[worker]))
+
+    def parent(self, worker: WorkerId) -> WorkerId | None:
+        """Return the member above `worker`, or None for a root."""
+        index = self.indices.parents[self.index_of[worker]]
+        return None if index is None else self.view.workers[index]
+
+
+@dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
+class Plan:
+    """The plan for starting a view: the step to run, who sends missing state to whom, and the shard assignment.
+
+    `step` is the open step, one after the highest applied step in the hellos.
+    """
+
+    view: View
+    me: WorkerId
+    step: Step
+    donor: WorkerId | None  # the lowest member that holds State(step)
+    behind: tuple[WorkerId, ...]  # they lack only the barrier of step - 1: their informers send it
+    lagging: tuple[WorkerId, ...]  # they lack its sums, too: the feeder sends everything
+    feeder: WorkerId | None  # a holder that keeps the sums, or else the first of those `behind`
+    without_state: tuple[WorkerId, ...]  # the donor sends them State(step)
+    first_assignment: ShardAssignment  # of `step`
+    next_assignment: ShardAssignment  # for later steps, until measured costs change it
+    first_moves: tuple[Move, ...] = ()  # before `step`
+    min_workers: int = 1
+    stores: tuple[int, ...] = ()  # each member's, from its hello
+    owned: tuple[str, ...] = ()  # of each member: `Position.owned`; "" for one without a state
+    alone: bool = False  # this member only finishes the open work, saves its state and exits
+    returns: bool = False  # members that continued without this one may have saved a newer state
+    informers: tuple[WorkerId, ...] = ()  # of each member in `behind`
+    radix: int = RADIX
+
+    @cached_property
+    def tree(self) -> ViewTree:
+        return ViewTree(self.view, self.radix)
+
+    @cached_property
+    def informs(self) -> tuple[WorkerId, ...]:
+        """The members in `behind` to which this member sends the barrier's result."""
+        return tuple(worker for worker, source in zip(self.behind, self.informers, strict=True) if source == self.me)
+
+    @property
+    def informer(self) -> WorkerId:
+        """The member from which this one, which must be in `behind`, receives the barrier's result."""
+        return self.informers[self.behind.index(self.me)]
+
+    @cached_property
+    def index(self) -> int:
+        """This member's index in the view."""
+        return self.view.workers.index(self.me)
+
+    @property
+    def shards(self) -> int:
+        """The shard count of the open step."""
+        return sum(len(carried) for carried in self.first_assignment)
+
+    def index_of(self, worker: WorkerId | None) -> int:
+        """Return a member's index in the view."""
+        assert worker is not None
+        return self.tree.index_of[worker]
+
+    @property
+    def lost(self) -> tuple[Shard, ...]:
+        """The shards whose strategy state no member holds any more."""
+        return tuple(move.shard for move in self.first_moves if move.source is None)
+
+    def indices_of(self, workers: tuple[WorkerId, ...]) -> tuple[int, ...]:
+        """Return the indices of the given members in the view."""
+        return tuple(self.tree.index_of[worker] for worker in workers)
+
+    def shard_assignments(self) -> ShardAssignments:
+        view = self.view
+        return ShardAssignments(
+            view.workers,
+            self.step,
+            self.first_assignment,
+            self.next_assignment,
+            self.first_moves,
+            view.leaving,
+            view.hosts,
+        )
+
+    @property
+    def paused(self) -> bool:
+        """Whether the view has fewer than `min_workers` workers, so that members finish the open step and then wait."""
+        return workers_in(self.view.workers) < self.min_workers
+
+
+def make_plan(
+    view: View, me: WorkerId, positions: dict[WorkerId, Position], shards: int, min_workers: int = 1, radix: int = RADIX
+) -> Plan | None:
+    """Compute the plan for a view from its members' positions. Every member arrives at the same decisions.
+
+    Returns None if no member holds state and the view is not fresh. `shards` is the job's shard count, used if neither
+    a hello nor the view gives one.
+    """
+    applied = start_of(positions, fresh=view.fresh)
+    if applied is None:
+        return None
+    if applied == BEFORE_FIRST_STEP and view.fresh:
+        positions = {w: replace(p, applied=BEFORE_FIRST_STEP) if p.applied is None else p for w, p in positions.items()}
+    step, standing = Step(applied + 1), stand(positions)
+    holders = [w for w in view.workers if positions[w].applied == applied]
+    ordered = [positions[w] for w in view.workers]
+    shards = next((positions[w].shards for w in holders if positions[w].shards), view.shards or shards)
+    hosts = view.hosts
+    able = carriers(view.workers, view.leaving, hosts)
+    busy = [member for member, p in enumerate(ordered) if p.applied == applied and p.has_begun]
+    working = {*able, *busy}  # servers that were alone finish what they have begun
+    now = [member for host in together(hosts) for member in host if member in working]
+    reassigned = reassign_open_step([ordered[member] for member in now], step, shards, [hosts[m] for m in now])
+    initial = initial_assignment([ordered[member].cost for member in able], shards, [hosts[m] for m in able])
+    first, later = among(now, reassigned, len(ordered)), among(able, initial, len(ordered))
+    return Plan(
+        view=view,
+        me=me,
+        step=step,
+        donor=holders[0],
+        behind=standing.behind,
+        lagging=standing.lagging,
+        feeder=standing.feeder,
+        without_state=tuple(w for w in view.workers if positions[w].applied is None),
+        first_assignment=first,
+        next_assignment=later,
+        first_moves=moves_at_start(view.workers, ordered, first, step),
+        min_workers=min_workers,
+        owned=tuple("" if p.applied is None else p.owned for p in ordered),
+        informers=_informers(ViewTree(view, radix), standing.behind, holders, positions),
+        radix=radix,
+    )
+
+
+def _informers(
+    tree: ViewTree, behind: tuple[WorkerId, ...], holders: list[WorkerId], positions: Mapping[WorkerId, Position]
+) -> tuple[WorkerId, ...]:
+    """Return the member that sends the last barrier's result to each one in `behind`, which may be nearly all members.
+
+    That is its parent if the parent has or receives the donor's result, and otherwise the donor itself.
+    """
+    donor = holders[0]
+    informed = {*behind, *(w for w in holders if positions[w].ended_in == positions[donor].ended_in)}
+    parents = map(tree.parent, behind)
+    return tuple(parent if parent is not None and parent in informed else donor for parent in parents)
+
+
+class Standing(NamedTuple):
+    """A classification of the members that have not applied the newest step, by what they need to finish it.
+
+    Members in `behind` lack only the barrier's result, and those in `lagging` also need the sums from `feeder`.
+    """
+
+    behind: tuple[WorkerId, ...] = ()
+    lagging: tuple[WorkerId, ...] = ()
+    feeder: WorkerId | None = None
+    overtaken: tuple[WorkerId, ...] = ()  # they cannot finish the step, so they exit and are replaced
+
+
+def stand(positions: Mapping[WorkerId, Position]) -> Standing:
+    """Classify the members that are behind the most advanced one. `positions` must be in view order.
+
+    A member joins a step's barrier after all rounds. So one that took part in the barrier that ended the step has the
+    sums, and lacks only the others' barrier messages. One that did not also needs the sums, which members discard after
+    applying them unless they serve a joiner.
+
+    Members that were in every view are never more than one step apart. A worker that is further behind was leaving, and
+    was taken back because no other seemed to hold state although one did.
+    """
+    furthest = max((p.applied for p in positions.values() if p.applied is not None), default=BEFORE_FIRST_STEP)
+    holders = {w: p for w, p in positions.items() if p.applied == furthest}
+    late = {w: p for w, p in positions.items() if p.applied is not None and p.applied < furthest}
+    ended_in = {p.ended_in for p in holders.values()}
+    behind = tuple(w for w, p in late.items() if p.applied == furthest - 1 and p.summed_in and p.summed_in in ended_in)
+    feeder = next((w for w, p in holders.items() if p.keeps), behind[0] if behind else None)
+    rest = late.keys() - behind
+    lagging = tuple(w for w, p in late.items() if p.applied == furthest - 1 and w in rest and feeder is not None)
+    rest -= {*lagging}
+    overtaken = tuple(w for w in late if w in rest)
+    return Standing(behind, lagging, feeder if lagging else None, overtaken)

@@ -1,0 +1,164 @@
+"""Groups that begin with the links of the member tree only, in threads of one process."""
+
+import contextlib
+import socket
+from functools import partial
+
+import pytest
+import torch
+
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.errors import StrategyError, ViewBroken
+from orch_core.contracts.sync import GradientSync
+from orch_core.dataplane.reduce import gather_rounds, rounds
+from orch_core.dataplane.reduce.rounds import CursorMismatch
+from orch_core.dataplane.step.barrier import MemberReport
+from orch_core.dataplane.step.reducer import GradientReducer
+from orch_core.dataplane.tensors.bucket_layout import Layout
+from orch_core.dataplane.wire.link_ends import Link
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group
+from orch_core.dataplane.wire.tcp_framing import Kind
+from orch_core.dataplane.wire.tree_exchange import tell_all
+from orch_core.local.peer_memory import Window, reach
+from orch_core.protocol.sharding.member_tree import member_tree, together
+from orch_core.testing.sync import side_by_side
+
+HOSTS = ["abcdefg", "aaaaaaaaa", "aabbbcabd"]
+SIZES = (700, 3, 400)
+
+
+@contextlib.contextmanager
+def tree_of(hosts, dialled=None):
+    """Yield a group for each letter of `hosts`. The pairs of members that are linked on demand are added to `dialled`."""
+    tree, window = member_tree(together(hosts)), Window.open()
+    pairs = {(a, b): socket.socketpair() for a in range(len(hosts)) for b in tree.neighbours(a)}
+
+    def dial(me, peer):
+        ends = socket.socketpair()
+        for end in ends:
+            end.setblocking(False)
+        if dialled is not None:
+            dialled.append((me, peer))
+        groups[peer].ends.add_incoming(me, ends[1], reach(window))
+        groups[me].ends.add_outgoing(peer, ends[0], is_reader=reach(window) is not None)
+
+    groups = [
+        Group(me, {b: Link(pairs[me, b][0], pairs[b, me][1]) for b in tree.neighbours(me)}, tree, partial(dial, me))
+        for me in range(len(hosts))
+    ]
+    try:
+        yield groups
+    finally:
+        for group in groups:
+            group.close()
+
+
+def each(groups, act):
+    """Call `act(group)` for all groups at once. A member that fails closes its links, as a worker does."""
+
+    def run(group):
+        try:
+            return act(group)
+        except Exception:
+            for other in groups:
+                other.abort()
+            raise
+
+    return side_by_side([partial(run, group) for group in groups])
+
+
+class Rounds(GradientSync):
+    """A sum, a gather whose size depends on the shard, and a mean that depends on both."""
+
+    def __init__(self, extra=False):
+        self.extra = extra
+
+    async def reduce(self, bucket, comm):
+        total = await comm.sum(bucket.grad)
+        gathered = await comm.gather(bucket.grad[: 1 + comm.shard**2])
+        mean = await comm.mean(bucket.grad * total + torch.cat(list(gathered))[-1] + len(torch.cat(list(gathered))))
+        return await comm.mean(mean) if self.extra else mean
+
+
+def step(group, hosts, deal, strategy=None, *, evaluates=False):
+    """Run one step of one member, and return its gradients."""
+    me, shards = 0 if group is None else group.me, sum(map(len, deal))
+    layout = Layout.of([(str(at), torch.zeros(size)) for at, size in enumerate(SIZES)], 1000)
+    reducer = GradientReducer(strategy or Rounds(), "tested", layout, seed=0, shards=shards)
+    reducer.enter_view(group, [f"{host}:{port}" for port, host in enumerate(hosts)])
+    reducer.open(0, sums=not evaluates)
+    for shard in deal[me]:
+        source = torch.Generator().manual_seed(shard)
+        if evaluates:
+            reducer.report(shard, {}, {})
+        else:
+            reducer.contribute(shard, [torch.randn(size, generator=source) for size in SIZES])
+    results = reducer.finish(deal, me, group, MemberReport(cursor=Cursor(shards)), keep=True)
+    return torch.cat(results.gradients).tolist()
+
+
+@pytest.fixture(params=["small", "large"])
+def size(request, monkeypatch):
+    """With "large", sums are split into chunks, and all gathered values but the smallest are sent directly."""
+    if request.param == "large":
+        monkeypatch.setattr(rounds, "SMALL_BYTES", 0)
+        monkeypatch.setattr(rounds, "CHUNK_BYTES", 256)
+        monkeypatch.setattr(gather_rounds, "SMALL_BYTES", 400)
+    return request.param
+
+
+@pytest.mark.parametrize("hosts", HOSTS)
+def test_a_barrier_reaches_everybody_without_another_link(hosts):
+    dialled, sent = [], []
+    with tree_of(hosts, dialled) as groups:
+        told = each(groups, lambda g: tell_all(g, Kind.BARRIER, 0, b"x" * g.me, partial(sent.append, g.me)))
+    assert [sorted(messages) for messages in told] == [[b"x" * me for me in range(len(hosts))]] * len(hosts)
+    assert (sorted(sent), dialled) == ([*range(len(hosts))], [])
+
+
+def test_everybody_can_dial_everybody_at_once():
+    dialled = []
+    with tree_of(HOSTS[2], dialled) as groups:
+        sends = lambda group: {peer: Blob([group.me, peer], [torch.zeros(100_000)]) for peer in group.peers}
+        got = each(groups, lambda group: group.exchange_blobs(Kind.STATE, 0, sends(group), group.peers))
+    for me, blobs in enumerate(got):
+        assert {peer: blob.header for peer, blob in blobs.items()} == {peer: [peer, me] for peer in groups[me].peers}
+    assert len(dialled) == len(set(dialled)) > 0
+
+
+def test_an_abort_ends_the_wait_for_a_link_that_never_comes():
+    with tree_of(HOSTS[1]) as groups:
+        stranger = next(peer for peer in groups[8].peers if peer not in groups[8].tree.neighbours(8))
+        groups[8].expect(stranger, (Kind.STATE, 0, 0, 0, 0), lambda header: iter(()))
+        with pytest.raises(ViewBroken):
+            groups[8].run(go_on=groups[8].abort)
+
+
+@pytest.mark.parametrize("hosts", HOSTS)
+@pytest.mark.parametrize("spares", [0, 3])
+def test_rounds_give_the_bits_of_one_member(hosts, spares, size):
+    carriers, dialled = len(hosts) - spares, []
+    deal = [[member] for member in range(carriers)] + [[]] * spares
+    with tree_of(hosts, dialled) as groups:
+        outcomes = each(groups, lambda group: step(group, hosts, deal))
+    assert outcomes == [step(None, "a", [[*range(carriers)]])] * len(hosts)
+    assert bool(dialled) == (size == "large")
+
+
+@pytest.mark.parametrize("stray", [0, 2, 3, 4, 6])
+@pytest.mark.parametrize("others_evaluate", [False, True])
+def test_a_member_in_another_exchange_is_noticed_wherever_it_is_in_the_tree(stray, others_evaluate, size):
+    hosts, deal = HOSTS[0], [[0], [1], [2], [3], [4], [5], []]
+    with tree_of(hosts) as groups:
+        outcomes = each(groups, lambda g: step(g, hosts, deal, evaluates=(g.me == stray) != others_evaluate))
+    assert any(isinstance(outcome, CursorMismatch) for outcome in outcomes)
+    assert all(isinstance(outcome, ViewBroken) for outcome in outcomes)
+
+
+@pytest.mark.parametrize("stray", [0, 3, 4])
+@pytest.mark.parametrize("others_have_more", [False, True])
+def test_a_member_with_another_number_of_rounds_is_noticed(stray, others_have_more, size):
+    hosts, deal = HOSTS[0], [[member] for member in range(7)]
+    with tree_of(hosts) as groups:
+        outcomes = each(groups, lambda g: step(g, hosts, deal, Rounds(extra=(g.me == stray) != others_have_more)))
+    assert any(isinstance(outcome, StrategyError) for outcome in outcomes)
