@@ -74,7 +74,7 @@ class TestNeighbours:
     def test_a_large_value_is_read_where_it_is(self, pair: list[Group]) -> None:
         self.meet(pair)
         first, second = torch.arange(self.size, dtype=torch.uint8), torch.ones(5, dtype=torch.uint8)
-        got, on_the_wire = bytearray(self.size + 5), pair[0]._senders[1]._queue
+        got, on_the_wire = bytearray(self.size + 5), pair[0].ends.senders[1]._queue
         pair[0].send(1, Header(Kind.SUM, 1, length=self.size + 5), [bytes_of(first), bytes_of(second)])
         assert sum(map(len, on_the_wire)) < 200
         pair[1].expect(0, Key(Kind.SUM, 1), into(got))
@@ -86,7 +86,7 @@ class TestNeighbours:
     def test_what_the_script_may_change_soon_is_sent(self, pair: list[Group], kind: Kind) -> None:
         self.meet(pair)
         pair[0].send(1, Header(kind, 1, length=self.size), [bytes_of(torch.ones(self.size, dtype=torch.uint8))])
-        assert sum(map(len, pair[0]._senders[1]._queue)) > self.size
+        assert sum(map(len, pair[0].ends.senders[1]._queue)) > self.size
 
     def test_more_pieces_than_the_kernel_copies_at_once_are_sent(self, pair: list[Group]) -> None:
         self.meet(pair)

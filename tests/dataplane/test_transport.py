@@ -46,7 +46,7 @@ def test_every_way_gives_the_canonical_sum(view, options):
 def test_a_host_sends_its_gradients_once(narrow, width):
     with Hosted("11112222", [[shard] for shard in range(8)], narrow=narrow) as job:
         job.train()
-        sent = sum(end.sent for one in job.groups for peer, end in one._senders.items() if peer // 4 != one.me // 4)
+        sent = sum(end.sent for one in job.groups for peer, end in one.ends.senders.items() if peer // 4 != one.me // 4)
     assert sent == pytest.approx(2 * width * sum(SIZES), rel=0.2)
 
 

@@ -29,7 +29,7 @@ SIZES = (700, 3, 400)
 
 @contextlib.contextmanager
 def tree_of(hosts, dialled=None):
-    """Yield a group for each letter of `hosts`. The pairs of members that are linked on demand are added to `dialled`."""
+    """Yield a group for each letter of `hosts`. Pairs that are linked on demand are added to `dialled`."""
     tree, window = member_tree(together(hosts)), Window.open()
     pairs = {(a, b): socket.socketpair() for a in range(len(hosts)) for b in tree.neighbours(a)}
 
@@ -119,8 +119,8 @@ def test_a_barrier_reaches_everybody_without_another_link(hosts):
 def test_everybody_can_dial_everybody_at_once():
     dialled = []
     with tree_of(HOSTS[2], dialled) as groups:
-        sends = lambda group: {peer: Blob([group.me, peer], [torch.zeros(100_000)]) for peer in group.peers}
-        got = each(groups, lambda group: group.exchange_blobs(Kind.STATE, 0, sends(group), group.peers))
+        sends = [{peer: Blob([g.me, peer], [torch.zeros(100_000)]) for peer in g.peers} for g in groups]
+        got = each(groups, lambda group: group.exchange_blobs(Kind.STATE, 0, sends[group.me], group.peers))
     for me, blobs in enumerate(got):
         assert {peer: blob.header for peer, blob in blobs.items()} == {peer: [peer, me] for peer in groups[me].peers}
     assert len(dialled) == len(set(dialled)) > 0

@@ -78,6 +78,7 @@ class GatherRound:
         self._waiting = 0  # members that have not sent their values yet
         self._rows = torch.empty(0)  # this member's row counts; peers may read them until the barrier completes
         self._views: list[memoryview] = []  # this member's message
+        self._relay: AllGather | None = None  # peers may read its frames, too
         where = context.step, call.bucket, call.round
         self._header = Header(Kind.PARTIALS, *where, signature=call.operation.signature, mark=context.mark)
 
@@ -94,7 +95,8 @@ class GatherRound:
             return
         is_small = sum(map(len, self._views)) * group.members <= SMALL_BYTES
         message = b"".join([_SENDER.pack(context.me), *(self._views if is_small else ())])
-        AllGather(group, self._header, self._take_relayed, self._check).start(message)
+        self._relay = AllGather(group, self._header, self._take_relayed, self._check)
+        self._relay.start(message)
 
     def _take_relayed(self, messages: Sequence[bytearray]) -> None:
         direct = []

@@ -19,7 +19,8 @@ class AllGather:
     """An all-gather of one short message per member, which proceeds while the group runs.
 
     All frames have the fields of `header`. `ended(messages)` is called with the messages of all members, in no
-    particular order. A relay forwards frames as they are, so only that last step takes time for each member.
+    particular order. A relay forwards frames as they are, so only that last step takes time for each member. Keep this
+    object as long as :meth:`Group.send` requires for the frames' kind, because it owns their memory.
     """
 
     def __init__(
