@@ -17,12 +17,12 @@ from orch_core.agent.folder import JobFolder
 from orch_core.agent.report.status_and_summary import ExitRecord, Reporter, read_failure
 from orch_core.agent.report.step_telemetry_export import Journals
 from orch_core.agent.spawn import orphan_guardian
-from orch_core.agent.spawn.deathwatch import DeathWatch
 from orch_core.agent.spawn.environment import worker_environment
-from orch_core.agent.spawn.fork_client import ForkServer, PendingFork
+from orch_core.agent.spawn.fork_client import ForkServer
 from orch_core.agent.spawn.log_capture import LogPump
-from orch_core.agent.spawn.process import Child, Spawner
+from orch_core.agent.spawn.process import Spawner
 from orch_core.agent.stack_dumps import StackCollector
+from orch_core.agent.worker_group import WorkerGroup
 from orch_core.agent.worker_interface import Situation, Supervisor
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck
@@ -32,8 +32,6 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Stacks
-from orch_core.local.death_detection_lock import VARIABLE as LIFELINE
-from orch_core.local.death_detection_lock import Lifeline
 from orch_core.local.exit_report import VARIABLE as EXIT_REPORT
 from orch_core.local.exit_report import ExitReport
 from orch_core.local.last_position_crash_note import read_note, read_view
@@ -78,9 +76,7 @@ class Workers:
         self._folder, self._job, self._program, self._environment = folder, job, program, environment
         self._spawner, self._pump, self._fork_server = spawner, pump, fork_server
         self._reporter, self._supervisor = reporter, supervisor
-        self._forks: dict[WorkerId, PendingFork] = {}
-        self._children: dict[WorkerId, Child] = {}
-        self._watches: dict[WorkerId, DeathWatch] = {}
+        self._groups: dict[WorkerId, WorkerGroup] = {}  # alive or being forked
         self._exit_reports: dict[WorkerId, ExitReport] = {}
         self._devices, self._device_reports = reporter.devices, DeviceReports()
         self._devices.check_s = check_timeout_s(environment)
@@ -92,19 +88,19 @@ class Workers:
     @property
     def busy(self) -> bool:
         """Whether any worker is alive or is being forked."""
-        return bool(self._children or self._forks)
+        return bool(self._groups)
 
     # ---------------------------------------------------------------- process records
 
     def refresh(self, now: float) -> None:
         """Update the records of live workers, and drop those that are no longer needed. Call once per heartbeat."""
         for process in self.processes:
-            child = self._children.get(process.worker)
-            if child is not None and (stopped := child.stopped) != process.stopped:
+            group = self._groups.get(process.worker)
+            if group is not None and (stopped := group.stopped) != process.stopped:
                 self._change(process, stopped=stopped)
             self._read_exit_report(process)
-            if child is not None and not stopped:
-                self._watch_device(process, child, now)
+            if group is not None and not stopped:
+                self._watch_device(process, group, now)
         self.processes = prune(self.processes, now)
 
     def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
@@ -112,27 +108,29 @@ class Workers:
 
         Returns the time at which to call this again if a dump is pending, otherwise None.
         """
-        due = self._stack_collector.look(cluster_state.stuck if cluster_state is not None else (), self._children, now)
+        firsts = {worker: group.children[0] for worker, group in self._groups.items() if 0 in group.children}
+        due = self._stack_collector.look(cluster_state.stuck if cluster_state is not None else (), firsts, now)
         self.processes = observe(self.processes, cluster_state, step, now)
         self._cluster_state = cluster_state
         if self._reporter.offer is None:
             spec = self._job.spec
             self._devices.expect(spec.workers + spec.servers if cluster_state is None else len(cluster_state.seats))
         for rejection in () if cluster_state is None else cluster_state.rejected:
-            if rejection.worker in self._children and not self._devices.is_blamed(rejection.worker):
+            if rejection.worker in self._groups and not self._devices.is_blamed(rejection.worker):
                 self._devices.retire(rejection.worker, rejection.why)
-                self._dies(self._children[rejection.worker], signal.SIGKILL)
+                self._dies(self._groups[rejection.worker], signal.SIGKILL)
         return due
 
-    def _watch_device(self, process: Process, child: Child, now: float) -> None:
+    def _watch_device(self, process: Process, group: WorkerGroup, now: float) -> None:
         """Kill a worker whose device check has timed out, and stop waiting for one that cannot be killed."""
         if process.dying_at is None:
             report = self._read_device_report(process.worker)
             if report is DeviceState.CHECKING and self._devices.is_blamed(process.worker):
-                self._dies(child, signal.SIGKILL)
+                self._dies(group, signal.SIGKILL)
         elif process.device_failed and now - process.dying_at >= UNKILLABLE_S:
-            self._devices.retire(process.worker, f"process {child.pid} hangs in its driver, and cannot be killed")
-            self._ended(child)
+            self._devices.retire(process.worker, f"process {group.pid} hangs in its driver, and cannot be killed")
+            group.close()
+            self._ended(group)
 
     def _read_device_report(self, worker: WorkerId) -> DeviceState | None:
         if (report := self._device_reports.read(worker)) is None:
@@ -171,7 +169,7 @@ class Workers:
                     self._start(worker, now)
                 case Signal(pid, number):
                     for process in self._living(pid):
-                        self._children[process.worker].signal(number)
+                        self._groups[process.worker].signal(number)
                         self._change(process, asked_at=now)
                 case Kill(pid):
                     self._kill(pid)
@@ -183,69 +181,60 @@ class Workers:
 
     def _kill(self, pid: int) -> None:
         for process in self._living(pid):
-            self._children[process.worker].kill()
+            self._groups[process.worker].kill()
 
     def close(self) -> None:
         """Kill all workers and the fork server, and cancel pending forks."""
-        for pending in self._forks.values():
-            pending.cancel()
         if self._fork_server is not None:
             self._fork_server.close()
-        for child in self._children.values():
-            child.kill()
-        for watch in self._watches.values():
-            watch.close()
-        for worker in {*self._exit_reports, *self._forks, *self._children}:
+        for group in self._groups.values():
+            group.kill()
+        for worker, group in self._groups.items():
+            group.close()
             self._close_reports(worker)
         self.journals.close()
 
     # ---------------------------------------------------------------- starting a worker
 
     def _start(self, worker: WorkerId, now: float) -> None:
-        if worker in self._forks or (self._fork_server is not None and self._fork_server.is_warming(now)):
+        if worker in self._groups or (self._fork_server is not None and self._fork_server.is_warming(now)):
             return  # `reconcile` will request this start again
         cluster_state = self._cluster_state
         if (index := self._devices.give(worker)) is None:  # the leader removes or moves a slot
             if cluster_state is not None:
                 self.carry_out(free_device_for_main(worker, cluster_state, self.processes, now), now)
             return
-        program = self._program(self._job.spec)
-        env = worker_environment(self._environment, self._job.spec, worker)
+        spec = self._job.spec
+        program, env = self._program(spec), worker_environment(self._environment, spec, worker)
+        reports: dict[str, str] = {}  # only local rank 0 writes these
         env["ORCH_SLOT"] = str(index)
         joins = cluster_state is not None and bool(cluster_state.living_members)
         env[DEVICE_BRIEF] = codec.encode(self._devices.brief(self._device_reports.open(worker), joins=joins)).decode()
-        if (lifeline := _lifeline()) is not None:
-            env[LIFELINE] = lifeline.path
         if (journal := self.journals.open(worker)) is not None:
-            env[JOURNAL] = journal
+            reports[JOURNAL] = journal
         try:
             self._exit_reports[worker] = ExitReport()
-            env[EXIT_REPORT] = self._exit_reports[worker].path
+            reports[EXIT_REPORT] = self._exit_reports[worker].path
         except OSError as error:
             logger.warning("event=no-exit-report why=%r", str(error))  # it is needed only without a leader
-        output = self._open_log(worker)
-
-        def on_forked(child: Child | None) -> None:
-            self._forks.pop(worker, None)
-            try:
-                self._started(worker, child or self._spawner.spawn(worker, program, env, output), lifeline)
-            except ConfigurationError as error:
-                if lifeline is not None:
-                    lifeline.close()
-                self.journals.ended(worker)
-                self._close_reports(worker)
-                self._devices.release(worker)
-                self._supervisor.failed(Failure(worker, "configuration", str(error), exit_code=2), own=True)
-            finally:
-                os.close(output)
-
-        pending = (
-            self._fork_server.fork(worker, program, env, output, on_forked) if self._fork_server is not None else None
+        group = self._groups[worker] = WorkerGroup(
+            worker,
+            self._spawner,
+            self._fork_server,
+            started=self._started,
+            dies=self._dies,
+            ended=self._ended,
+            failed=self._cannot_start,
         )
-        if pending is None:
-            on_forked(None)
-        else:
-            self._forks[worker] = pending
+        group.start(program, [env | reports, *[env] * (spec.procs_per_worker - 1)], lambda: self._open_log(worker))
+
+    def _cannot_start(self, group: WorkerGroup, error: ConfigurationError) -> None:
+        if not group.children:  # otherwise the worker ends when those have been reaped
+            self.journals.ended(group.worker)
+            self._close_reports(group.worker)
+            self._devices.release(group.worker)
+            del self._groups[group.worker]
+        self._supervisor.failed(Failure(group.worker, "configuration", str(error), exit_code=2), own=True)
 
     def _open_log(self, worker: WorkerId) -> int:
         try:
@@ -254,53 +243,45 @@ class Workers:
             self._supervisor.announce(f"the output of {worker} is lost: its log cannot be opened ({error.strerror})")
             return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
-    def _started(self, worker: WorkerId, child: Child, lifeline: Lifeline | None) -> None:
-        self._children[worker] = child
-        self.journals.began(worker, child.pid)
-        self.processes = (*self.processes, Process(worker, child.pid, time.monotonic()))
-        child.watch(self._ended)
-        if lifeline is not None:
-            self._watches[worker] = DeathWatch(child, lifeline, self._dies)
-            self._watches[worker].start()
-        logger.info("event=worker-started worker=%s pid=%d", worker, child.pid)
+    def _started(self, group: WorkerGroup) -> None:
+        self.journals.began(group.worker, group.pid)
+        self.processes = (*self.processes, Process(group.worker, group.pid, time.monotonic()))
+        logger.info("event=worker-started worker=%s pid=%d", group.worker, group.pid)
         self._supervisor.changed()
 
     # ---------------------------------------------------------------- worker exit
 
-    def _dies(self, child: Child, number: int) -> None:
+    def _dies(self, group: WorkerGroup, number: int) -> None:
         """Mark a worker as dead as soon as a signal is killing it, while its memory is still being freed.
 
         Only the next incarnation of its slot has to wait until the process is reaped.
         """
-        child.kill()  # and the processes that it has started
-        process, _ = self._read_exit_files(child)
+        group.kill()  # and the processes that it has started
+        process, _ = self._read_exit_files(group)
         self._change(process, dying_of=number, dying_at=process.dying_at or time.monotonic())
         self._supervisor.changed()
 
-    def _ended(self, child: Child) -> None:
-        worker = WorkerId(child.name)
-        if worker not in self._children:
+    def _ended(self, group: WorkerGroup) -> None:
+        worker = group.worker
+        if worker not in self._groups:
             return  # it could not be killed, and has been recorded as dead already
-        process, failure = self._read_exit_files(child)
+        process, failure = self._read_exit_files(group)
         failure = self._read_exit_report(process).failure or failure
         self._close_reports(worker)
         self._devices.release(worker)
-        code = -signal.SIGKILL if child.exit_code is None else child.exit_code
-        if failure is not None and child.exit_code != 0:
+        code = -signal.SIGKILL if group.exit_code is None else group.exit_code
+        if failure is not None and group.exit_code != 0:
             self._supervisor.failed(failure, own=False)
         self._change(process, exited_at=time.monotonic(), exit_code=code, failed=failure is not None)
-        if (watch := self._watches.pop(worker, None)) is not None:
-            watch.close()
-        self._spawner.forget(child)
         self._pump.ended(worker)
-        del self._children[worker]
+        del self._groups[worker]
         self._supervisor.in_background(orphan_guardian.sweep, str(self._folder.path), worker)
-        logger.info("event=worker-ended worker=%s exit_code=%s", worker, child.exit_code)
+        logger.info("event=worker-ended worker=%s exit_code=%s", worker, group.exit_code)
         self._supervisor.changed()
 
-    def _read_exit_files(self, child: Child) -> tuple[Process, Failure | None]:
+    def _read_exit_files(self, group: WorkerGroup) -> tuple[Process, Failure | None]:
         """Read a dead worker's crash note and failure record for the status, and return its process and failure."""
-        worker = WorkerId(child.name)
+        worker = group.worker
         process = next(p for p in self.processes if p.worker == worker)
         self.journals.ended(worker)
         self._read_device_report(worker)
@@ -330,17 +311,8 @@ class Workers:
     def _captured(self, entry: Stuck, stacks: Stacks) -> None:
         """Store a stuck worker's stacks, which are empty if it did not respond, and kill it if it is to be replaced."""
         self._reporter.captured(entry.worker, stacks)
-        if entry.replaced and entry.worker in self._children:
+        if entry.replaced and entry.worker in self._groups:
             self._change(next(p for p in self.processes if p.worker == entry.worker), stuck=True)
             if entry.device:
                 self._devices.count_fault(entry.worker, "the device hung", time.monotonic())
-            self._dies(self._children[entry.worker], signal.SIGKILL)  # a hung driver can delay its exit
-
-
-def _lifeline() -> Lifeline | None:
-    try:
-        return Lifeline()
-    except OSError as error:
-        # a death is then detected only after the memory is freed
-        logger.warning("event=no-lifeline why=%r", str(error))
-        return None
+            self._dies(self._groups[entry.worker], signal.SIGKILL)  # a hung driver can delay its exit

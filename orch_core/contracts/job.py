@@ -116,6 +116,7 @@ class JobSpec:
     device_patience_s: float = 600.0  # the least time without progress after which a device counts as hanging
     mode: str = ""  # the command plugin that runs the workers, such as "torchrun"; "": orch's own protocol
     mode_settings: str = ""  # that plugin's settings, as JSON
+    procs_per_worker: int = 1  # the processes between which PyTorch shards one worker's copy of the model
 
     @property
     def coordinators_move(self) -> bool:

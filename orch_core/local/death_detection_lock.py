@@ -27,7 +27,6 @@ VARIABLE = "ORCH_LIFELINE"  # names the file that holds a worker's mutex
 _SIZE = mmap.PAGESIZE
 _HELD = 512  # offset of a byte well after the mutex: 1 once the worker has locked it
 _PROCESS_SHARED, _ROBUST = 1, 1
-_PF_EXITING = 0x4
 _STOPS = (signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)  # these stop, and never kill
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -100,7 +99,7 @@ _kept: list[mmap.mmap] = []
 def killed_by(stat: bytes) -> int | None:
     """Return the signal that is killing a process, given its /proc/PID/stat, or None if none is visible."""
     fields = proc.fields(stat)
-    if len(fields) <= proc.EXIT_STATUS or not int(fields[proc.FLAGS]) & _PF_EXITING:
+    if len(fields) <= proc.EXIT_STATUS or not int(fields[proc.FLAGS]) & proc.EXITING:
         return None
     number = int(fields[proc.EXIT_STATUS]) & 0x7F
     return None if number == 0 or number in _STOPS else number

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 STATE, FLAGS, EXIT_STATUS = 0, 6, 49  # fields of stat, counted from the state
+EXITING = 0x4  # the kernel's PF_EXITING, in FLAGS
 CPU_TIMES = slice(11, 15)  # user and kernel time of the process and of its ended children, in clock ticks
 ARGUMENTS = slice(45, 49)  # start and end addresses of the arguments and of the environment
 
@@ -23,6 +24,14 @@ def state(pid: int) -> str:
         return fields(Path(f"/proc/{pid}/stat").read_bytes())[STATE].decode()
     except (OSError, IndexError):
         return ""
+
+
+def is_ending(pid: int) -> bool:
+    """Return whether a process has begun to exit or no longer exists. That is so before it closes its sockets."""
+    try:
+        return bool(int(fields(Path(f"/proc/{pid}/stat").read_bytes())[FLAGS]) & EXITING)
+    except (OSError, IndexError):
+        return True
 
 
 def threads(pid: int) -> Iterator[int]:

@@ -20,6 +20,7 @@ from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local import (
     death_detection_lock,
+    local_ranks,
     setenv_race_workaround,
     stack_dump_signal,
     step_timing_ring_buffer,
@@ -50,7 +51,7 @@ def main(argv: Sequence[str]) -> int:
     """
     try:
         setting = read_settings()
-        failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), setting.worker)
+        failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), f"{setting.worker}.{setting.local_rank}")
     except ConfigurationError as error:
         print(f"orch: {error}", file=sys.stderr, flush=True)
         return 2
@@ -61,6 +62,7 @@ def main(argv: Sequence[str]) -> int:
     _share_journal()
     _show_stacks_on_signal(setting)
     setenv_race_workaround.make_safe()
+    ranks = local_ranks.connect(setting.local_rank, setting.spec.procs_per_worker, setting.local_address)
     with plugins.exporting_if_possible(setting.spec, setting.worker, "worker") as flush:
         bridge = ControlBridge.of(setting.spec)
         control = ControlThread(setting, bridge, lambda code, reason: leave(setting, code, reason, flush))
@@ -72,6 +74,8 @@ def main(argv: Sequence[str]) -> int:
             import_hooks.watch(session.seed_all)
         code = _execute(setting, control, session, argv)
         control.update_exit_report()
+        if not code:
+            ranks.await_exits()
         _end_soon(code)
     return code
 
@@ -158,6 +162,7 @@ def _execute(setting: WorkerSettings, control: ControlThread, session: Session, 
                 if error.code not in (None, 0, False):
                     raise
         session.settle()
+        local_ranks.current().gather("the end of the script", None)
     except KeyboardInterrupt:
         session.failed = True
         return 130
@@ -168,6 +173,8 @@ def _execute(setting: WorkerSettings, control: ControlThread, session: Session, 
 
 
 def _fail(setting: WorkerSettings, control: ControlThread, session: Session, error: BaseException) -> int:
+    if local_ranks.current().has_lost_one():  # which a collective reports as an exception
+        time.sleep(local_ranks.KILLED_WITHIN_S)
     if session.guard is not None:
         session.guard.exit_if_at_fault(error)
     at = time.time()

@@ -24,12 +24,14 @@ from orch_core.dataplane.device.transport_selection import TransportOptions
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.tensors.bucket_layout import Layout
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
+from orch_core.local import local_ranks
 from orch_core.local.last_position_crash_note import NoteWriter
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.worker import accelerator, script_errors
 from orch_core.worker.checkpoint.save_file_once import FileSaver
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
 from orch_core.worker.device_lifecycle import DeviceGuard
+from orch_core.worker.local_mesh import LocalMesh
 from orch_core.worker.loops.gather_map_once import Gathering
 from orch_core.worker.loops.loop_setup import ONE_TRAINING, Loops
 from orch_core.worker.seeds import fingerprint, seed_all
@@ -57,6 +59,7 @@ class Session:
         self.generator = torch.Generator()
         self.failed = False  # the script has raised an exception, so do not wait for the end of training
         self.prepared = Prepared()
+        self.mesh = LocalMesh(local_ranks.current())
         spec = setting.spec
         self._facts = {
             "job": spec.name,

@@ -26,6 +26,8 @@ LARGE_MODELS = (
     f"glibc.malloc.hugetlb=1:glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold={2**40}"
     f":glibc.cpu.x86_non_temporal_threshold={32 << 20}"
 )
+#: FSDP allocates and frees each layer in each pass. With the settings above, the heap would grow past the whole model.
+SHARDED_MODELS = f"glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold={1 << 20}"
 FORK_SERVER = WorkerId("nursery" + "." * 25)
 COLD_START = "ORCH_COLD_START"  # if set, no worker is forked; for measuring, and for scripts that cannot be forked
 
@@ -75,7 +77,7 @@ def worker_environment(shared: Mapping[str, str], spec: JobSpec, worker: WorkerI
     return {
         "OMP_NUM_THREADS": threads,
         "MKL_NUM_THREADS": threads,
-        "GLIBC_TUNABLES": LARGE_MODELS,
+        "GLIBC_TUNABLES": LARGE_MODELS if spec.procs_per_worker == 1 else SHARDED_MODELS,
         "JE_ARROW_MALLOC_CONF": "background_thread:false",  # pyarrow's thread would prevent forking workers
         "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # required for deterministic matrix products on NVIDIA GPUs
         **shared,

@@ -26,6 +26,13 @@ Check = Callable[[str, Any], Any]  # (flag or variable name, value) -> validated
 def declared() -> list[click.Parameter]:
     return [
         _option("--workers", "N", "Number of workers. Default: one per GPU, or min(4, cores) without GPUs.", type=int),
+        _stored(
+            "--procs-per-worker",
+            "K",
+            "Processes per worker, for a model that the script shards over run.mesh().",
+            checks.from_1,
+            type=int,
+        ),
         _option("--min-workers", "N", "Pause training while there are fewer workers than this.  [1]", type=int),
         _option("--max-workers", "N", "Upper limit for `orch scale`. Default: no limit.", type=int),
         _option(

@@ -1,0 +1,199 @@
+"""The channels between the processes of one worker, with ``--procs-per-worker``.
+
+The process with local rank 0 is the member: only it talks to the leader and takes part in barriers. The others run the
+same script and follow its decisions. Their script threads meet at the same places in the same order, in three ways::
+
+    ranks.decided(place, act)       rank 0 calls `act`, and all get its result
+    ranks.gather(place, value)      all get everybody's value
+    with ranks.together(place):     all use their own links; if the view ends for one of them, it ends for all
+
+Every meeting is named, and ranks that arrive at different places fail with a LoopError instead of hanging. Never meet
+while holding a lock that a control thread needs. In a worker with one process, meetings cost nothing.
+
+The control threads have a second set of channels, on which nobody waits for an answer.
+"""
+
+import os
+import pickle
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from multiprocessing.connection import Connection
+from typing import Any, NoReturn, TypeVar
+
+import tenacity
+
+from orch_core.contracts.errors import LoopError, ViewBroken
+from orch_core.local import proc
+
+RANK_VARIABLE = "ORCH_LOCAL_RANK"
+ADDRESS_VARIABLE = "ORCH_LOCAL_RANKS_ADDRESS"  # the name of rank 0's abstract Unix socket
+REDIAL_S = 0.01
+KILLED_WITHIN_S = 30.0  # when one process dies, the agent kills the others much sooner than this
+SCRIPT, CONTROL = 0, 1
+
+_CREDENTIALS = struct.Struct("iII")  # the kernel's struct ucred: process, user and group
+_GREETING = struct.Struct("<II")  # the caller's rank, and which of its channels this is
+
+T = TypeVar("T")
+
+
+class LocalRanks:
+    """One process's connections to the other processes of its worker.
+
+    Rank 0 has a channel of each kind to every other rank, in order. The others have one of each kind, to rank 0.
+    """
+
+    def __init__(
+        self, rank: int = 0, size: int = 1, scripts: Sequence[Connection] = (), controls: Sequence[Connection] = ()
+    ) -> None:
+        self.rank, self.size = rank, size
+        self.controls = tuple(controls)  # only one thread may read each of them; send with `post`
+        self.pids: Sequence[int] = ()  # by rank
+        self.on_broken: Callable[[], None] = lambda: None  # makes the other ranks stop waiting for their links
+        self._scripts = tuple(scripts)
+        self._posting = threading.Lock()
+
+    def decided(self, place: str, act: Callable[[], T]) -> T:
+        """Call `act` on rank 0 only, and return its result on all ranks. If it raises ViewBroken, all ranks do."""
+        if self.size == 1:
+            return act()
+        if self.rank:
+            broken, value = self._receive(0, place)
+            if broken is not None:
+                raise ViewBroken(broken)
+            return value  # type: ignore[no-any-return]
+        try:
+            value = act()
+        except ViewBroken as error:
+            self._send(place, (str(error), None))
+            raise
+        self._send(place, (None, value))
+        return value
+
+    def gather(self, place: str, value: T) -> list[T]:
+        """Return the `value` of every rank, in order, on all ranks."""
+        if self.size == 1:
+            return [value]
+        if self.rank:
+            self._send(place, value)
+        return self.decided(place, lambda: [value, *(self._receive(at, place) for at in range(self.size - 1))])
+
+    @contextmanager
+    def together(self, place: str) -> Iterator[None]:
+        """Raise ViewBroken on all ranks if the block raises it on any. All ranks wait for each other at its end."""
+        try:
+            yield
+        except ViewBroken as error:
+            self.on_broken()
+            self.gather(place, str(error) or "the view has ended")
+            raise
+        if why := next(filter(None, self.gather(place, "")), ""):
+            raise ViewBroken(why)
+
+    def post(self, message: object) -> None:
+        """Send `message` from any thread to the control threads of the other ranks, or from those to that of rank 0."""
+        data = pickle.dumps(message)
+        with self._posting:
+            for channel in self.controls:
+                try:
+                    channel.send_bytes(data)
+                except OSError:
+                    pass  # that process has died, so the agent is about to kill this one
+
+    def has_lost_one(self) -> bool:
+        """Return whether another process of this worker has exited or is exiting."""
+        return any(proc.is_ending(pid) for rank, pid in enumerate(self.pids) if rank != self.rank)
+
+    def await_exits(self) -> None:
+        """On rank 0, wait until the other ranks have exited. Call this after the last meeting."""
+        for channel in () if self.rank else self._scripts:
+            channel.poll(None)
+
+    def _send(self, place: str, value: object) -> None:
+        data = pickle.dumps((place, value))
+        for at, channel in enumerate(self._scripts):
+            try:
+                channel.send_bytes(data)
+            except OSError:
+                self._lost(at, place)
+
+    def _receive(self, at: int, place: str) -> Any:
+        try:
+            theirs, value = pickle.loads(self._scripts[at].recv_bytes())
+        except (EOFError, OSError):
+            self._lost(at, place)
+        if theirs != place:
+            raise LoopError(
+                f"the processes of one worker have taken different paths: local rank {self.rank} is at {place}, and "
+                f"local rank {self._rank_at(at)} at {theirs}; all of them must run the same loops and calls"
+            )
+        return value
+
+    def _rank_at(self, at: int) -> int:
+        return 0 if self.rank else at + 1
+
+    def _lost(self, at: int, place: str) -> NoReturn:
+        """Wait to be killed with the process that has died. If that does not happen, it has exited with code 0."""
+        time.sleep(KILLED_WITHIN_S)
+        raise LoopError(f"local rank {self._rank_at(at)} has exited, while local rank {self.rank} is at {place}")
+
+
+_current = LocalRanks()
+
+
+def current() -> LocalRanks:
+    """Return this process's connections. Before :func:`connect`, it is the only process of its worker."""
+    return _current
+
+
+def connect(rank: int, size: int, address: str) -> LocalRanks:
+    """Wait for the other processes of this worker, connect to them, and make the result :func:`current`."""
+    global _current
+    if size > 1:
+        channels = _accept(size, f"\0{address}") if rank == 0 else _dial(rank, f"\0{address}")
+        scripts, controls = ([Connection(sock.detach()) for sock in kind] for kind in channels)
+        _current = LocalRanks(rank, size, scripts, controls)
+        _current.pids = _current.gather("the start", os.getpid())
+        os.register_at_fork(after_in_child=lambda: _close([*scripts, *controls]))
+    return _current
+
+
+def _accept(size: int, address: str) -> list[list[socket.socket]]:
+    found: dict[tuple[int, ...], socket.socket] = {}
+    with socket.create_server(address, family=socket.AF_UNIX, backlog=2 * size) as listener:
+        while len(found) < 2 * (size - 1):
+            sock, _ = listener.accept()
+            if _is_own_user(sock):
+                found[_GREETING.unpack(sock.recv(_GREETING.size, socket.MSG_WAITALL))] = sock
+            else:
+                sock.close()
+    return [[found[rank, kind] for rank in range(1, size)] for kind in (SCRIPT, CONTROL)]
+
+
+def _dial(rank: int, address: str) -> list[list[socket.socket]]:
+    channels = []
+    for kind in (SCRIPT, CONTROL):
+        sock = socket.socket(socket.AF_UNIX)
+        refused = tenacity.retry_if_exception_type(ConnectionRefusedError)  # rank 0 is still starting
+        tenacity.Retrying(retry=refused, wait=tenacity.wait_fixed(REDIAL_S))(sock.connect, address)
+        if not _is_own_user(sock):
+            raise PermissionError(f"another user's process listens on {address[1:]}")
+        sock.sendall(_GREETING.pack(rank, kind))
+        channels.append([sock])
+    return channels
+
+
+def _is_own_user(sock: socket.socket) -> bool:
+    """Return whether the peer runs as this user. Anybody can reach an abstract socket, and the messages are pickles."""
+    _, user, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    return bool(user == os.geteuid())
+
+
+def _close(channels: Sequence[Connection]) -> None:
+    """Close a forked child's copies of the channels, which would hide the exit of its parent from the other ranks."""
+    for channel in channels:
+        channel.close()

@@ -1,0 +1,67 @@
+"""The ``torch.distributed`` world of one worker's processes, over which PyTorch shards the model."""
+
+import os
+import socket
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.local.local_ranks import LocalRanks
+from orch_core.worker.settings import LOOPBACK
+
+
+class LocalMesh:
+    """The arrangement of a worker's processes in the dimensions "dp" and "tp".
+
+    Each process reads one *slice* of a shard's samples. Processes that split a layer between them (tensor parallelism)
+    read the same slice.
+    """
+
+    def __init__(self, ranks: LocalRanks) -> None:
+        self._ranks = ranks
+        self._mesh: DeviceMesh | None = None
+        self.tp = 1
+
+    @property
+    def slices(self) -> int:
+        return self._ranks.size // self.tp
+
+    @property
+    def slice(self) -> int:
+        """The index of the slice that this process reads."""
+        return self._ranks.rank // self.tp
+
+    def device_mesh(self, device: torch.device, tp: int) -> DeviceMesh:
+        """Return the mesh, and at the first call create the default process group. All local ranks must call this."""
+        if type(tp) is not int or tp < 1 or self._ranks.size % tp:
+            raise ConfigurationError(
+                f"run.mesh(tp={tp!r}): tp must divide the {self._ranks.size} processes of a worker (--procs-per-worker)"
+            )
+        if self._mesh is None:
+            self._init_process_group(device)
+            self.tp = tp
+            self._mesh = init_device_mesh(device.type, (self.slices, tp), mesh_dim_names=("dp", "tp"))
+        if tp != self.tp:
+            raise ConfigurationError(f"run.mesh(tp={tp}) after run.mesh(tp={self.tp}): a job has only one mesh")
+        return self._mesh
+
+    def _init_process_group(self, device: torch.device) -> None:
+        ranks, store = self._ranks, None
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+
+        def serve() -> int:
+            nonlocal store
+            listener = socket.create_server((LOOPBACK, 0))  # TCPStore by itself would listen on all interfaces
+            port: int = listener.getsockname()[1]
+            store = dist.TCPStore(
+                LOOPBACK, port, None, True, wait_for_workers=False, master_listen_fd=listener.detach()
+            )
+            return port
+
+        port = ranks.decided("run.mesh()", serve)
+        backend = dist.Backend.default_device_backend_map[device.type]
+        dist.init_process_group(
+            backend, store=store or dist.TCPStore(LOOPBACK, port), rank=ranks.rank, world_size=ranks.size
+        )
