@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
@@ -15,6 +15,9 @@ from orch_core.worker.settings import read_settings
 from orch_core.worker.state.recurrent_state import Carried
 from orch_core.worker.streams.mixing import mixed
 from orch_core.worker.streams.shuffling import shuffled
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 __all__ = ["Run", "attach", "init", "mixed", "shuffled"]
 
@@ -132,9 +135,31 @@ class Run:
         """Whether this is the main worker (`w0`), which should write logs and print messages.
 
         The value never changes while the process lives. If the main worker dies, the job has none until its replacement
-        has joined.
+        has joined. With ``--procs-per-worker`` it is true in only one process of that worker.
         """
         return self._session.is_main
+
+    def mesh(self, tp: int = 1) -> "DeviceMesh":
+        """Return this worker's processes as a device mesh, over which PyTorch can shard a model.
+
+        The worker's processes (``--procs-per-worker``) become the world of ``torch.distributed``. With one process, as
+        under plain Python, the mesh has one device. See docs/sharded-models.md::
+
+            mesh = run.mesh()
+            for block in model.blocks:
+                fully_shard(block, mesh=mesh["dp"])
+            fully_shard(model, mesh=mesh["dp"])
+
+        Args:
+            tp: The number of processes that split a layer between them (tensor parallelism).
+
+        Returns:
+            A mesh with the dimensions "dp", for ``fully_shard``, and "tp", for ``parallelize_module``.
+
+        Raises:
+            ConfigurationError: `tp` does not divide the number of processes, or differs from an earlier call's.
+        """
+        return self._session.mesh.device_mesh(self.device, tp)
 
     def prepare(self, *objects: Any) -> None:
         """Register the objects that joining workers receive and checkpoints contain. Call this before the loops.

@@ -37,6 +37,7 @@ from orch_core.worker.loops.loop_setup import ONE_TRAINING, Loops
 from orch_core.worker.seeds import fingerprint, seed_all
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.standalone import SummaryFile, standalone_bridge
+from orch_core.worker.state import local_shards
 from orch_core.worker.state.kept_local_variables import LoopVariables, check_names
 from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.recurrent_state import Carried, CarriedValues, Values
@@ -167,7 +168,7 @@ class Session:
 
     @property
     def is_main(self) -> bool:
-        return self.setting.place == 0
+        return self.setting.place == 0 and self.setting.local_rank == 0
 
     def prepare(self, *objects: Any) -> None:
         self.loops.check()
@@ -277,9 +278,10 @@ class Session:
     def _make_engine(self) -> GradientReducer:
         spec = self.setting.spec
         strategy = plugins.installed().make_sync(spec.sync, spec.sync_options)
-        parameters = zip(self.prepared.names, self.prepared.parameters, strict=True)
+        parameters = zip(self.prepared.names, map(local_shards.local, self.prepared.parameters), strict=True)
         layout = Layout.of(parameters, spec.bucket_bytes, aligned=strategy.is_mean)
         buffers = BufferLayout.of((buffer.name, buffer.tensor) for buffer in self.prepared.buffers)
+        overlap = "off" if self.prepared.is_sharded or spec.procs_per_worker > 1 else spec.overlap
         return GradientReducer(
             strategy,
             spec.sync,
@@ -288,7 +290,7 @@ class Session:
             seed=spec.seed,
             shards=spec.shards,
             carries=bool(self.carried.names),
-            options=TransportOptions(spec.transport, spec.overlap, self.setting.insecure, str(self.setting.folder)),
+            options=TransportOptions(spec.transport, overlap, self.setting.insecure, str(self.setting.folder)),
         )
 
     # ---------------------------------------------------------------- the end of the process

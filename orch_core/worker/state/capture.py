@@ -9,7 +9,7 @@ import hashlib
 import json
 import zlib
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -20,8 +20,9 @@ from torch import Tensor, nn
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.worker.accelerator import present
+from orch_core.worker.state import local_shards
 from orch_core.worker.state.digests import digests_of, raw
-from orch_core.worker.state.packing import Frozen, Packer, copied, shifted, tensors_in, unpack
+from orch_core.worker.state.packing import Frozen, Packer, copied, sharded_in, shifted, tensors_in, unpack
 from orch_core.worker.state.prepared_object_registry import Prepared, state_dicts
 
 VERSION = 1
@@ -29,11 +30,16 @@ VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class Captured:
-    """A captured training state, as a JSON header and a list of tensors. `names` labels the tensors for messages."""
+    """A captured training state, as a JSON header and a list of tensors. `names` labels the tensors for messages.
+
+    All tensors are plain. `like` has an entry for each one that is a local shard: by its index, the name of a parameter
+    whose local shard has the same region. Everything else, the header included, is equal on all local ranks.
+    """
 
     header: dict[str, Any]
     tensors: list[Tensor]
     names: list[str]
+    like: dict[int, str] = field(default_factory=dict)
 
     def blob(self) -> Blob:
         return Blob(self.header, self.tensors)
@@ -118,7 +124,7 @@ def _frozen(prepared: Prepared, *, late: bool, known: Collection[str] = ()) -> F
     others = ((name, obj, obj.state_dict) for name, obj in prepared.named_others().items())
     kept = ((f"keep({name})", obj, partial(value_of, obj)) for name, obj in sorted(prepared.kept.items()))
     wanted = [(n, read) for n, obj, read in chain(others, kept) if _is_read_late(obj) == late and n not in known]
-    return Frozen.of((name, read()) for name, read in wanted)
+    return Frozen.of(((name, read()) for name, read in wanted), prepared.sharded_like)
 
 
 def _is_read_late(obj: Any) -> bool:
@@ -132,7 +138,7 @@ def capture(prepared: Prepared, start: Start, apart: Collection[str] = ()) -> Ca
     The optimizer state of the sharded parameters named in `apart` is left out. Raises ConfigurationError for a value
     that cannot be serialized.
     """
-    packer = Packer(lambda tensor: prepared.name_of.get(id(tensor)))
+    packer = Packer(lambda tensor: prepared.name_of.get(id(tensor)), prepared.sharded_like)
     for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
         packer.add(parameter, name)
     for buffer, value in zip(prepared.buffers, start.buffers, strict=True):
@@ -155,11 +161,15 @@ def capture(prepared: Prepared, start: Start, apart: Collection[str] = ()) -> Ca
     }
     others.check()
     tensors, names = [*others.tensors, *late.tensors], [*others.names, *late.names]
-    return Captured(header, [*packer.tensors, *tensors], [*packer.names, *names])
+    like = packer.like | {len(packer.tensors) + index: name for index, name in others.like.items()}
+    like |= {len(packer.tensors) + len(others.tensors) + index: name for index, name in late.like.items()}
+    return Captured(header, [*packer.tensors, *tensors], [*packer.names, *names], like)
 
 
 def install(prepared: Prepared, blob: Blob) -> None:
     """Restore a captured state in place into the prepared objects.
+
+    For a sharded parameter, its gradient and its optimizer state, the state may have the local shard or the whole.
 
     Raises MalformedMessage if the state cannot be parsed, and ConfigurationError if it does not fit the objects.
     """
@@ -169,9 +179,11 @@ def install(prepared: Prepared, blob: Blob) -> None:
         if header["version"] != VERSION:
             raise MalformedMessage(f"a state has version {header['version']}; this program speaks version {VERSION}")
         _check_shapes(prepared, tensors)
+        if prepared.is_sharded:
+            _restore_sharding(prepared, header, tensors)
         with torch.no_grad():
             for parameter, value in zip(prepared.parameters, tensors[:count], strict=True):
-                parameter.copy_(value)
+                parameter.copy_(local_shards.sharded_like(value, parameter))
         for buffer, value in zip(prepared.buffers, tensors[count:first], strict=True):
             buffer.put(value)
         for parameter, requires, left in zip(
@@ -179,7 +191,7 @@ def install(prepared: Prepared, blob: Blob) -> None:
         ):
             if parameter.requires_grad != requires:
                 parameter.requires_grad_(requires)
-            parameter.grad = None if left is None else torch.empty_like(parameter).copy_(tensors[left]).detach()
+            parameter.grad = None if left is None else _copy_like(tensors[left], parameter, parameter.dtype)
         if "eval" in header:  # older checkpoints lack it
             resting = {*header["eval"]}
             for name, module in prepared.modules:
@@ -213,18 +225,36 @@ def install(prepared: Prepared, blob: Blob) -> None:
 
 
 def weights_sha256(models: Sequence[nn.Module]) -> str:
-    """Return the SHA-256 of the names, dtypes, shapes and bytes of the models' state dicts, sorted by name."""
+    """Return the SHA-256 of the names, dtypes, shapes and bytes of the models' state dicts, sorted by name.
+
+    Sharded tensors are gathered one at a time, so all local ranks must call this.
+    """
     digest = hashlib.sha256()
     for name, value in state_dicts(models):
         digest.update(f"{name} {str(value.dtype).removeprefix('torch.')} {list(value.shape)}\n".encode())
-        digest.update(raw(value))
+        digest.update(raw(local_shards.whole(value)))
     return digest.hexdigest()
+
+
+def _restore_sharding(prepared: Prepared, header: Mapping[str, Any], tensors: list[Tensor]) -> None:
+    """Replace the local shards of optimizers and other objects in `tensors` with DTensors."""
+    prepared.reshard()
+    by_name = dict(zip(prepared.names, prepared.parameters, strict=True))
+    for part, first in ((header["optimizers"], 0), (header["others"], header["others_from"])):
+        for index, name in sharded_in(part).items():
+            tensors[first + index] = local_shards.sharded_like(tensors[first + index], by_name[name])
+
+
+def _copy_like(value: Tensor, parameter: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return a copy of `value` with the device, memory format and sharding of `parameter`."""
+    made = torch.empty_like(parameter, dtype=dtype, requires_grad=False)
+    return made.copy_(local_shards.sharded_like(value, parameter)).detach()
 
 
 def _check_shapes(prepared: Prepared, tensors: Sequence[Tensor]) -> None:
     named = list(zip(prepared.names, prepared.parameters, strict=True))
     for (name, parameter), value in zip(named, tensors, strict=False):
-        if parameter.shape != value.shape or parameter.dtype != value.dtype:
+        if not local_shards.fits(value, parameter) or parameter.dtype != value.dtype:
             raise ConfigurationError(
                 f"parameter {name} is {parameter.dtype} {tuple(parameter.shape)} here and {value.dtype} "
                 f"{tuple(value.shape)} on the other workers: build the same model everywhere"
@@ -315,8 +345,8 @@ def place_like_parameter(values: Any, parameter: Tensor, *, counts_there: bool) 
 
     def placed(value: Any, key: Any = None) -> Any:
         match value:
-            case Tensor() if value.shape == parameter.shape and value.dim() > 0:
-                return torch.empty_like(parameter, dtype=value.dtype, requires_grad=False).copy_(value)
+            case Tensor() if local_shards.fits(value, parameter) and value.dim() > 0:
+                return _copy_like(value, parameter, value.dtype)
             case Tensor() if counts_there or not (known or key == "step"):
                 return value.to(parameter.device, copy=True)
             case Tensor():
@@ -354,7 +384,7 @@ def _put_back(obj: Any, value: Any) -> None:
             obj.set_state(value)
         case Tensor():
             with torch.no_grad():
-                obj.copy_(value)
+                obj.copy_(local_shards.sharded_like(value, obj))
         case dict():
             obj.clear()
             obj.update(copied(value))

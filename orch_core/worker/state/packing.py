@@ -18,15 +18,23 @@ from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.dataplane.tensors.dtypes import why_not
+from orch_core.worker.state import local_shards
+
+ParameterName = Callable[[Tensor], str | None]
 
 
 class Packer:
-    """A converter from values to JSON that collects their tensors by reference. `names` has the path of each tensor."""
+    """A converter from values to JSON that collects their tensors by reference. `names` has the path of each tensor.
 
-    def __init__(self, name_of: Callable[[Tensor], str | None] = lambda tensor: None) -> None:
+    Of a DTensor only the local shard is collected. `sharded_like` returns the name of a parameter that is sharded in
+    the same way, which `like` records by the tensor's index.
+    """
+
+    def __init__(self, name_of: ParameterName = lambda _: None, sharded_like: ParameterName = lambda _: None) -> None:
         self.tensors: list[Tensor] = []
         self.names: list[str] = []
-        self._name_of = name_of
+        self.like: dict[int, str] = {}
+        self._name_of, self._sharded_like = name_of, sharded_like
 
     def pack(self, value: Any, where: str) -> Any:
         """Return `value` as JSON in which tensors are indices into `tensors`. `where` is the value's path, for
@@ -38,7 +46,8 @@ class Packer:
             case None | bool():
                 return value
             case Tensor():
-                packed = {"tensor": self.add(value, where)}
+                index = self.add(value, where)
+                packed = {"tensor": index, "like": self.like[index]} if index in self.like else {"tensor": index}
                 return packed if value.is_cpu else {**packed, "there": True}
             case np.ndarray():
                 if value.dtype.hasobject:
@@ -64,6 +73,13 @@ class Packer:
         return self._pack_container(value, where)
 
     def add(self, tensor: Tensor, name: str) -> int:
+        if local_shards.is_sharded(tensor):
+            if (like := self._name_of(tensor) or self._sharded_like(tensor)) is None:
+                raise ConfigurationError(
+                    f"{name} is a DTensor, which orch can send and save only as a part of the training state that is "
+                    f"sharded like a prepared parameter: use its full_tensor()"
+                )
+            self.like[len(self.tensors)], tensor = like, local_shards.local(tensor)
         if why := why_not(tensor):
             raise ConfigurationError(f"{name} {why}")
         self.tensors.append(tensor.detach().resolve_conj().resolve_neg())
@@ -106,15 +122,16 @@ class Frozen:
     tensors: list[Tensor]
     names: list[str]
     versions: list[int]
+    like: dict[int, str]  # as in Packer
 
     @classmethod
-    def of(cls, values: Iterable[tuple[str, Any]]) -> "Frozen":
+    def of(cls, values: Iterable[tuple[str, Any]], sharded_like: ParameterName = lambda _: None) -> "Frozen":
         """Freeze pairs of a unique name and a value. Raise ConfigurationError for an unsupported value."""
-        packer = Packer()
+        packer = Packer(sharded_like=sharded_like)
         packed = {name: packer.pack(value, name) for name, value in values}
         small = [tensor.nbytes <= SMALL_BYTES for tensor in packer.tensors]
         tensors = [t.clone() if copied else t for t, copied in zip(packer.tensors, small, strict=True)]
-        return cls(packed, tensors, packer.names, [tensor._version for tensor in tensors])
+        return cls(packed, tensors, packer.names, [tensor._version for tensor in tensors], packer.like)
 
     def check(self) -> None:
         """Raise ConfigurationError if a large tensor was modified in place after the values were frozen."""
@@ -166,6 +183,17 @@ def tensors_in(values: Iterable[Any]) -> list[Tensor]:
         elif isinstance(value, Mapping):
             found += tensors_in(value.values())
     return found
+
+
+def sharded_in(raw: Any) -> dict[int, str]:
+    """Return, by index, the parameter like which each local shard in a packed value is sharded."""
+    match raw:
+        case {"tensor": int(index), "like": str(name)}:
+            return {index: name}
+        case list() | dict():
+            items = raw.values() if isinstance(raw, dict) else raw
+            return {index: name for item in items for index, name in sharded_in(item).items()}
+    return {}
 
 
 def shifted(raw: Any, by: int) -> Any:

@@ -16,6 +16,8 @@ from torch import Tensor, nn
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.dataplane.tensors.dtypes import why_not
 from orch_core.local.unwrapped_parameter_names import COMPILED, bare, true_names
+from orch_core.worker.internals import fsdp_state
+from orch_core.worker.state import local_shards
 from orch_core.worker.state.kept_local_variables import LoopVariables
 from orch_core.worker.state.recurrent_state import CarriedValues
 
@@ -85,6 +87,8 @@ class Prepared:
         self.buffers: list[NamedBuffer] = []
         self.name_of: dict[int, str] = {}  # id of a parameter -> its name
         self.modules: list[tuple[str, nn.Module]] = []
+        self.fsdp_modules: list[Any] = []  # those to which `fully_shard` has been applied
+        self._by_sharding: dict[object, str] = {}  # the name of the first parameter that is sharded in each way
         self._shape: list[tuple[nn.Module, list[int]]] = []
 
     # ---- registration by the script
@@ -139,6 +143,8 @@ class Prepared:
         if not self.models:
             raise ConfigurationError("nothing to train: call run.prepare(model, optimizer) before run.epochs()")
         self.closed = True
+        self.fsdp_modules = fsdp_state.managed(module for model in self.models for module in model.modules())
+        self.reshard()
         seen: set[int] = set()
         called = self._true_names()
         for prefix, model in self._numbered():
@@ -162,7 +168,28 @@ class Prepared:
                     self.others.append(ExtraState(f"{EXTRA_STATE}{prefix}{inside}", module))
                 self._shape.append((module, _ids(module)))
                 self.modules.append((f"{prefix}{bare(f'{path}.').rstrip('.')}", module))
+        for name, parameter in zip(self.names, self.parameters, strict=True):
+            if local_shards.is_sharded(parameter):
+                self._by_sharding.setdefault(local_shards.sharding(parameter), name)
         self.check()
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether any parameter is a DTensor."""
+        return bool(self._by_sharding)
+
+    def sharded_like(self, tensor: Tensor) -> str | None:
+        """Return the name of a parameter that is sharded like the DTensor `tensor`, or None if there is none."""
+        return self._by_sharding.get(local_shards.sharding(tensor))
+
+    def reshard(self) -> None:
+        """Make FSDP drop the whole weights that it has gathered. This is not a collective.
+
+        After a forward pass without a backward pass FSDP keeps them in place of the parameters, and would still use
+        them after the next update.
+        """
+        for module in self.fsdp_modules:
+            module.reshard()
 
     def _numbered(self) -> Iterator[tuple[str, nn.Module]]:
         """Yield each model with the prefix for the names of its tensors."""
@@ -175,6 +202,7 @@ class Prepared:
 
     def check(self) -> None:
         """Raise LoopError if parameters or modules changed since :meth:`close`, or an optimizer has an unknown one."""
+        self.reshard()
         for module, ids in self._shape:
             if ids != _ids(module):
                 raise LoopError(self._what_changed(module))
@@ -218,8 +246,9 @@ class Prepared:
 
     @property
     def model(self) -> dict[str, Tensor]:
-        """The parameters and buffers by name, which are the first tensors of a captured state."""
-        tensors = {name: parameter.detach() for name, parameter in zip(self.names, self.parameters, strict=True)}
+        """The parameters and buffers by name, which are the first tensors of a captured state: local shards."""
+        named = zip(self.names, self.parameters, strict=True)
+        tensors = {name: local_shards.local(parameter).detach() for name, parameter in named}
         return tensors | {buffer.name: buffer.tensor for buffer in self.buffers}
 
     def layout(self) -> list[dict[str, str]]:

@@ -14,7 +14,8 @@ from torch import Tensor
 
 from orch_core.contracts.errors import LoopError
 from orch_core.worker.accelerator import Streams
-from orch_core.worker.internals import zero_grad_patch
+from orch_core.worker.internals import fsdp_state, zero_grad_patch
+from orch_core.worker.state import local_shards
 from orch_core.worker.state.prepared_object_registry import NamedBuffer, Prepared
 
 STEPS_BELONG = (
@@ -32,6 +33,12 @@ CLOSURES = (
 SECOND_BACKWARD = (
     "a loop over run.loader() has one loss.backward() for each batch; add the losses up before it, or "
     "write `for batch in run.batches(...):`, where each `for x, y in batch:` has its own"
+)
+
+WITHHELD = (
+    "a pass has ended with gradients that FSDP has not reduced, and they would be added to another shard's: leave out "
+    "set_requires_gradient_sync(False), or set it to True before the pass's last backward(). To accumulate gradients, "
+    "use more --shards"
 )
 
 RememberError = Callable[[LoopError], LoopError]
@@ -84,12 +91,32 @@ class Gradients:
         self._in_pass = True
 
     def end_pass(self) -> list[Tensor | None]:
-        """End the pass and return its gradients. Raises LoopError if a parameter has changed since the step began."""
+        """End the pass and return its gradients' local shards. Raises LoopError if a parameter has changed in it."""
         self._in_pass, self._backward = False, None
         self._streams.join()
         if [parameter._version for parameter in self._parameters] != self._versions:
             raise self._remember_error(self._changed())
-        return [parameter.grad for parameter in self._parameters]
+        if not self._prepared.is_sharded:
+            return [parameter.grad for parameter in self._parameters]
+        if fsdp_state.withholds_gradients(self._prepared.fsdp_modules):
+            raise self._remember_error(LoopError(WITHHELD))
+        return [local_shards.local_gradient(parameter.grad, parameter) for parameter in self._parameters]
+
+    def write_mean(self, write: Callable[[Sequence[Tensor], Sequence[Tensor | None]], None]) -> None:
+        """Call ``write(parameters, left)``, which sets `.grad` of plain tensors to the step's mean plus `left`.
+
+        Sharded parameters are represented by their local shards, whose gradients they then take over without a copy.
+        """
+        if not self._prepared.is_sharded:
+            write(self._parameters, self.left)
+            return
+        self._prepared.reshard()
+        plain = [local_shards.local(parameter).detach() for parameter in self._parameters]
+        for shard, parameter in zip(plain, self._parameters, strict=True):  # a step's only pass leaves the mean there
+            shard.grad, parameter.grad = local_shards.local_gradient(parameter.grad, parameter), None
+        write(plain, [*map(local_shards.local_gradient, self.left, self._parameters)])
+        for parameter, shard in zip(self._parameters, plain, strict=True):
+            parameter.grad = None if shard.grad is None else local_shards.sharded_like(shard.grad, parameter)
 
     def leave_pass(self) -> None:
         """Mark that no pass is running, however the inner loop has ended."""
@@ -151,6 +178,7 @@ class Gradients:
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         self.stepped = True
+        self._prepared.reshard()
         if not self._in_pass:
             return
         kind = type(optimizer).__name__

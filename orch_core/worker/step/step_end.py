@@ -217,7 +217,7 @@ class StepEnd:
         state.epoch.totals.add(totals, before.size / results.shards)
         self._gradients.leave_pass()
         state.carried.apply(reducer.carried(results))
-        reducer.write(results, self._prepared.parameters, self._gradients.left, keep=keep)
+        self._gradients.write_mean(lambda parameters, left: reducer.write(results, parameters, left, keep=keep))
         if names := reducer.write_buffers(results, self._prepared.buffer_tensors()):
             self._warn_of_changed_buffers(names)
 

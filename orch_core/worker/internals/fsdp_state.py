@@ -1,0 +1,47 @@
+"""Queries about modules that ``fully_shard`` manages, for which PyTorch has only private interfaces."""
+
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from torch import nn
+
+
+def managed(modules: Iterable[nn.Module]) -> list[Any]:
+    """Return those of `modules` to which ``fully_shard`` has been applied."""
+    packages = map(sys.modules.get, ("torch.distributed.fsdp", "torch.distributed._composable.fsdp"))
+    kinds = tuple(package.FSDPModule for package in packages if hasattr(package, "FSDPModule"))  # type: ignore[union-attr]
+    return [module for module in modules if isinstance(module, kinds)]
+
+
+def averaged_over(modules: Iterable[Any]) -> dict[int, set[int]]:
+    """Return, by the id of each parameter of FSDP `modules`, the local ranks over which its gradient is averaged."""
+    found = {}
+    for group in _groups(modules):
+        ranks = {*group.mesh_info.mesh.mesh.flatten().tolist()}
+        found |= {id(parameter.sharded_param): ranks for parameter in group.fsdp_params}
+    return found
+
+
+def has_own_divisor(modules: Iterable[Any]) -> bool:
+    """Return whether ``set_gradient_divide_factor`` has replaced the mean of any of the FSDP `modules`."""
+    return any(getattr(group, "gradient_divide_factor", None) is not None for group in _groups(modules))
+
+
+def withholds_gradients(modules: Iterable[Any]) -> bool:
+    """Return whether FSDP holds gradients that are not in `.grad`, as after ``set_requires_gradient_sync(False)``."""
+    return any(
+        group._partial_reduce_output is not None or any(map(_is_unreduced, group.fsdp_params))
+        for group in _groups(modules)
+    )
+
+
+def _is_unreduced(parameter: Any) -> bool:
+    gathered = getattr(parameter, "_unsharded_param", None)
+    return parameter.unsharded_accumulated_grad is not None or (gathered is not None and gathered.grad is not None)
+
+
+def _groups(modules: Iterable[Any]) -> Sequence[Any]:
+    states = [module._get_fsdp_state() for module in modules]
+    listed = (getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group] for state in states)
+    return [group for groups in listed for group in groups if group is not None]
