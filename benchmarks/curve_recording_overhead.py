@@ -3,7 +3,8 @@
     python benchmarks/curve_recording_overhead.py [--workers 2] [--width 512] [--steps 3000] [--json]
 
 Recording cannot be switched off, and two jobs differ by more than it costs. So the benchmark compares processor times
-within one job: that of recording in all workers, plus that of the agent's merging, with that of the workers' steps.
+within one job: that of recording in all workers, plus that of the agent's thread that stores the rows, with that of the
+workers' steps. The job is too short for merging, whose time is measured separately and added.
 Target: 1 %.
 """
 
@@ -15,20 +16,22 @@ import time
 from pathlib import Path
 
 from orch_core.curves import compaction
-from orch_core.curves.file_format import OPEN
-from orch_core.curves.writer import CurveWriter
+from orch_core.curves.file_format import OPEN, STEP, VERSION, Block, encode
+from orch_core.curves.open_files import OpenFiles
 from orch_core.testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "timed_recording.py"
 LIMIT_PERCENT = 1.0
-MERGED_STEPS, JOB_S = 50_000, 240.0
+MERGED_STEPS, STEPS_PER_LINE, JOB_S = 50_000, 100, 240.0
 
 
-def merging_s(run: Path, workers: int) -> float:
-    """Return the processor time that an agent needs to merge one step, which the workers take turns to write."""
-    writers = [CurveWriter(run, f"w{number}.1") for number in range(workers)]
-    for step in range(MERGED_STEPS):
-        writers[step % workers].step(1, step, {"loss": 1 / (step + 3), "accuracy": step / 77_777, "lr": 1e-3})
+def merging_s(run: Path) -> float:
+    """Return the processor time that an agent needs to merge one step."""
+    files = OpenFiles(run)
+    for first in range(0, MERGED_STEPS, STEPS_PER_LINE):
+        steps = [*range(first, first + STEPS_PER_LINE)]
+        values = {name: [1 / (step + 3) for step in steps] for name in ("loss", "accuracy", "lr")}
+        files.append(encode(Block(VERSION, STEP, 1, steps, [time.time() for _ in steps], values)))
     began = time.thread_time()
     compaction.compact(sorted(run.glob(OPEN)))
     return (time.thread_time() - began) / MERGED_STEPS
@@ -47,15 +50,17 @@ def main() -> int:
             ended = job.finish(JOB_S)
         assert ended.code == 0 and ended.summary is not None, ended.output
         timed = [json.loads(file.read_text()) for file in folder.glob("timed-*.json")]
-        merged_s = merging_s(folder / "curves" / "run", options.workers)
+        merged_s = merging_s(folder / "curves" / "run")
     recording_s, script_s = (sum(one[key] for one in timed) / options.steps for key in ("recording_s", "script_s"))
+    storing_s = max(one["storing_s"] for one in timed) / options.steps
     result = {
-        "version": 1,
+        "version": 2,
         "steps_per_s": round(ended.summary["steps_per_s"], 1),
         "step_us": round(1e6 * script_s),
         "recording_us": round(1e6 * recording_s, 1),
+        "storing_us": round(1e6 * storing_s, 1),
         "merging_us": round(1e6 * merged_s, 1),
-        "percent": round(100 * (recording_s + merged_s) / script_s, 2),
+        "percent": round(100 * (recording_s + storing_s + merged_s) / script_s, 2),
     }
     print(json.dumps(result) if options.json else "\n".join(f"{key}: {value}" for key, value in result.items()))
     return 0 if result["percent"] <= LIMIT_PERCENT else 1

@@ -26,6 +26,13 @@ def timed(*arguments: Any, **options: Any) -> None:
     spent_s.append(ended - began - (time.thread_time() - ended))  # less one reading of the clock
 
 
+def storing_s() -> float:
+    """Return the processor time of the agent's thread that stores the curves."""
+    agent = json.loads(Path(os.environ["ORCH_JOB_FOLDER"], "job.json").read_text())["agent_pid"]
+    [thread] = [one for one in Path(f"/proc/{agent}/task").iterdir() if (one / "comm").read_text() == "orch-curves\n"]
+    return int((thread / "schedstat").read_text().split()[0]) / 1e9
+
+
 CurveRecorder.step = timed  # type: ignore[method-assign]
 run = orch.init()
 data = TensorDataset(torch.randn(9600, 64), torch.randint(0, 10, (9600,)))
@@ -42,6 +49,6 @@ for _ in run.epochs(steps=WARM_STEPS + steps):
         run.log(lr=1e-3)
         if run.step == WARM_STEPS:
             spent_s.clear()
-            began_s = time.thread_time()
-result = {"recording_s": sum(spent_s), "script_s": time.thread_time() - began_s}
+            began_s, stored_s = time.thread_time(), storing_s()
+result = {"recording_s": sum(spent_s), "script_s": time.thread_time() - began_s, "storing_s": storing_s() - stored_s}
 Path(f"timed-{os.environ['ORCH_WORKER']}.json").write_text(json.dumps(result))

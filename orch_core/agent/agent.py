@@ -138,6 +138,8 @@ class Agent:
         self._leader_connection = LeaderConnection(
             self._reporter, leaders, None if part is None else part.cluster_state
         )
+        sends = display.offer if cluster is not None and cluster.prints_records else None
+        self._curves = CurveKeeper(run_folder(folder.path, job.started_at), sends)
         self._workers: LocalWorkers
         if job.spec.mode and not self._submits:
             address = HOST if part is None else part.address
@@ -153,6 +155,7 @@ class Agent:
                 self._pump,
                 self._fork_server,
                 self._reporter,
+                self._curves,
                 self,
                 () if part is None else inherited(part.cluster_state, self._reporter.agent, time.monotonic()),
             )
@@ -160,8 +163,6 @@ class Agent:
         events = EventLog(folder.path / "events.jsonl", display.announce)
         is_watched = (part is not None and part.is_watched) or (cluster is not None and cluster.is_watched)
         self._event_reporter = EventReporter(job, events, self._id, self._submits if is_watched else None)
-        sends = display.offer if cluster is not None and cluster.prints_records else None
-        self._curves = CurveKeeper(run_folder(folder.path, job.started_at), sends)
         self._duties = None if cluster is None else ClusterDuties(folder, job, cluster, self._coordinators, self)
         self._retires_until: float | None = None  # the submitting host leaves the job, at the latest at this time
         self._was_led = False  # when the loop ended
@@ -262,7 +263,6 @@ class Agent:
         """Handle a new cluster state or progress report from the leader."""
         if cluster_state is not None:
             self._event_reporter.on_update(cluster_state, self._workers.processes)
-            self._curves.on_checkpoints(cluster_state.checkpoints)
         if progress is not None:
             self._event_reporter.measure(self._leader_connection.cluster_state, progress)
         if self._duties is not None:

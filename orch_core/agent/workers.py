@@ -14,6 +14,7 @@ from typing import Any, assert_never
 
 from orch_core.agent.device_reports import DeviceReports, check_timeout_s
 from orch_core.agent.folder import JobFolder
+from orch_core.agent.report.curve_keeper import CurveKeeper
 from orch_core.agent.report.status_and_summary import ExitRecord, Reporter, read_failure
 from orch_core.agent.report.step_telemetry_export import Journals
 from orch_core.agent.spawn import orphan_guardian
@@ -32,6 +33,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Stacks
+from orch_core.curves.shared_buffer import VARIABLE as CURVES
 from orch_core.local.death_detection_lock import VARIABLE as LIFELINE
 from orch_core.local.death_detection_lock import Lifeline
 from orch_core.local.exit_report import VARIABLE as EXIT_REPORT
@@ -71,13 +73,14 @@ class Workers:
         pump: LogPump,
         fork_server: ForkServer | None,
         reporter: Reporter,
+        curves: CurveKeeper,
         supervisor: Supervisor,
         processes: tuple[Process, ...] = (),
     ) -> None:
         self.processes = processes
         self._folder, self._job, self._program, self._environment = folder, job, program, environment
         self._spawner, self._pump, self._fork_server = spawner, pump, fork_server
-        self._reporter, self._supervisor = reporter, supervisor
+        self._reporter, self._curves, self._supervisor = reporter, curves, supervisor
         self._forks: dict[WorkerId, PendingFork] = {}
         self._children: dict[WorkerId, Child] = {}
         self._watches: dict[WorkerId, DeathWatch] = {}
@@ -218,6 +221,7 @@ class Workers:
             env[LIFELINE] = lifeline.path
         if (journal := self.journals.open(worker)) is not None:
             env[JOURNAL] = journal
+        env[CURVES] = self._curves.open(worker)
         try:
             self._exit_reports[worker] = ExitReport()
             env[EXIT_REPORT] = self._exit_reports[worker].path
@@ -324,6 +328,7 @@ class Workers:
 
     def _close_reports(self, worker: WorkerId) -> None:
         self._device_reports.close(worker)
+        self._curves.ended(worker)
         if (report := self._exit_reports.pop(worker, None)) is not None:
             report.close()
 

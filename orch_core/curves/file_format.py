@@ -2,7 +2,7 @@
 
 ::
 
-    curves/RUN/open-WRITER-000000.jsonl            appended to by one process
+    curves/RUN/open-WRITER-000000.jsonl            appended to by one agent
     curves/RUN/steps-000000004096-000000.jsonl     rows of the 4096 steps from that one on; replaced atomically
 
 RUN is the id of one start of the job, as in the names of its checkpoints. Neither the files' nor the lines' order has a

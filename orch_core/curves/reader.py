@@ -15,6 +15,8 @@ from numpy.typing import NDArray
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.curves.file_format import EVALUATION, FOLDER, MERGED, OPEN, RESUME, STEP, Block, read_file, run_id
 
+_CHECKPOINT = re.compile(r"-step-(\d+)-(\d+)")  # in a checkpoint's name: its step and its view
+
 
 @dataclass(frozen=True, slots=True)
 class Curve:
@@ -58,16 +60,16 @@ def read(folders: Sequence[Path], started_at: float, *, asked: Sequence[str] = (
     Raises:
         ConfigurationError: A file cannot be read, or has a later version of the format.
     """
-    run = run_id(started_at)
+    run, origin = run_id(started_at), ""
     runs: dict[str, tuple[Curves, int]] = {}  # the newest first, each with the step at which it left its predecessor
     try:
         while run and run not in runs:
-            own = _of_run([folder / FOLDER / run for folder in folders])
+            own = _of_run([folder / FOLDER / run for folder in folders], origin)
             began = min((int(curve.step[0]) for curve in own.steps.values()), default=math.inf)
             # Workers may have read different checkpoints. The newest counts, unless the run has gone back before it.
             read_ones = {one.checkpoint: one.step for one in sorted(own.resumes, key=lambda one: one.step)}
             offered = {name: step for name, step in read_ones.items() if not name.startswith(run)}
-            offered = offered or {name: int(at[1]) for name in asked if (at := re.search(r"-step-(\d+)-", name))}
+            offered = offered or {name: int(at[1]) for name in asked if (at := _CHECKPOINT.search(name))}
             origin = next((name for name in reversed([*offered]) if offered[name] <= began), "")
             resumes = tuple(one for one in own.resumes if one.checkpoint == origin or one.checkpoint.startswith(run))
             runs[run] = replace(own, resumes=resumes), offered.get(origin, 0)
@@ -90,25 +92,51 @@ def _blocks(run: Path) -> Iterator[Block]:
             yield from read_file(file)
 
 
-def _of_run(folders: Sequence[Path]) -> Curves:
-    """Return the curves of one run, from its folders on all hosts."""
+def _of_run(folders: Sequence[Path], continued: str) -> Curves:
+    """Return the curves of one run, from its folders on all hosts. A later run may have `continued` a checkpoint."""
     columns: defaultdict[tuple[str, str], _Columns] = defaultdict(_Columns)
     resumes: dict[str, Resume] = {}
-    began: dict[int, int] = {}  # the first recorded step of each view
+    firsts: dict[int, tuple[int, float]] = {}  # the first recorded step of each view, and its time
     for block in chain.from_iterable(map(_blocks, folders)):
         if block.kind == STEP:
-            began[block.view] = min(block.step[0], began.get(block.view, block.step[0]))
+            first = block.step[0], block.time[0]
+            firsts[block.view] = min(first, firsts.get(block.view, first))
         if block.kind == RESUME:
             new = Resume(block.step[-1], block.time[-1], block.checkpoint)
             resumes[new.checkpoint] = max(new, resumes.get(new.checkpoint, new), key=lambda one: one.time)
         for name in block.values:
             columns[block.kind, name].add(block, name)
-    curves = {key: found.curve(began, earliest=key[0] == EVALUATION) for key, found in sorted(columns.items())}
+    own = [one for one in resumes.values() if one.checkpoint.startswith(folders[0].name)]
+    void = _dead_ends(firsts, own, continued)
+    began = {view: step for view, (step, _) in firsts.items() if view not in void}
+    curves = {key: found.curve(began, void, earliest=key[0] == EVALUATION) for key, found in sorted(columns.items())}
     steps, evaluations = (
         {name: curve for (kind, name), curve in curves.items() if kind == wanted and len(curve.step)}
         for wanted in (STEP, EVALUATION)
     )
     return Curves(steps, evaluations, tuple(sorted(resumes.values(), key=lambda one: one.time)))
+
+
+def _dead_ends(firsts: Mapping[int, tuple[int, float]], resumes: Sequence[Resume], continued: str) -> list[int]:
+    """Return the views that went back before a checkpoint, which was continued later all the same.
+
+    That happens if a checkpoint is unreadable for a while, or if the user chooses it. `resumes` are those from the
+    run's own checkpoints.
+    """
+    views, void = sorted(firsts), list[int]()
+    while views:
+        if found := _CHECKPOINT.search(continued):
+            step, written_in = int(found[1]), int(found[2])
+            # A member may record the last step before a checkpoint in the next view, without having gone back.
+            back = [view for view in views if view > written_in and firsts[view][0] < step - 1]
+            while back and views and views[-1] >= back[0]:
+                void.append(views.pop())
+        if len(views) < 2:
+            break
+        (step, until), since = firsts[views.pop()], firsts[views[-1]][1]
+        restored = [one for one in resumes if one.step <= step and since < one.time <= until]
+        continued = max(restored, key=lambda one: one.step).checkpoint if restored else continued
+    return void
 
 
 class _Columns:
@@ -125,8 +153,8 @@ class _Columns:
         self._time.fromlist(block.time)
         self._value.fromlist(block.values[name])
 
-    def curve(self, began: Mapping[int, int], *, earliest: bool) -> Curve:
-        """Return one point per step, without those that a later view has abandoned by beginning before them.
+    def curve(self, began: Mapping[int, int], void: Sequence[int], *, earliest: bool) -> Curve:
+        """Return one point per step, without the `void` views, and without points before which a later view began.
 
         The `earliest` of repeated rows counts, or else that of the latest view and its first member.
         """
@@ -134,6 +162,7 @@ class _Columns:
         views = sorted(began)
         limits = np.minimum.accumulate([math.inf, *(began[one] for one in reversed(views))])[::-1]
         is_kept = found.step <= limits[np.searchsorted(views, view, side="right")]
+        is_kept &= ~np.isin(view, void)
         found, view, leads = found[is_kept], view[is_kept], np.asarray(self._leads)[is_kept]
         if (np.diff(found.step) > 0).all():
             return found

@@ -68,6 +68,7 @@ class Session:
             "keep_best": spec.keep_best,
             "per_worker_batches": spec.per_worker_batches,
         }
+        curves = CurveRecorder(setting, bridge)
         self._checkpoints = Checkpoints(
             self._open_checkpoints if spec.checkpoint else None,
             Policy(
@@ -80,10 +81,10 @@ class Session:
             ),
             bridge.tell_now,
             lambda: bridge.news,
+            curves.flush,
         )
         self.carried = CarriedValues(lambda: self.device)
         self.variables = LoopVariables()
-        curves = CurveRecorder(setting, bridge)
         self.steps = StepDriver(spec, bridge, self.prepared, self._make_engine, self._checkpoints, self.carried, curves)
         self.loops = Loops(self)
         self.gathering = Gathering(self.loops, setting.worker, is_main=setting.place == 0)

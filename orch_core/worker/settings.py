@@ -13,6 +13,7 @@ from orch_core.contracts.device_messages import DeviceBrief
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, slot_and_incarnation, worker_id
 from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
+from orch_core.curves import shared_buffer
 from orch_core.local import exit_report
 from orch_core.plugins import checkpoint_location
 
@@ -36,6 +37,7 @@ class WorkerSettings:
     started_at: float = field(default_factory=time.time)
     exit_report: str = ""  # the path of the file for a last report to the agent
     devices: DeviceBrief = field(default_factory=DeviceBrief)
+    curves: str = ""  # the address of the buffer through which the agent receives logged values
 
     @property
     def alone(self) -> bool:
@@ -91,6 +93,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         started_at=job.started_at,
         exit_report=environment.get(exit_report.VARIABLE, ""),
         devices=brief,
+        curves=environment.get(shared_buffer.VARIABLE, ""),
     )
 
 

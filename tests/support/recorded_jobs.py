@@ -1,7 +1,8 @@
 """Job folders with curves, written without training."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from orch_core.contracts import codec
@@ -10,9 +11,20 @@ from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.curves import file_format
 from orch_core.curves.compaction import STEPS_PER_FILE
 from orch_core.curves.file_format import STEP, VERSION, Block
+from orch_core.curves.open_files import OpenFiles
+from orch_core.curves.shared_buffer import CurveBuffer, CurveWriter
 
 STARTED_AT = 1_800_000_000.0
 STEP_S = 0.25
+
+
+@contextmanager
+def recording(folder: Path, started_at: float = STARTED_AT) -> Iterator[CurveWriter]:
+    """Yield a worker's writer, and afterwards store its rows in the job's `folder`, as an agent does."""
+    with closing(CurveBuffer()) as buffer:
+        yield CurveWriter(buffer.address)
+        lines = b"".join(map(file_format.encode, file_format.merge(buffer.take())))
+    OpenFiles(file_format.run_folder(folder, started_at)).append(lines)
 
 
 def finished_job(

@@ -1,145 +1,143 @@
-"""The agent's upkeep of recorded curves: flushing them to disk, merging them, and sending them to the submitting host.
+"""The agent's thread that writes its workers' curves to files, merges the files, and sends rows to the submitting host.
 
-A host of `orch run --on` prints new rows into its output, which every launcher backend fetches. All hosts do, so the
-rows that a dying host has not printed yet arrive from the others.
+Workers never touch these files, so a disk that hangs does not hold up training.
 """
 
-import json
 import logging
 import os
-import re
-import secrets
+import select
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
+from orch_core.agent.report.curve_lines_for_submit_host import CurveSender
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import WorkerId
 from orch_core.curves import compaction, file_format
-from orch_core.curves.file_format import OPEN, Block
-from orch_core.curves.writer import OpenFiles
+from orch_core.curves.open_files import OpenFiles
+from orch_core.curves.shared_buffer import CurveBuffer
 from orch_core.local.priority import lower_priority
 
-SEND_S, FLUSH_S = 0.5, 10.0
+STORE_S, FLUSH_S = 0.5, 10.0
 CLOSE_S = 10.0  # how long shutdown waits for the disk; files that are not merged can be read all the same
-LINE_BYTES, NUMBER_BYTES = 3700, 25  # keep lines below the 4 KiB that a pipe passes on in one piece
-LINE = re.compile(rb"^orch: curves ([0-9a-f]+) (.*?)\r?\n", re.MULTILINE)
+UNSTORED_BYTES = 16 * 1024 * 1024  # of lines that wait for a full disk; later ones are dropped
 
 logger = logging.getLogger(__name__)
 
 
 class CurveKeeper:
-    """The thread that looks after the curves in the folder `run`.
+    """The thread that looks after the curves in the folder `run`. The agent's loop calls the public methods.
 
     `send` prints messages for the submitting host, or returns False if it has no room for them yet.
     """
 
     def __init__(self, run: Path, send: Callable[[Sequence[str]], bool] | None = None) -> None:
-        self._run, self._send = run, send
-        self._sent: dict[Path, int] = {}  # bytes of each open file
-        self._checkpoints: Sequence[str] = ()
+        self._run, self._files = run, OpenFiles(run)
+        self._sender = None if send is None else CurveSender(run, send)
+        self._buffers: dict[WorkerId, CurveBuffer] = {}
+        self._ended: set[WorkerId] = set()
+        self._unstored = b""
         self._flush_at = time.monotonic() + FLUSH_S
         self._is_closing = False
-        self._wakeup = threading.Event()
+        self._error = ""  # the last one, which is not logged again
+        self._pipe: tuple[int, int] | None = None  # wakes the thread
         self._thread = threading.Thread(target=self._keep, name="curves", daemon=True)
 
     def start(self) -> None:
+        self._pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._thread.start()
 
-    def on_checkpoints(self, checkpoints: Sequence[str]) -> None:
-        """Flush at once after a new checkpoint, because a resume does not repeat the steps before it."""
-        if checkpoints != self._checkpoints:
-            self._checkpoints, self._flush_at = checkpoints, 0.0
-            self._wakeup.set()
+    def open(self, worker: WorkerId) -> str:
+        """Create the buffer of a new worker and return its address, or "" if there is no shared memory."""
+        try:
+            buffer = CurveBuffer("" if self._pipe is None else f"/proc/{os.getpid()}/fd/{self._pipe[1]}")
+        except OSError as error:
+            logger.warning("event=curves-not-kept why=%r", str(error))
+            return ""
+        self._buffers[worker] = buffer
+        return buffer.address
+
+    def ended(self, worker: WorkerId) -> None:
+        """Store the last rows of a worker that has exited, and then free its buffer."""
+        self._ended.add(worker)
+        self._wake()
 
     def close(self) -> None:
-        """Send and merge all that remains. Call this when nothing writes any more."""
+        """Store, send and merge all that remains. Call this when nothing writes any more."""
         self._is_closing = True
-        self._wakeup.set()
-        if self._thread.ident is not None:
+        self._wake()
+        if self._pipe is not None:
             self._thread.join(CLOSE_S)
+            if not self._thread.is_alive():
+                pipe, self._pipe = self._pipe, None
+                for end in pipe:
+                    os.close(end)
+
+    def _wake(self) -> None:
+        if self._pipe is not None:
+            with suppress(BlockingIOError):
+                os.write(self._pipe[1], b"!")
 
     def _keep(self) -> None:
+        assert self._pipe is not None
         lower_priority()
+        with suppress(OSError):
+            Path("/proc/thread-self/comm").write_text("orch-curves")  # shown by top, and found by the benchmark
+        (woken := select.poll()).register(self._pipe[0], select.POLLIN)
         is_last = False
         while not is_last:
-            self._wakeup.wait(FLUSH_S if self._send is None else SEND_S)
-            self._wakeup.clear()
+            if woken.poll(1000 * STORE_S):
+                os.read(self._pipe[0], 4096)
             is_last = self._is_closing
-            try:
-                self._look(is_last=is_last)
-            except (OSError, ConfigurationError) as error:
-                logger.warning("event=curves-not-kept why=%r", str(error))
+            self._look(is_last=is_last)
 
     def _look(self, *, is_last: bool) -> None:
-        full = compaction.full_files(self._run)  # before sending, so that no row is merged unsent
-        while self._send is not None and not self._send_new_rows(self._send):
-            if not is_last:
-                full = []
-                break
-            time.sleep(SEND_S)
+        ended, buffers = self._ended.copy(), self._buffers.copy()  # in this order, and before their rows are taken
+        for buffer in buffers.values():
+            buffer.note_request()
+        blocks = file_format.merge(block for buffer in buffers.values() for block in buffer.take())
+        if len(self._unstored) < UNSTORED_BYTES:
+            self._unstored += b"".join(map(file_format.encode, blocks))
+        is_due, is_sent = time.monotonic() >= self._flush_at, False
+        try:
+            if self._unstored:
+                self._files.append(self._unstored)
+                self._unstored = b""
+            is_sent = self._send(is_last=is_last)
+            if is_due or is_last or any(buffer.awaits_flush for buffer in buffers.values()):
+                for file in self._run.glob(file_format.OPEN):
+                    with file.open("rb") as opened:
+                        os.fdatasync(opened)
+        except (OSError, ConfigurationError) as error:
+            self._warn(error)
+        for worker, buffer in buffers.items():
+            buffer.answer()  # also after an error, because checkpoints matter more than curves
+            if is_last or worker in ended:
+                self._buffers.pop(worker).close()
+        self._ended -= ended
         if is_last:
             compact_all(self._run.parent)
-        elif time.monotonic() >= self._flush_at:
+        elif is_due:
             self._flush_at = time.monotonic() + FLUSH_S
-            compaction.compact(full)
-            for file in self._run.glob(OPEN):
-                with file.open("rb") as opened:
-                    os.fdatasync(opened)
+            try:
+                compaction.compact(compaction.full_files(self._run) if is_sent else [])
+            except (OSError, ConfigurationError) as error:
+                self._warn(error)
 
-    def _send_new_rows(self, send: Callable[[Sequence[str]], bool]) -> bool:
-        """Send the rows that have not been sent, and return whether that was possible."""
-        new, sent = b"", {}
-        for file in self._run.glob(OPEN):
-            with file.open("rb") as opened:
-                begin = opened.seek(self._sent.get(file, 0))
-                lines, newline, _ = opened.read().rpartition(b"\n")
-            new, sent[file] = new + lines + newline, begin + len(lines + newline)
-        blocks = (part for block in file_format.merge(file_format.decode(new)) for part in _short_blocks(block))
-        texts = [_text(json.loads(file_format.encode(block))) for block in blocks]
-        if texts and not send([f"curves {self._run.name} {text}" for text in texts]):
-            return False
-        self._sent = sent
+    def _send(self, *, is_last: bool) -> bool:
+        """Return whether the open files have nothing more to be sent. The last call waits for that."""
+        while self._sender is not None and not self._sender.send(is_last=is_last):
+            if not is_last:
+                return False
+            time.sleep(STORE_S)
         return True
 
-
-def _text(value: object) -> str:
-    """Return JSON without spaces or other characters that a display might change."""
-    return json.dumps(value, separators=(",", ":")).replace(" ", "\\u0020")
-
-
-def _short_blocks(block: Block) -> Iterator[Block]:
-    """Split a block by columns and by rows into blocks that each fit on a line."""
-    groups: list[dict[str, list[float]]] = [{}]
-    sizes = [0]  # of each group's names
-    for name, column in block.values.items():
-        size = len(_text(name)) + len(":[],")
-        if groups[-1] and sizes[-1] + size + NUMBER_BYTES * (3 + len(groups[-1])) > LINE_BYTES:
-            groups.append({})
-            sizes.append(0)
-        groups[-1][name] = column
-        sizes[-1] += size
-    for values, size in zip(groups, sizes, strict=True):
-        rows = max(1, (LINE_BYTES - size) // (NUMBER_BYTES * (2 + len(values))))
-        for first in range(0, len(block.step), rows):
-            yield file_format.sliced(msgspec.structs.replace(block, values=values), slice(first, first + rows))
-
-
-class ReceivedCurves:
-    """The submitting host's writer of the rows that other hosts have printed for the run in the folder `run`."""
-
-    def __init__(self, run: Path) -> None:
-        self._run, self._files = run, OpenFiles(run, f"received-{secrets.token_hex(4)}")
-
-    def take(self, output: bytes) -> None:
-        """Record the rows in whole lines of an agent's output. A failure is logged, and leaves a gap."""
-        if lines := [line + b"\n" for run, line in LINE.findall(output) if run.decode() == self._run.name]:
-            try:
-                self._files.append(b"".join(lines))
-            except OSError as error:
-                logger.warning("event=curves-not-kept why=%r", str(error))
+    def _warn(self, error: Exception) -> None:
+        if self._error != (why := str(error)):
+            self._error = why
+            logger.warning("event=curves-not-kept why=%r", why)
 
 
 def compact_all(curves: Path, limit: int | None = None) -> None:
@@ -148,6 +146,6 @@ def compact_all(curves: Path, limit: int | None = None) -> None:
     A failure is only logged, because files that are not merged can be read all the same.
     """
     try:
-        compaction.compact(sorted(curves.glob(f"*/{OPEN}"))[:limit])
+        compaction.compact(sorted(curves.glob(f"*/{file_format.OPEN}"))[:limit])
     except (OSError, ConfigurationError) as error:
         logger.warning("event=curves-not-kept why=%r", str(error))

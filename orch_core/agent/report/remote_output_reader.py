@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from orch_core.agent.report import curve_keeper, status_lines_for_submit_host
+from orch_core.agent.report import curve_lines_for_submit_host, status_lines_for_submit_host
 from orch_core.agent.report.status_lines_for_submit_host import Record
 from orch_core.agent.spawn.log_capture import Lines, clean
 from orch_core.contracts import codec
@@ -39,7 +39,7 @@ class RemoteLogs:
 
     def __init__(self, folder: Path, log_of: Callable[[str], Path] | None, started_at: float) -> None:
         self._folder, self._log_of, self._started_at = folder, log_of, started_at
-        self._curves = curve_keeper.ReceivedCurves(run_folder(folder.parent, started_at))
+        self._curves = curve_lines_for_submit_host.ReceivedCurves(run_folder(folder.parent, started_at))
         self._last_lines: dict[str, str] = {}
         try:
             saved = codec.decode(_Positions, (folder / POSITIONS).read_bytes())
@@ -65,7 +65,7 @@ class RemoteLogs:
                 self.record = status_lines_for_submit_host.newest(self.record, whole, self._started_at)
                 if self._log_of is not None:
                     self._curves.take(whole)
-                text = curve_keeper.LINE.sub(b"", status_lines_for_submit_host.LINE.sub(b"", whole))
+                text = curve_lines_for_submit_host.LINE.sub(b"", status_lines_for_submit_host.LINE.sub(b"", whole))
                 self._take(path.stem, Lines().feed(text, 0.0))
                 self._read[path.stem] = self._read.get(path.stem, 0) + len(whole)
         if self._read != before:

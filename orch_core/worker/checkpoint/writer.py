@@ -62,6 +62,7 @@ class Checkpoints:
         policy: When to write checkpoints, and which to keep.
         tell: Updates the status that this worker sends to the leader.
         news: Returns the latest information from the leader.
+        before_part: Called by the writer thread before it writes a part.
     """
 
     wants_results = False
@@ -72,7 +73,9 @@ class Checkpoints:
         policy: Policy | None = None,
         tell: UpdateStatus = lambda **_: None,
         news: Callable[[], News] = News,
+        before_part: Callable[[], None] = lambda: None,
     ) -> None:
+        self._before_part = before_part
         self._policy = policy = policy or Policy({}, Rule())
         self.measures = LoggedMetrics(policy.keep.best)
         self.origins: tuple[str, ...] = ()  # see Snapshot
@@ -98,7 +101,7 @@ class Checkpoints:
         if not self._connection.is_configured:
             return 0
         if self._thread is None:
-            self._thread = WriterThread(self._connection, self._queue, self._writer, self._reporter)
+            self._thread = WriterThread(self._connection, self._queue, self._writer, self._reporter, self._before_part)
             self._thread.start()
         return self._connection.await_id()
 

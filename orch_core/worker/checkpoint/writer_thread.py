@@ -2,6 +2,7 @@
 
 import threading
 import time
+from collections.abc import Callable
 
 from orch_core.local.priority import carry_data
 from orch_core.worker.checkpoint.part_writer import PartWriter
@@ -14,10 +15,16 @@ class WriterThread(threading.Thread):
     """The daemon thread that opens the checkpoint store and then works through a :class:`WriteQueue`."""
 
     def __init__(
-        self, connection: StoreConnection, queue: WriteQueue, writer: PartWriter, reporter: CheckpointReporter
+        self,
+        connection: StoreConnection,
+        queue: WriteQueue,
+        writer: PartWriter,
+        reporter: CheckpointReporter,
+        before_part: Callable[[], None],
     ) -> None:
         super().__init__(name="orch-checkpoints", daemon=True)
         self._connection, self._queue, self._writer, self._reporter = connection, queue, writer, reporter
+        self._before_part = before_part
 
     def run(self) -> None:
         carry_data()
@@ -26,6 +33,7 @@ class WriterThread(threading.Thread):
             if isinstance(task, Amendment):
                 self._writer.amend(task)
             else:
+                self._before_part()
                 self._writer.write(task)
                 self._queue.part_done()
 

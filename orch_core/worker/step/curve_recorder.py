@@ -4,15 +4,17 @@ A worker that is catching up runs the script's code without the state that the m
 did. The members have recorded those values, so such a worker records nothing.
 """
 
+import logging
 from collections import Counter
 from collections.abc import Mapping
 
 from orch_core.contracts.ids import GlobalStep
-from orch_core.curves.file_format import run_folder
-from orch_core.curves.writer import CurveWriter
+from orch_core.curves.shared_buffer import CurveWriter
 from orch_core.protocol.worker.stepper import Stepper
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.shared_thread_state import ControlBridge
+
+logger = logging.getLogger(__name__)
 
 
 class CurveRecorder:
@@ -25,8 +27,10 @@ class CurveRecorder:
         self._writer: CurveWriter | None = None
         self._evaluated_at = GlobalStep(0)
         self._evaluated: Counter[str] = Counter()  # how often each name has had a value at that step
-        if settings.folder is not None:
-            self._writer = CurveWriter(run_folder(settings.folder, settings.started_at), settings.worker)
+        try:
+            self._writer = CurveWriter(settings.curves) if settings.curves else None
+        except OSError as error:
+            logger.warning("event=curves-not-recorded why=%r", str(error))
 
     def step(self, step: GlobalStep, values: Mapping[str, float], *, leads: bool) -> None:
         """Record the values of a step whose post-backward code has ended. The first member `leads`."""
@@ -51,3 +55,11 @@ class CurveRecorder:
     def resume(self, steps: GlobalStep, checkpoint: str) -> None:
         if self._writer is not None:
             self._writer.resume(steps, checkpoint)
+
+    def flush(self) -> None:
+        """Wait until the recorded values are on disk, because a resume does not repeat the steps before a checkpoint.
+
+        The checkpoints' writer thread calls this before it writes a part.
+        """
+        if self._writer is not None:
+            self._writer.flush()

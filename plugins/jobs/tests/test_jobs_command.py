@@ -15,10 +15,8 @@ import pytest
 import orch_jobs
 from orch_core.cli.main import main
 from orch_core.contracts.job import JobSpec
-from orch_core.curves.file_format import run_folder
-from orch_core.curves.writer import CurveWriter
 from orch_jobs import settings, tensorboard
-from tests.support.recorded_jobs import STARTED_AT, finished_job
+from tests.support.recorded_jobs import finished_job, recording
 
 OLD = Path(__file__).parents[3] / "tests" / "stored" / "f5a2894" / "old"
 
@@ -28,9 +26,9 @@ def home(tmp_path, monkeypatch):
     monkeypatch.setenv("ORCH_HOME", str(tmp_path))
     values = {"loss": [3.0, 1 / 3, math.nan], "time": [1.0, 2.0, 3.0], "=1+1": [-1.0, math.inf, 0.0]}
     folder = finished_job(tmp_path, "first", values, "--lr", "0.1")
-    writer = CurveWriter(run_folder(folder, STARTED_AT), "w0.1")
-    writer.evaluation(1, 2, {"accuracy": 0.75})
-    writer.evaluation(1, 3, {"accuracy": 0.5})
+    with recording(folder) as writer:
+        writer.evaluation(1, 2, {"accuracy": 0.75})
+        writer.evaluation(1, 3, {"accuracy": 0.5})
     return tmp_path
 
 
@@ -71,7 +69,8 @@ def test_the_folders_of_a_jobs_hosts_are_one_job(tmp_path):
     finished_job(tmp_path, "spread@a", {"loss": [3.0, 2.0]})
     stayed = finished_job(tmp_path, "spread@b", {})
     (tmp_path / "spread@a" / "summary.json").write_text('{"status": "interrupted", "left": true}')
-    CurveWriter(run_folder(stayed, STARTED_AT), "w1.1").step(2, 2, {"loss": 1.0})
+    with recording(stayed) as writer:
+        writer.step(2, 2, {"loss": 1.0})
     [job] = orch_jobs.jobs(tmp_path)
     assert (job.name, job.state, job.curves()["loss"].tolist()) == ("spread", "finished", [3.0, 2.0, 1.0])
 
