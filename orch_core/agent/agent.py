@@ -263,6 +263,7 @@ class Agent:
         """Handle a new cluster state or progress report from the leader."""
         if cluster_state is not None:
             self._event_reporter.on_update(cluster_state, self._workers.processes)
+            self._curves.wake()  # a host that joins now lacks the earlier steps, and may outlive this one
         if progress is not None:
             self._event_reporter.measure(self._leader_connection.cluster_state, progress)
         if self._duties is not None:

@@ -62,12 +62,12 @@ class CurveKeeper:
     def ended(self, worker: WorkerId) -> None:
         """Store the last rows of a worker that has exited, and then free its buffer."""
         self._ended.add(worker)
-        self._wake()
+        self.wake()
 
     def close(self) -> None:
         """Store, send and merge all that remains. Call this when nothing writes any more."""
         self._is_closing = True
-        self._wake()
+        self.wake()
         if self._pipe is not None:
             self._thread.join(CLOSE_S)
             if not self._thread.is_alive():
@@ -75,7 +75,8 @@ class CurveKeeper:
                 for end in pipe:
                     os.close(end)
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
+        """Store and send the newest rows now."""
         if self._pipe is not None:
             with suppress(BlockingIOError):
                 os.write(self._pipe[1], b"!")
