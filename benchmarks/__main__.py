@@ -90,11 +90,11 @@ BENCHMARKS = (
     Benchmark("checkpoint", "checkpoint.py", "--short --seconds 20", None),
     Benchmark("raft_commit", "raft_commit.py", "--deaths 10", "--deaths 3"),
     Benchmark("telemetry", "telemetry.py", "--rounds 4", "--rounds 1 --seconds 5 --limit 5"),
-    Benchmark("dashboard_overhead", "telemetry.py", "--dashboard --workers 2 --rounds 3 --seconds 6", None),
+    Benchmark("dashboard_overhead", "telemetry.py", "--dashboard --workers 2 --rounds 4", None),
     Benchmark("dashboard_ingest", "dashboard_ingest.py", "", "--seconds 1"),
     Benchmark("dashboard_page", "dashboard_page.py", "", "--visits 2 --watch 5"),
     Benchmark("recording", "curve_recording_overhead.py", "", None),
-    Benchmark("runs_page", "runs_page.py", "--visits 10", None),
+    Benchmark("runs_page", "runs_page.py", "", None),
     Benchmark("dashboard_hour", "dashboard_hour.py", "--live 10", None),
 )
 

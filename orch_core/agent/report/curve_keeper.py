@@ -8,7 +8,8 @@ import os
 import select
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,11 +17,12 @@ from orch_core.agent.report.curve_lines_for_submit_host import CurveSender
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
 from orch_core.curves import compaction, file_format
+from orch_core.curves.file_format import STEP, Block
 from orch_core.curves.open_files import OpenFiles
 from orch_core.curves.shared_buffer import CurveBuffer
 from orch_core.local.priority import lower_priority
 
-STORE_S, FLUSH_S = 0.5, 10.0
+STORE_S, FLUSH_S = 1.0, 10.0
 CLOSE_S = 10.0  # how long shutdown waits for the disk; files that are not merged can be read all the same
 UNSTORED_BYTES = 16 * 1024 * 1024  # of lines that wait for a full disk; later ones are dropped
 
@@ -98,7 +100,7 @@ class CurveKeeper:
         ended, buffers = self._ended.copy(), self._buffers.copy()  # in this order, and before their rows are taken
         for buffer in buffers.values():
             buffer.note_request()
-        blocks = file_format.merge(block for buffer in buffers.values() for block in buffer.take())
+        blocks = _distinct([block for buffer in buffers.values() for block in buffer.take()])
         if len(self._unstored) < UNSTORED_BYTES:
             self._unstored += b"".join(map(file_format.encode, blocks))
         is_due, is_sent = time.monotonic() >= self._flush_at, False
@@ -139,6 +141,20 @@ class CurveKeeper:
         if self._error != (why := str(error)):
             self._error = why
             logger.warning("event=curves-not-kept why=%r", why)
+
+
+def _distinct(blocks: Sequence[Block]) -> Iterator[Block]:
+    """Yield valid blocks with the rows of `blocks`, without those that only repeat the steps of another worker.
+
+    This is several times cheaper than merging, which removes the remaining repetitions later.
+    """
+    known: defaultdict[object, set[int]] = defaultdict(set)
+    for block in sorted(blocks, key=lambda block: (not block.leads, -len(block.step))):
+        if block.kind != STEP or block.step != sorted(block.step):
+            yield from file_format.merge([block])
+        elif not (steps := known[block.view, *block.values]).issuperset(block.step):
+            steps.update(block.step)
+            yield block
 
 
 def compact_all(curves: Path, limit: int | None = None) -> None:
