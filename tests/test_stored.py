@@ -1,4 +1,4 @@
-"""What users have stored opens in this version: a job folder of f5a2894, and checkpoints of aa0622f and 566e0ff."""
+"""What users have stored opens in this version: job folders and checkpoints of f5a2894, aa0622f and 566e0ff."""
 
 import json
 import shutil
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import orch_jobs
 from orch_consensus_raft.wal import WriteAheadLog
 from orch_core.cli.main import main
 from orch_core.contracts import codec
@@ -23,9 +24,9 @@ SCRIPT = STORED.parents[1] / "scripts" / "small.py"  # it has written them
 SHA256 = "996d5ab50a7790e65b51795fed29f75eadbd0bc45967ccf5fe2460db170fc265"
 
 
-@pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    shutil.copytree(STORED, tmp_path, dirs_exist_ok=True)
+@pytest.fixture(params=["f5a2894", "aa0622f/job", "566e0ff/job"])
+def folder(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
+    shutil.copytree(STORED.parent / request.param, tmp_path, dirs_exist_ok=True)
     return tmp_path / "old"
 
 
@@ -50,6 +51,7 @@ def test_its_state_and_its_output_are_shown(orch: Callable[..., str]) -> None:
     assert orch("logs") == "w0.1 | THE END 15\n"
 
 
+@pytest.mark.parametrize("folder", ["f5a2894", "566e0ff/job"], indirect=True)  # aa0622f has the format of the first
 def test_the_dashboard_has_its_history(folder: Path) -> None:
     store, history = Store(), History(folder / "dashboard.db")
     history.load(store)
@@ -59,6 +61,21 @@ def test_the_dashboard_has_its_history(folder: Path) -> None:
     assert {"orch.view"} <= {event.name for event in store.events}
 
 
+def test_it_is_listed_with_its_last_values(folder: Path) -> None:
+    [job] = orch_jobs.jobs(folder.parent)
+    final = json.loads((folder / "summary.json").read_text())["final"]
+    assert (job.name, job.state, job.steps, job.metrics["loss"].last) == ("old", "finished", 15, final["loss"])
+
+
+@pytest.mark.parametrize("folder", ["566e0ff/job"], indirect=True)
+def test_the_steps_that_its_dashboard_has_stored_are_read(folder: Path) -> None:
+    history = History(folder / "dashboard.db")
+    steps = [row.step for row in history.logged(0.0, float("inf")) if "loss" in row.values]
+    history.close()
+    assert steps == [*range(15)]
+
+
+@pytest.mark.parametrize("folder", ["f5a2894"], indirect=True)
 def test_a_coordinator_goes_on_with_its_log(folder: Path) -> None:
     log = WriteAheadLog(folder / "coordinator-c0", CoordinatorId("c0"))
     saved = log.open()
