@@ -74,6 +74,23 @@ def test_a_fresh_start_has_the_first_weights_or_those_of_no_step(seed, step):
     assert (first_step(evidence, [(1, 0)]), evidence.is_complete) == (step, True)
 
 
+def test_weights_that_move_to_other_memory_between_steps_are_still_recognized():
+    def first_run():
+        model, optimizer = make()
+        train(model, optimizer, 3)
+        old = model.weight.data
+        model.weight.data = old.clone()
+        train(model, optimizer, 4)
+        return copy.deepcopy(model.state_dict())
+
+    def second_run(saved):
+        model, optimizer = make()
+        model.load_state_dict(saved)
+        train(model, optimizer, 1)
+
+    assert first_step(evidence_after(first_run, second_run), [(1, 0)]) == 7
+
+
 def test_weights_that_never_change_prove_nothing():
     def run(_=None):
         model, _ = make()

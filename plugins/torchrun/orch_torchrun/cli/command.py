@@ -166,10 +166,11 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
     for kind, name in (("telemetry", spec.telemetry), ("dashboard", given["dashboard"] and DASHBOARD_PLUGIN)):
         if name:
             installed.load(kind, name)
+    is_alone = settings.max_hosts == 1 and not given["on"]  # more coordinators would only take processor time
     is_name = settings.max_hosts > 1 and checks.JOB_NAME.fullmatch(given["rdzv_id"] or "")
     return RunOptions(
         spec,
-        coordinators=given["coordinators"],
+        coordinators=1 if is_alone and is_default(ctx, "coordinators") else given["coordinators"],
         job=given["job"] or (given["rdzv_id"] if is_name else None),
         summary=given["summary"],
         dashboard_port=dashboard_port(given),

@@ -75,6 +75,9 @@ def of_orch() -> list[click.Parameter]:
         "Restart the script if it makes no step for this long, even during an evaluation. off: only report hangs. "
         "Default: restart it only if no process is working."
     )
+    coordinators = of_run["coordinators"]
+    assert isinstance(coordinators, click.Option)
+    coordinators.help = "Number of coordinators: 1, 3, 5, ... They run on different hosts.  [3; 1 on a single host]"
     patience = click.Option(["--hang-patience"], type=click.FloatRange(0, min_open=True), default=10.0, hidden=True)
     return [timeout, patience, *(of_run[name] for name in OF_RUN), *token_options()]
 

@@ -26,6 +26,7 @@ from orch_torchrun.process.start_instructions import RankOrder
 from orch_torchrun.process.weight_samples import WeightSamples, optimizer_steps, trained
 
 PASSES_KEPT = 8  # the reported time is the median of so many steps, computed once in so many
+FIRST_PASSES = 3  # in the first of them, DistributedDataParallel waits for the other ranks to rebuild its buckets
 FRAMES_SEARCHED = 12
 
 
@@ -108,7 +109,7 @@ class StepHooks:
         shared, now_ns = self._shared, time.perf_counter_ns()
         if self._steps and self._gradient_ns:
             self._passes.append((self._gradient_ns - self._ended_ns) / 1e9)
-            if self._steps % PASSES_KEPT == 1:
+            if self._steps % PASSES_KEPT == FIRST_PASSES:
                 shared[counters.PASS_S] = sorted(self._passes)[len(self._passes) // 2]
         if self._journal is not None and self._steps and shared[counters.FIRST_STEP]:
             self._write_journal(self._journal, int(shared[counters.FIRST_STEP]) - 1 + self._steps, now_ns)

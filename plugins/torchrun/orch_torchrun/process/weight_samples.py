@@ -33,6 +33,7 @@ class WeightSamples:
     def __init__(self, optimizer: Optimizer) -> None:
         places = trained(optimizer)
         self._places = sorted({places[0], places[len(places) // 2], places[-1]})
+        self._windows: dict[int, tuple[int, ctypes.Array[ctypes.c_char]]] = {}  # id of a parameter -> address, memory
 
     def fingerprint(self, optimizer: Optimizer, steps: int) -> float | None:
         """Return a positive number that identifies the weights, or None if no more fingerprints can be taken."""
@@ -40,8 +41,11 @@ class WeightSamples:
         try:
             for group, index in self._places:
                 weight = optimizer.param_groups[group]["params"][index]
-                if _is_in_host_memory(weight):
-                    data += ctypes.string_at(weight.data_ptr(), min(weight.nbytes, SAMPLE_BYTES))
+                window = self._windows.get(id(weight))
+                if window is not None and window[0] == weight.data_ptr():
+                    data += window[1].raw
+                elif _is_in_host_memory(weight):
+                    data += self._open_window(weight)
                 elif steps < EXPENSIVE_STEPS:
                     data += _copied(weight)
                 else:
@@ -49,6 +53,18 @@ class WeightSamples:
         except Exception:  # noqa: BLE001 - an unusual optimizer or tensor must not fail the script
             return None
         return float((zlib.crc32(data) << 20) + zlib.adler32(data) % (1 << 20) + 1)  # exact in a double
+
+    def _open_window(self, weight: torch.Tensor) -> bytes:
+        """Return a parameter's first bytes, and remember where they are.
+
+        After a pass the processor's caches are cold, and each call into torch takes microseconds. So a parameter is
+        examined again only if its address has changed.
+        """
+        if len(self._windows) > len(self._places):  # the script has replaced parameters
+            self._windows.clear()
+        memory = (ctypes.c_char * min(weight.nbytes, SAMPLE_BYTES)).from_address(weight.data_ptr())
+        self._windows[id(weight)] = weight.data_ptr(), memory
+        return memory.raw
 
 
 def _is_in_host_memory(weight: torch.Tensor) -> bool:
