@@ -67,6 +67,7 @@ class ClusterSpec:
     directory: str = ""  # the agents' working directory
     python: str = ""  # the agents' interpreter
     code: str = ""  # the SHA-256 of the archive of the script's folder, if that is sent to the hosts
+    follows: float = 0.0  # the start time of a job at the same endpoint whose end the first host has seen
 
     def __str__(self) -> str:
         return f"{self.backend}:{self.target}" if self.target else self.backend

@@ -69,6 +69,8 @@ class Memory:
         mine, theirs = ((job.script, job.args, job.mode_settings) for job in (own.job, cluster_state.job))
         if own.job.mode and (mine != theirs or (cluster_state.status.final and own.view is None)):
             return  # the previous command of a job script has used the same endpoint
+        if own.job.cluster is not None and own.job.cluster.follows == cluster_state.started_at != 0:
+            return  # likewise, but this client has missed that job's end
         if own.view is None or dict(mark(own)).keys() & dict(mark(cluster_state)).keys():
             self._since = self._since if self._known else now
             self._known[client] = cluster_state

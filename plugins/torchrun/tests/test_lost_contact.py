@@ -4,13 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.cluster_state import Failure, Replica
 from orch_core.contracts.job import ClusterSpec, JobStatus
 from orch_core.contracts.status import AgentStatus
 from orch_core.protocol.leader import log_recovery
 from orch_core.protocol.leader.failure_detector import Observed, hear
 from orch_core.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_torchrun.agent.cut_off import CutOff
+from orch_torchrun.leader.decision_draft import Draft
 from orch_torchrun.reports import Exit, HostReport, RankReport
 from simulated_job import started
 
@@ -64,6 +65,23 @@ def test_a_new_command_continues_only_an_unfinished_job_with_its_own_command_lin
     memory = log_recovery.Memory(alone=True)
     memory.hear("b", old, own, 0.0)
     assert (memory.recall(own, Observed({}, {}), 10.0, 10.0, "x") is not None) == is_recalled
+
+
+@pytest.mark.parametrize(("follows", "is_recalled"), [(7.0, False), (3.0, True)])
+def test_the_same_command_line_does_not_continue_a_job_whose_end_its_host_has_seen(follows, is_recalled):
+    old = replace(started().cluster, started_at=7.0, lineage=(("old", 0),))
+    spec = replace(old.job, cluster=ClusterSpec("", follows=follows))
+    own, memory = replace(initial_cluster_state(spec, 9.0), lineage=(("new", 0),)), log_recovery.Memory(alone=True)
+    memory.hear("b", old, own, 0.0)
+    assert (memory.recall(own, Observed({}, {}), 10.0, 10.0, "x") is not None) == is_recalled
+
+
+@pytest.mark.parametrize(
+    ("unheard", "silent_s", "is_silent"), [("c0", 2.1, True), ("c0", 1.9, False), ("c1", 2.9, False)]
+)
+def test_a_host_is_lost_sooner_if_its_coordinator_does_not_answer_either(unheard, silent_s, is_silent):
+    state = replace(started().cluster, coordinators=(Replica("c0", "a", "a", "", ""), Replica("c1", "b", "b", "", "")))
+    assert Draft(state, Observed(unheard=frozenset({unheard})), silent_s, 0.0).is_silent("a") == is_silent
 
 
 def test_a_new_command_on_a_host_that_has_completed_the_script_runs_it_before_the_job_finishes():

@@ -77,7 +77,8 @@ def execute(options: RunOptions, meeting: Meeting) -> int:
     spec = options.spec(options.job or f"torchrun-{split(meeting.endpoint)[1]}")
     with contextlib.ExitStack() as stack:
         runner = stack.enter_context(asyncio.Runner())  # a single loop, because gRPC may call back into a closed one
-        is_founder, earlier = _claim_endpoint(meeting, stack), _earlier_coordinators(spec.name, meeting.endpoint)
+        is_founder = _claim_endpoint(meeting, stack)
+        earlier, follows = _earlier_jobs(spec.name, meeting.endpoint)
         found = None
         if not is_founder:
             click.echo(f"orch: asking {meeting.endpoint} for the job", err=True)
@@ -95,7 +96,7 @@ def execute(options: RunOptions, meeting: Meeting) -> int:
         claimed, name = _claim_folder(spec)
         stack.callback(claimed.close)
         stack.enter_context(log_to(claimed.path / "agent.log"))
-        return _run(options, meeting, _Seat(claimed, name, spec, is_founder), found, stack, runner)
+        return _run(options, meeting, _Seat(claimed, name, spec, is_founder, follows), found, stack, runner)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +105,7 @@ class _Seat:
     name: str  # of this host
     spec: JobSpec  # as this host's command line gives it
     has_endpoint: bool
+    follows: float  # see `ClusterSpec.follows`
 
 
 def _run(
@@ -157,16 +159,23 @@ def _claim_endpoint(meeting: Meeting, stack: contextlib.ExitStack) -> bool:
     return lock is not None
 
 
-def _earlier_coordinators(job: str, endpoint: str) -> list[str]:
-    """Return the addresses, other than the endpoint, that the visible folders of a job with this name contain."""
+def _earlier_jobs(job: str, endpoint: str) -> tuple[list[str], float]:
+    """Read the visible folders of jobs with this name.
+
+    Returns the coordinators of unfinished jobs, other than the endpoint, and the start time of the newest job that has
+    ended, or 0.
+    """
     found: list[str] = []
+    ended = 0.0
     for path in folder.home().glob(f"{glob.escape(job)}@*"):
         with contextlib.suppress(ConfigurationError):
             described = folder.read_description(path)
             saved = None if described.spec.cluster is None else cluster_state_files.newest(path, described)
             if saved is None or not saved.status.final:
                 found += [one.address for one in described.coordinators]
-    return sorted({*found} - {endpoint})
+            else:
+                ended = max(ended, saved.started_at)
+    return sorted({*found} - {endpoint}), ended
 
 
 def _claim_folder(spec: JobSpec) -> tuple[folder.JobFolder, str]:
@@ -190,7 +199,7 @@ def _own_address(meeting: Meeting) -> str:
 
 def _first_state(seat: _Seat, coordinators: int, founder: Replica) -> ClusterState:
     processes, path = settings_of(seat.spec).processes, str(seat.folder.path)
-    cluster = ClusterSpec("", per_host=processes, coordinators=coordinators, folder=path)
+    cluster = ClusterSpec("", per_host=processes, coordinators=coordinators, folder=path, follows=seat.follows)
     first = initial_cluster_state(replace(seat.spec, cluster=cluster), time.time())
     return replace(first, coordinators=(founder,), coordinators_total=1, manager=None)
 

@@ -8,7 +8,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
 from orch_core.contracts.status import ProcessState
-from orch_core.protocol.leader.failure_detector import Observed
+from orch_core.protocol.leader.failure_detector import SILENCE_S, Observed
 from orch_core.protocol.leader.slot_assignment import LOST_S
 from orch_torchrun.reports import HostReport, RankReport, decode_report
 from orch_torchrun.settings import settings_of
@@ -77,9 +77,14 @@ class Draft:
         return [rank for report in reports if report is not None for rank in report.ranks]
 
     def is_silent(self, agent: AgentId) -> bool:
-        """Return whether an agent has not reported for LOST_S of this leader's term."""
+        """Return whether an agent has not reported for LOST_S of this leader's term.
+
+        SILENCE_S is enough if a coordinator on its host does not answer either, because then it is not just the agent
+        that is busy. A wrong verdict costs a restart, but is safe: see the invariants in `generations`.
+        """
         heard, since = self.observed.agents.get(agent), self.observed.leading_since
-        return self.now > (since if heard is None else max(heard.at, since)) + LOST_S
+        is_confirmed = any(one.agent == agent and one.id in self.observed.unheard for one in self.cluster.coordinators)
+        return self.now > (since if heard is None else max(heard.at, since)) + (SILENCE_S if is_confirmed else LOST_S)
 
     def presence(self, member: Member) -> Presence:
         """Return whether the agent of a member of the current generation is still there."""
