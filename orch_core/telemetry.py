@@ -122,6 +122,9 @@ EVALUATED = _meter.create_gauge(
     "1",
     "The newest value of what run.evaluate has found, and of what the script logs between two epochs",
 )
+RECENT_RESTARTS = _meter.create_gauge(
+    "orch.restarts.recent", "{restart}", "Restarts of all processes after a failure, in the last ten minutes"
+)
 HEARTBEAT_AGE = _meter.create_gauge(
     "orch.worker.heartbeat.age", "s", "Time since the leader last received a status from the worker"
 )

@@ -24,7 +24,7 @@ from orch_core.contracts.cluster_state import ClusterState, IncarnationState
 from orch_core.contracts.consensus import Consensus, Leadership
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
-from orch_core.contracts.job import JobSpec
+from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Status, WorkerStatus
 from orch_core.coordinator.consensus_membership import Membership
 from orch_core.coordinator.election_monitor import Elections
@@ -342,7 +342,8 @@ class _LeaderTerm:
         telemetry.OUT_OF_SERVICE.set(len(cluster_state.out_of_service))
         if (view := cluster_state.view) is not None:
             telemetry.VIEW.number.set(view.number)
-            telemetry.VIEW.members.set(len(view.members))
+            has_ended = cluster_state.job.mode and cluster_state.status is JobStatus.WAITING  # it waits for hosts
+            telemetry.VIEW.members.set(0 if has_ended else len(view.members))
             telemetry.VIEW.wanted.set(len(cluster_state.seats))
         gone = {slot.worker for slot in cluster_state.places if slot.state is IncarnationState.GONE}
         for worker in self._judge.workers.keys() - gone:  # departed workers have no heartbeat age

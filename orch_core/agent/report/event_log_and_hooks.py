@@ -104,7 +104,7 @@ class EventReporter:
         now, unix_ns = time.monotonic(), time.time_ns()
         for process in processes:
             seen_at = process.exited_at if process.dying_at is None else process.dying_at
-            if seen_at is None or process.worker not in before or process.worker in view.workers:
+            if seen_at is None or process.left or process.worker not in before or process.worker in view.workers:
                 continue
             begin = unix_ns - int((now - seen_at) * 1e9)
             code = process.exit_code if process.dying_of is None else -process.dying_of

@@ -39,15 +39,23 @@ groups:
         expr: >-
           count by (orch_place) (count by (orch_place, orch_worker)
           (count_over_time(process_uptime_seconds{orch_role="worker"}[10m]))) > 3
+          unless on () orch_restarts_recent
         keep_firing_for: 1m
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.orch_place }} has had {{ $value }} workers in ten minutes: they die again and again'
+      - alert: ScriptRestarts # for orch torchrun, where each restart replaces all workers and loads a checkpoint
+        expr: max(orch_restarts_recent) > 2
+        keep_firing_for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The script has been restarted after {{ $value }} failures in ten minutes'
       - alert: RecoverySlow # the median of at least three recoveries, not counting the time of two steps
         expr: >-
           histogram_quantile(0.5, sum by (le) (increase(orch_recovery_duration_seconds_bucket[10m])))
           > 1 + 2 * sum(increase(orch_step_duration_seconds_sum[10m])) / sum(increase(orch_step_duration_seconds_count[10m]))
           and sum(increase(orch_recovery_duration_seconds_count[10m])) > 2.5 * (max(orch_view_members) - 1)
+          unless on () orch_restarts_recent
         labels: {severity: warning}
         annotations:
           summary: 'Recoveries take {{ $value | humanizeDuration }} (median of the last ten minutes)'

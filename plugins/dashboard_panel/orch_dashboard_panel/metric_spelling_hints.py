@@ -19,7 +19,7 @@ SENT: Final = frozenset(  # docs/telemetry.md says what they mean
         "orch.train.evaluated", "orch.train.samples", "orch.pass.duration", "orch.sync.duration", "orch.sync.bytes",
         "orch.deal.changes", "orch.view.number", "orch.view.members", "orch.view.wanted", "orch.recovery.duration",
         "orch.raft.term", "orch.raft.commit.duration", "orch.raft.commit.index", "orch.raft.quorum",
-        "orch.devices.out_of_service",
+        "orch.devices.out_of_service", "orch.restarts.recent",
         "orch.partitions", "orch.worker.heartbeat.age", "orch.checkpoint.age", "orch.checkpoint.interval",
         "orch.checkpoint.size", "orch.checkpoint.copy.duration", "orch.checkpoint.write.duration",
         "orch.checkpoint.failures", "orch.telemetry.dropped", "process.cpu.utilization", "process.cpu.time",

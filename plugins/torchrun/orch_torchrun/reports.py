@@ -1,9 +1,16 @@
 """The report that each agent sends to the leader in `AgentStatus.mode_report`. Points in time are Unix seconds."""
 
 import functools
+import re
 from dataclasses import dataclass
 
 from orch_core.contracts import codec
+
+FOLLOW_UP = re.compile(
+    r"DistNetworkError|ncclRemoteError|remote process exited|NCCL communicator was aborted"
+    r"|gloo.*(closed by peer|reset by peer|Broken pipe|Connection refused|Socket closed|Read error|Timed out)",
+    re.IGNORECASE | re.DOTALL,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,6 +22,16 @@ class Exit:
     was_asked: bool = False  # its agent had signaled it before that time, so its exit code means nothing
     error: str = ""  # the exception's type and message
     traceback: str = ""
+
+    @property
+    def is_follow_up(self) -> bool:
+        """Whether the error reports a lost connection, and so is probably the effect of another rank's failure."""
+        return FOLLOW_UP.search(self.error) is not None
+
+    @property
+    def is_own_failure(self) -> bool:
+        """Whether the process has failed by itself, and was not ended by its agent or by another rank's failure."""
+        return self.code != 0 and not self.was_asked and not self.is_follow_up
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +86,7 @@ class HostReport:
     ranks: tuple[RankReport, ...] = ()
     evidence: StartEvidence | None = None  # known once its first rank has begun a step
     job_started_at: float = 0.0  # as the agent's job file has it
+    cut_short: str = ""  # see `Generation.cut_short`
 
     def encode(self) -> str:
         """Return the value for `AgentStatus.mode_report`."""

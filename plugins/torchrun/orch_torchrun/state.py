@@ -55,6 +55,7 @@ class Generation:
     first_step: int | None = None  # the job's step at which it began; None until it has made a step
     is_estimate: bool = False  # `first_step` is unknown, so its steps count from 0
     is_stall_reported: bool = False
+    cut_short: str = ""  # a message that names processes which ranks had left running, and which were killed
 
     @property
     def size(self) -> int:

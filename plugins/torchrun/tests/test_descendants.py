@@ -2,10 +2,13 @@
 
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from orch_torchrun import inherited_mark
 from torchrun_jobs import OURS, PATIENCE_S, Command, Here, run, summary
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]
@@ -22,6 +25,17 @@ def upload(name):
     return f"bash -c 'touch up-{name}; until [ -e go ]; do sleep 0.1; done; echo sent {name}; touch {name}'"
 
 
+def test_a_chain_of_processes_that_each_start_a_session_and_exit_is_never_missed(tmp_path):
+    mark, link = inherited_mark.new(), tmp_path / "link"
+    link.write_text(f"#!/bin/sh\nif [ $1 = 0 ]; then : > {tmp_path}/done; else setsid env -i $0 $(($1 - 1)) & fi\n")
+    link.chmod(0o700)
+    first = f"from orch_torchrun.inherited_mark import *; put_on({mark}); os.execl('{link}', 'link', '100')"
+    subprocess.run([sys.executable, "-c", first], check=True)
+    while inherited_mark.find(mark, group=-1):
+        pass
+    assert (tmp_path / "done").exists()
+
+
 def test_a_job_waits_for_uploads_in_the_background_and_shows_their_output(tmp_path):
     with Command(Here(), tmp_path) as job:
         job.begin(
@@ -36,11 +50,12 @@ def test_a_job_waits_for_uploads_in_the_background_and_shows_their_output(tmp_pa
     assert "WARNING" not in job.output()
 
 
-def test_a_process_that_outlasts_the_shutdown_timeout_is_killed_with_a_warning(tmp_path):
-    script = "sleep 9999 & echo $! > pid; until grep -q sleep /proc/$!/comm; do :; done"
+def test_a_process_that_outlasts_the_shutdown_timeout_is_killed_and_fails_the_job(tmp_path):
+    script = "setsid env -i sleep 9999 & echo $! > pid; until grep -q sleep /proc/$!/comm; do :; done"
     code, output = run(OURS, tmp_path, "--shutdown-timeout", "1", *SHELL, script)
-    assert code == 0, output
-    assert "WARNING: processes that w0.1 has started are killed before they have finished (sleep)" in output
+    assert (code, summary(tmp_path)["status"], summary(tmp_path)["restarts"]) == (1, "failed", 0), output
+    assert "may be incomplete, because processes that w0.1 has started were killed" in output
+    assert "before they had finished (sleep)" in output
     with pytest.raises((FileNotFoundError, ProcessLookupError)):  # a zombie has no executable either
         os.readlink(Path("/proc", (tmp_path / "pid").read_text().strip(), "exe"))
 

@@ -10,16 +10,14 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from pathlib import Path
 
-from orch_core.agent.spawn import orphan_guardian
 from orch_core.agent.spawn.process import Child
 from orch_core.agent.worker_interface import Host
+from orch_torchrun import inherited_mark
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.25  # between two searches
 QUIET_S = 1.0  # helpers such as multiprocessing's resource tracker exit within this time, and are not mentioned
 NAMES_SHOWN = 3
-SEARCHES, SEARCH_PAUSE_S = 8, 0.04  # a process is invisible while it forks and exits, or executes another program
 
 
 class Descendants:
@@ -30,11 +28,18 @@ class Descendants:
         self._waits: dict[Child, asyncio.Task[None]] = {}
         self._signal: int | None = None
         self._since = self._kill_at = math.inf  # monotonic time
+        self._marks: dict[str, int] = {}
+        self.cut_short = ""  # a message that names the processes that were killed at the time limit
 
     @property
     def busy(self) -> bool:
         """Whether an exited rank may still have descendants."""
         return bool(self._waits)
+
+    def new_mark(self, name: str) -> int:
+        """Return the mark that a rank must put on itself before it starts any process."""
+        self._marks[name] = inherited_mark.new()
+        return self._marks[name]
 
     def add(self, rank: Child) -> None:
         """Wait for the descendants of a rank that has just been reaped."""
@@ -67,53 +72,41 @@ class Descendants:
         announce = self._host.supervisor.announce
         signaled: set[int] = set()
         pause_s, is_announced = FIRST_PAUSE_S, False
-        while found := await self._search(rank):
-            now, names = time.monotonic(), ", ".join(sorted({name for name, _ in found.values()})[:NAMES_SHOWN])
+        while found := await asyncio.to_thread(inherited_mark.find, self._marks[rank.name], rank.pid):
+            now, names = time.monotonic(), ", ".join(sorted({one.name for one in found.values()})[:NAMES_SHOWN])
             if now >= self._kill_at:
-                announce(
-                    f"WARNING: processes that {rank.name} has started are killed before they have finished ({names}): "
-                    "wait for them in the script, or raise --shutdown-timeout"
+                self.cut_short = (
+                    f"processes that {rank.name} has started were killed before they had finished ({names}): "
+                    "end them or wait for them in the script, or raise --shutdown-timeout"
                 )
+                announce(f"WARNING: {self.cut_short}")
                 break
             if not is_announced and now >= self._since + QUIET_S:
                 is_announced, left_s = True, self._kill_at - now
                 announce(f"waiting up to {left_s:.0f} s for processes that {rank.name} has started ({names})")
             if self._signal is not None:
-                for pid in {pid for pid, (_, group) in found.items() if group != rank.pid} - signaled:
+                for pid in {pid for pid, one in found.items() if one.group != rank.pid} - signaled:
                     signaled.add(pid)
                     _send(pid, self._signal)
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
         self._release(rank, kills=bool(found))
 
-    async def _search(self, rank: Child) -> dict[int, tuple[str, int]]:
-        """Return a rank's descendants. Search repeatedly before finding none, but only twice if a restart waits."""
-        for number in range(SEARCHES):
-            found = await asyncio.to_thread(_find, str(self._host.folder.path), rank)
-            if found or (number and self._signal is not None):
-                return found
-            await asyncio.sleep(SEARCH_PAUSE_S if number else FIRST_PAUSE_S)
-        return {}
-
     def _release(self, rank: Child, *, kills: bool) -> None:
         if kills:
             _send(-rank.pid, signal.SIGKILL)
-            self._host.supervisor.in_background(orphan_guardian.sweep, str(self._host.folder.path), rank.name)
+            self._host.supervisor.in_background(_kill_all, self._marks[rank.name], rank.pid)
         self._waits.pop(rank, None)
         self._host.spawner.forget(rank)
         self._gone(rank)
 
 
-def _find(folder: str, rank: Child) -> dict[int, tuple[str, int]]:
-    """Return the name and process group, by PID, of the live processes in a rank's group or with its environment."""
-    marked, found = set(orphan_guardian.members(folder, rank.name)), {}
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        with contextlib.suppress(OSError, ValueError):  # it has just exited
-            if (group := os.getpgid(pid)) == rank.pid or pid in marked:
-                name, _, rest = Path(f"/proc/{pid}/stat").read_text(errors="replace").partition("(")[2].rpartition(") ")
-                if not rest.startswith(("Z", "X")):
-                    found[pid] = name, group
-    return found
+def _kill_all(mark: int, group: int) -> None:
+    killed: set[int] = set()
+    while left := inherited_mark.find(mark, group).keys() - killed:
+        killed |= left
+        for pid in left:
+            _send(pid, signal.SIGKILL)
 
 
 def _send(pid: int, number: int) -> None:

@@ -65,6 +65,11 @@ class LocalGeneration:
         return max(self._exited_at.values(), default=None)
 
     @property
+    def cut_short(self) -> str:
+        """A message that names the ranks' descendants that were killed at the time limit, or "" if none was."""
+        return self._descendants.cut_short
+
+    @property
     def reports(self) -> tuple[RankReport, ...]:
         """The reports on the processes that have started."""
         return tuple(rank.report for rank in self.ranks.values() if rank.report is not None)
@@ -73,7 +78,14 @@ class LocalGeneration:
     def processes(self) -> tuple[Process, ...]:
         """The core's records of the processes that have started."""
         return tuple(
-            Process(rank.worker, child.pid, child.started_at, self._exited_at.get(rank.worker), child.exit_code)
+            Process(
+                rank.worker,
+                child.pid,
+                child.started_at,
+                self._exited_at.get(rank.worker),
+                child.exit_code,
+                left=rank.report is not None and rank.report.exit is not None and not rank.report.exit.is_own_failure,
+            )
             for rank in self.ranks.values()
             if (child := rank.child) is not None
         )
@@ -99,6 +111,7 @@ class LocalGeneration:
                 counters=rank.counters_path,
                 journal=self._journals.open(rank.worker) or "",
                 streams={stream: f"/proc/{os.getpid()}/fd/{own}" for stream, own in (stdin | rank.pipes).items()},
+                mark=self._descendants.new_mark(rank.worker),
             )
             variables = environment.with_order(variables, rank.worker, Order(rank=order))
             self.group.start(rank.worker, (*environment.PROCESS, *environment.label(spec)), variables, output)

@@ -11,7 +11,7 @@ import signal
 import time
 from dataclasses import replace
 
-from orch_core import recovery_spans
+from orch_core import recovery_spans, telemetry
 from orch_core.agent.report.step_telemetry_export import Journals
 from orch_core.agent.spawn import orphan_guardian
 from orch_core.agent.spawn.environment import FORK_SERVER
@@ -19,7 +19,7 @@ from orch_core.agent.spawn.fork_client import NAME, ForkServer
 from orch_core.agent.worker_interface import Host, Situation
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.ids import GlobalStep, WorkerId
-from orch_core.protocol.agent.worker_restart_rules import Intent, Process
+from orch_core.protocol.agent.worker_restart_rules import WINDOW_S, Intent, Process
 from orch_core.protocol.leader.failure_detector import STALE_S
 from orch_torchrun.agent import environment
 from orch_torchrun.agent.cut_off import CutOff
@@ -76,6 +76,9 @@ class LocalRanks:
             self._local.refresh(passed_s)
 
     def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
+        if cluster_state is not None:
+            since_s = time.time() - cluster_state.started_at - WINDOW_S
+            telemetry.RECENT_RESTARTS.set(sum(v.cause.is_failure and v.at_s > since_s for v in cluster_state.views))
         generation = None if cluster_state is None else state_of(cluster_state).generation
         if cluster_state is None or generation is None or self._local is None or generation.number != self._seen:
             return None
@@ -223,4 +226,5 @@ class LocalRanks:
             ranks=tuple(replace(rank, exit=None) for rank in ranks) if is_held else ranks,
             evidence=None if local is None else local.evidence,
             job_started_at=self._host.job.started_at,
+            cut_short="" if local is None else local.cut_short,
         )

@@ -12,14 +12,9 @@ from dataclasses import dataclass
 
 from orch_core.contracts.cluster_state import Failure
 from orch_core.protocol.exit_code_descriptions import how_it_ended
-from orch_torchrun.reports import Exit, RankReport
+from orch_torchrun.reports import RankReport
 from orch_torchrun.state import Generation
 
-FOLLOW_UP = re.compile(
-    r"DistNetworkError|ncclRemoteError|remote process exited|NCCL communicator was aborted"
-    r"|gloo.*(closed by peer|reset by peer|Broken pipe|Connection refused|Socket closed|Read error|Timed out)",
-    re.IGNORECASE | re.DOTALL,
-)
 FRAME = re.compile(r'^ *File "(.*)", line (\d+), in (.*)$', re.MULTILINE)
 ERROR_SHOWN = 300  # characters
 
@@ -36,7 +31,7 @@ class FirstFailure:
 def find(generation: Generation, ranks: Sequence[RankReport]) -> FirstFailure | None:
     """Return the first failure among the processes that have exited by themselves, or None if there is none."""
     exits = [(rank.rank, rank.exit) for rank in ranks if rank.exit is not None and not rank.exit.was_asked]
-    failed = [(_is_follow_up(ended), ended.at, rank, ended) for rank, ended in exits if ended.code != 0]
+    failed = [(ended.is_follow_up, ended.at, rank, ended) for rank, ended in exits if ended.code != 0]
     if not failed:
         return None
     is_follow_up, _, rank, ended = min(failed, key=lambda one: one[:3])
@@ -53,10 +48,6 @@ def find(generation: Generation, ranks: Sequence[RankReport]) -> FirstFailure | 
     kind = "script" if ended.traceback else "exit"
     failure = Failure(generation.worker(rank), kind, message, ended.traceback, at=ended.at)
     return FirstFailure(failure, signature, is_follow_up)
-
-
-def _is_follow_up(ended: Exit) -> bool:
-    return FOLLOW_UP.search(ended.error) is not None
 
 
 def _place(traceback: str) -> str:

@@ -11,14 +11,15 @@ Invariants:
   processes. A silent member's processes may be alive, but cannot complete a collective once any other member has ended.
   So at least one member must be known to have ended. They can still write files until their own agent kills them.
 * **A job finishes only if every process of one generation has exited with code 0 by itself.** A script that handles
-  SIGTERM may exit with 0 in the middle of its training.
+  SIGTERM may exit with 0 in the middle of its training. Nor may a process that a rank has left running have been
+  killed, because it may have been writing a checkpoint.
 * **No store serves two generations**: see `placement`.
 """
 
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training
-from orch_core.contracts.ids import GlobalStep
+from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.job import JobStatus
 from orch_core.protocol.leader import dashboard_placement, fleet_manager_choice
 from orch_core.protocol.leader.failure_detector import STALE_S, Observed
@@ -70,6 +71,9 @@ def _watch(draft: Draft) -> None:
     """Follow a generation that is running or ending."""
     members = draft.generation.members
     draft.change_generation(completed=tuple(one.agent for one in members if _has_completed(draft, one)))
+    reports = [report for report in map(draft.report_of, members) if report is not None and report.cut_short]
+    if reports and not draft.generation.cut_short:
+        draft.change_generation(cut_short=reports[0].cut_short)
     is_complete = len(draft.generation.completed) == len(members)
     if draft.generation.ending is None and not is_complete:
         draft.change_generation(ending=_reason_to_end(draft))
@@ -78,7 +82,10 @@ def _watch(draft: Draft) -> None:
     if not is_over:
         return
     draft.change_generation(is_over=True)
-    if is_complete:
+    if is_complete and draft.generation.cut_short:
+        message = f"the script has ended, but its output may be incomplete, because {draft.generation.cut_short}"
+        draft.change_cluster(failure=Failure(WorkerId("agent"), "exit", message, at=draft.wall))
+    elif is_complete:
         _end_job(draft, JobStatus.FINISHED)
     elif not draft.cluster.is_ending:
         _account_for_end(draft)

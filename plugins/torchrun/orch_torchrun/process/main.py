@@ -19,7 +19,7 @@ from orch_core.contracts.job import JobFile
 from orch_core.local import script_location, stack_dump_signal
 from orch_core.worker import script_loader
 from orch_core.worker.internals import import_hooks
-from orch_torchrun import error_file, preloading
+from orch_torchrun import error_file, inherited_mark, preloading
 from orch_torchrun.process.start_instructions import VARIABLE, Order, RankOrder
 
 SHUTDOWN_S = 10  # for the interpreter to end after an exception, once the script's exit handlers have run
@@ -38,6 +38,7 @@ def enter() -> None:
 
 
 def _run_rank(order: RankOrder) -> None:
+    inherited_mark.put_on(order.mark)
     _redirect(order)
     if order.executes:
         _execute(list(order.arguments))

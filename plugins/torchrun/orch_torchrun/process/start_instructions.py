@@ -27,6 +27,7 @@ class RankOrder:
     counters: str = ""
     journal: str = ""
     streams: dict[int, str] = field(default_factory=dict)  # file descriptor -> the file or pipe that replaces it
+    mark: int = 0  # see `inherited_mark`
 
 
 @dataclass(frozen=True, slots=True)

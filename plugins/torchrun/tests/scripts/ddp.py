@@ -24,6 +24,7 @@ parser.add_argument("--until", help="train slowly, until this file exists")
 parser.add_argument("--pause", type=float, default=0.0, help="seconds that the faults `compute` and `sleep` take")
 parser.add_argument("--on-term", action="store_true", help="on SIGTERM, clean up for a second and exit with code 0")
 parser.add_argument("--interface", help="the network interface for gloo")
+parser.add_argument("--slow", type=int, help="the rank whose passes take 0.2 s longer")
 args = parser.parse_args()
 
 
@@ -77,6 +78,7 @@ def train():
         if ends:
             break
         x = torch.randn(4, 8, generator=torch.Generator().manual_seed(1000 * step + rank))
+        time.sleep(0.2 if rank == args.slow else 0)
         optimizer.zero_grad()
         (parallel(x) - x.sum(1, keepdim=True)).square().mean().backward()
         optimizer.step()
