@@ -62,9 +62,14 @@ BENCHMARKS = (
     Benchmark(
         "orch-torchrun",
         "torchrun_restarts.py",
-        "--kills 3 --patience 15 --pairs 20",
+        "--only orch tuned --kills 20 --kills-per-job 20 --pairs 0",
         "--only orch tuned --kills 2 --pairs 0",
     ),
+    Benchmark(
+        "orch-torchrun-shipped", "torchrun_restarts.py", "--only orch shipped --kills 2 --patience 15 --pairs 0", None
+    ),
+    Benchmark("orch-torchrun-speed", "torchrun_restarts.py", "--kills 0", None),
+    Benchmark("orch-torchrun-hosts", "torchrun_host_loss.py", "", None),
     Benchmark("torchft-best", "peers/torchft.py", "--best --kills 6 --kills-per-job 3", "--best --kills 2"),
     Benchmark(
         "throughput",

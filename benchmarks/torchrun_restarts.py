@@ -1,6 +1,6 @@
 """Benchmark of `orch torchrun` beside torchrun: the cost of a killed process, and the speed without failures.
 
-    python benchmarks/torchrun_restarts.py [--kills 20] [--pairs 40] [--workers 3] [--only NAME ...] [--json]
+    python benchmarks/torchrun_restarts.py [--kills 20] [--pairs 300] [--workers 3] [--only NAME ...] [--json]
 
     orch       orch torchrun
     shipped    torchrun --standalone
@@ -11,10 +11,11 @@ Kills. All run `workloads/torchrun_training.py`, which resumes from a snapshot w
 to the first step of a new process. A kill counts as recovered if training gets further than it was within `--patience`
 seconds.
 
-Speed. The DistributedDataParallel loop of `throughput.py` runs under `orch` and `shipped` in alternating turns of 0.2
-s. `speed` is the median over the pairs of orch's steps per second divided by torchrun's. Both launchers stay alive
-throughout, so their own processes slow both sides. `launcher_cores` is that remaining cost: the processor time per
-second of everything but the training processes, while nothing fails.
+Speed. The DistributedDataParallel loop of `throughput.py` runs under `orch` and `shipped` in alternating turns of
+0.05 s. `speed` is the median over the pairs of orch's steps per second divided by torchrun's, and `speed_interval` is
+the median's 95 % confidence interval: single pairs scatter by 10 % and more. Both launchers stay alive throughout, so
+their own processes slow both sides. `launcher_cores` is that remaining cost: the processor time per second of
+everything but the training processes, while nothing fails.
 """
 
 import argparse
@@ -48,7 +49,7 @@ LAUNCHERS = {
     "tuned": (*kills.TUNED_TORCHRUN, *STANDALONE),
 }
 WORKLOADS = ("mlp-4k", "mlp-1m")
-TURN_S = 0.2
+TURN_S = 0.05
 IDLE_S = 3.0  # for which the launcher's processor time is measured
 
 
@@ -123,9 +124,12 @@ def speed(workload: str, pairs: int) -> dict[str, Any]:
         for number in range(pairs):
             turns = {name: gates[name].let_run(TURN_S) for name in sorted(gates, reverse=bool(number % 2))}
             speeds.append(turns["shipped"].mean_step_s / turns["orch"].mean_step_s)
-            print(f"{workload}, pair {number + 1}: {speeds[-1]:.3f}", file=sys.stderr, flush=True)
+            if len(speeds) % 50 == 0:
+                print(f"{workload}, {len(speeds)} pairs: {statistics.median(speeds):.3f}", file=sys.stderr, flush=True)
     low, median, high = statistics.quantiles(speeds, method="inclusive")
-    return {"speed": round(median, 3), "speed_middle": [round(low, 3), round(high, 3)]}
+    outside = max(0, int(pairs / 2 - 0.98 * pairs**0.5))  # on each side, by the binomial distribution
+    interval = [round(sorted(speeds)[at], 3) for at in (outside, -1 - outside)]
+    return {"speed": round(median, 3), "speed_middle": [round(low, 3), round(high, 3)], "speed_interval": interval}
 
 
 @contextmanager
@@ -163,7 +167,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--workers", type=int, default=3, help="processes, for the kills")
     parser.add_argument("--patience", type=float, default=30.0, help="seconds, then it has never recovered")
     parser.add_argument("--only", nargs="+", choices=LAUNCHERS, default=[*LAUNCHERS], help="launchers, for the kills")
-    parser.add_argument("--pairs", type=int, default=40, help="of turns for the speed; 0 measures only the kills")
+    parser.add_argument("--pairs", type=int, default=300, help="of turns for the speed; 0 measures only the kills")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
