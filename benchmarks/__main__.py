@@ -62,7 +62,7 @@ BENCHMARKS = (
     Benchmark(
         "orch-torchrun",
         "torchrun_restarts.py",
-        "--only orch tuned --kills 20 --kills-per-job 20 --pairs 0",
+        "--only orch tuned --kills 20 --kills-per-job 10 --pairs 0",
         "--only orch tuned --kills 2 --pairs 0",
     ),
     Benchmark(
