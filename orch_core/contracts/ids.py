@@ -25,6 +25,7 @@ MAIN = SlotId("w0")  # the slot of the main worker: see `run.is_main`
 SUBMITTER = AgentId("submitter")  # the agent that `orch run --on` leaves on the submitting host
 BEFORE_FIRST_STEP = Step(-1)  # the last applied step of a worker that has State(0)
 
+LARGE_JOB = 64  # a job with more workers is shown by host, and only a sample of them sends its full telemetry
 _WORKER = re.compile(r"([ws]\d+)\.(\d+)")
 _LAST = 1_000_000  # servers come after all other workers
 

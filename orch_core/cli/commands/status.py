@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from orch_core.cli.options.shared import json_option, shown_job_option
-from orch_core.contracts.errors import Unreachable
+from orch_core.contracts.errors import ConfigurationError, Unreachable
+from orch_core.contracts.ids import LARGE_JOB
 from orch_core.contracts.launch import AgentState
 
 if TYPE_CHECKING:
@@ -31,9 +32,13 @@ StatusJson = dict[str, Any]
 @click.command("status")
 @json_option
 @click.option("--watch", is_flag=True, help="Show it again every second until the job ends.")
+@click.option("--all", "everything", is_flag=True, help="List every worker and host, also of a large job.")
+@click.option("--host", metavar="NAME", help="List only the workers of this host.")
 @shown_job_option
-def command(as_json: bool, watch: bool, job: str | None) -> None:
+def command(as_json: bool, watch: bool, everything: bool, host: str | None, job: str | None) -> None:
     """Show how a job is doing: its step, workers, coordinators and latest events.
+
+    A job with more than 64 workers is summarized by host, outliers first. --json always has everything.
 
     Without --job, show the newest job, and exit with code 2 if no job is running.
     """
@@ -53,9 +58,10 @@ def command(as_json: bool, watch: bool, job: str | None) -> None:
                 status = {"story": before, **status, "continues": continued}
             running = [folder.job_of(one) for one in folder.living(folder.home())]
             status["others"] = [name for name in running if name != folder.job_of(path)]
+            text = json.dumps(status, allow_nan=False) if as_json else render(status, host, everything=everything)
             if watch and not as_json:
                 click.clear()
-            click.echo(json.dumps(status, allow_nan=False) if as_json else _render(status), nl=as_json)
+            click.echo(text, nl=as_json)
             if not watch or status["status"] in FINAL:
                 sys.exit(0 if runs else NOTHING_RUNS)  # scripts use this exit code to wait for the end of a job
             time.sleep(WATCH_S)
@@ -153,16 +159,78 @@ def _checkpoint(path: Path) -> dict[str, Any] | None:
     return {"name": run.latest, "step": manifests.step_of(run.latest), "age_s": age_s}
 
 
-def _render(status: StatusJson) -> str:
-    """Format a job's status as a short screen of plain text."""
+def render(status: StatusJson, host: str | None = None, *, everything: bool = False) -> str:
+    """Format a job's status as a short screen of plain text.
+
+    A large job is summarized, unless `everything` or one `host` is wanted. Raises ConfigurationError for a host that
+    the job does not have.
+    """
     import io
     import shutil
 
     from rich.console import Console, Group
     from rich.text import Text
 
+    from orch_core.cli.output import large_job_messages
+
     file = io.StringIO()
     width = max(40, min(120, shutil.get_terminal_size((100, 24)).columns))
+    view = status.get("view") or {}
+    is_large = max(len(status.get("workers", ())), len(view.get("members") or ())) > LARGE_JOB and not everything
+    if is_large and view:
+        status = {**status, "view": {**view, "reason": large_job_messages.reason_text(view.get("reason") or "")}}
+    placed = ["host"] if any(row.get("host") for row in status.get("coordinators", ())) else []
+    coordinators = _table(("coordinator", "role", *placed, "address", "pid"))
+    for row in status.get("coordinators", ()):
+        _add(coordinators, *(row.get(name) for name in ("id", "role", *placed, "address", "pid")))
+    parts: list[Any] = [Text(line) for line in _headlines(status)]
+    if host is not None:
+        parts += _worker_tables(_of_host(status, host))
+    elif is_large and status.get("workers"):
+        parts += _summary_tables(status)
+    else:
+        parts += _worker_tables(status)
+    parts += [Text(""), coordinators] if status["status"] not in FINAL else []
+    parts += [Text(""), _history_table(status["story"])] if status.get("story") else []
+    events = [] if status.get("end") else [(e.get("kind", ""), _cell(e.get("text"))) for e in status.get("events", ())]
+    texts = large_job_messages.event_lines(events) if is_large else [text for _, text in events]
+    parts += [Text(""), *(Text(f"- {text}") for text in texts)] if texts else []
+    Console(file=file, width=width, color_system=None, force_terminal=False).print(Group(*parts))
+    lines = [line.rstrip() for line in file.getvalue().splitlines()]
+    return "".join(f"{line}\n" for line in [*lines, *_end(status)])
+
+
+def _of_host(status: StatusJson, host: str) -> StatusJson:
+    """Return the status with the rows of only one host. Raises ConfigurationError if only other hosts have rows."""
+    workers = [row for row in status.get("workers", ()) if row.get("host") == host]
+    hosts = [row for row in status.get("hosts", ()) if row["name"] == host]
+    if status.get("workers") and not (workers or hosts):
+        raise ConfigurationError(f"job {status['job']} has no host {host!r}: orch status --all lists its hosts")
+    return {**status, "workers": workers, "hosts": hosts}
+
+
+def _summary_tables(status: StatusJson) -> list[Any]:
+    """Return the totals, the outliers and the first hosts of a large job, for Rich to print."""
+    from rich.text import Text
+
+    from orch_core.cli.output import large_job_tables
+    from orch_core.host_summary import summarize_hosts
+
+    summary = summarize_hosts(status)
+    outliers, hosts = _table(large_job_tables.OUTLIER_COLUMNS), _table(large_job_tables.HOST_COLUMNS)
+    for table, rows in ((outliers, large_job_tables.outlier_rows), (hosts, large_job_tables.host_rows)):
+        for row in rows(summary):
+            _add(table, *row)
+    free = sum(row["free"] for row in status.get("hosts", ()))
+    parts: list[Any] = [Text(""), *map(Text, large_job_tables.totals(summary, free))]
+    parts += [Text(""), outliers] if summary.outliers else []
+    return [*parts, Text(""), hosts, Text(large_job_tables.footer(summary))]
+
+
+def _worker_tables(status: StatusJson) -> list[Any]:
+    """Return tables with a row for each worker and for each host, for Rich to print."""
+    from rich.text import Text
+
     rows = status.get("workers", ())
     owned = ["owns"] if any(row.get("owned_bytes") for row in rows) else []
     where = ["host"] if status.get("hosts") else []
@@ -176,20 +244,8 @@ def _render(status: StatusJson) -> str:
     hosts = _table(("host", "workers", "free places", "address"))
     for row in status.get("hosts", ()):
         _add(hosts, row["name"], row["workers"], row["free"], row.get("address"))
-    placed = ["host"] if any(row.get("host") for row in status.get("coordinators", ())) else []
-    coordinators = _table(("coordinator", "role", *placed, "address", "pid"))
-    for row in status.get("coordinators", ()):
-        _add(coordinators, *(row.get(name) for name in ("id", "role", *placed, "address", "pid")))
-    parts: list[Any] = [Text(line) for line in _headlines(status)]
-    parts += [Text(""), workers] if status.get("workers") else []
-    parts += [Text(""), hosts] if status.get("hosts") and status["status"] not in FINAL else []
-    parts += [Text(""), coordinators] if status["status"] not in FINAL else []
-    parts += [Text(""), _history_table(status["story"])] if status.get("story") else []
-    events = [] if status.get("end") else [_cell(event.get("text")) for event in status.get("events", ())]
-    parts += [Text(""), *(Text(f"- {text}") for text in events)] if events else []
-    Console(file=file, width=width, color_system=None, force_terminal=False).print(Group(*parts))
-    lines = [line.rstrip() for line in file.getvalue().splitlines()]
-    return "".join(f"{line}\n" for line in [*lines, *_end(status)])
+    parts: list[Any] = [Text(""), workers] if rows else []
+    return parts + ([Text(""), hosts] if status.get("hosts") and status["status"] not in FINAL else [])
 
 
 def _end(status: StatusJson) -> list[str]:

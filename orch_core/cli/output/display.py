@@ -8,6 +8,7 @@ printed instead of the live line: at each event, and every few seconds.
 
 import io
 import os
+import re
 import select
 import shutil
 import statistics
@@ -22,10 +23,12 @@ from typing import TextIO
 
 from orch_core.agent.report.display_interface import JobSnapshot
 from orch_core.agent.spawn.log_capture import clean
-from orch_core.contracts.cluster_state import Event, Failure, Recovery
-from orch_core.contracts.ids import WorkerId, slot_and_incarnation, workers_in
+from orch_core.cli.output import large_job_messages
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Recovery
+from orch_core.contracts.ids import LARGE_JOB, WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
+from orch_core.host_summary import slot_ranges
 from orch_core.local.priority import lower_priority
 from orch_core.protocol.time_estimate import remaining_s
 
@@ -39,6 +42,7 @@ WRITE_SIZE = 64 * 1024
 WIDEST = 110
 SAMPLES_SHOWN = 20
 MEANS_SHOWN = 3
+WAITS_SHOWN = 3  # in the status line of a large job
 LOG_TAIL, LAST_LINES = 8192, 10
 QUIET_EVENTS = frozenset(
     {"formed", "ended", "exited", "failed", "finished"}
@@ -219,7 +223,12 @@ class StatusFormatter:
         new = cluster_state.events_total - self._events
         self._events = max(self._events, cluster_state.events_total)
         events = cluster_state.events[-new:] if new > 0 else ()
-        news = [_one_line(event.text) for event in events if self._is_news(event, cluster_state.job)]
+        told = [(event.kind, _one_line(event.text)) for event in events if self._is_news(event, cluster_state.job)]
+        if not _is_large(cluster_state):
+            news = [text for _, text in told]
+        else:  # at the start, the status line counts the workers instead
+            starts = cluster_state.views_total <= 1
+            news = large_job_messages.event_lines(one for one in told if not (starts and one[0] == "assigned"))
         if not cluster_state.job.mode:  # a mode describes its recoveries in events
             news += [recovery_text(r) for r in cluster_state.recoveries[self._recoveries :]]
         self._recoveries = max(self._recoveries, len(cluster_state.recoveries))
@@ -258,21 +267,51 @@ class StatusFormatter:
     def _waits(self, snapshot: JobSnapshot, now: float) -> list[str]:
         doing = {p.worker: "starting" for p in snapshot.processes if p.alive}
         if snapshot.progress is not None:
+            if not snapshot.progress.workers and _is_large(snapshot.cluster_state):
+                doing = {}  # only one agent of a large job receives the workers' progress
             for worker in snapshot.progress.workers:
                 if worker.id in doing:
                     idle = worker.state in ("starting", "ready")
                     doing[worker.id] = _one_line(worker.doing) or (worker.state if idle else "")
         known = self._doing
         self._doing = {w: known[w] if w in known and known[w][0] == what else (what, now) for w, what in doing.items()}
-        stopped = [f"{short_id(p.worker)}: frozen" for p in snapshot.processes if p.alive and p.stopped]
+        frozen = [p.worker for p in snapshot.processes if p.alive and p.stopped]
         stuck = snapshot.cluster_state.stuck if snapshot.cluster_state is not None else ()
         frames = {entry.worker: f": {_one_line(entry.frame)}" for entry in stuck if entry.frame}
-        waits = [
-            f"{short_id(worker)}: {what}, {now - since:.0f} s{frames.get(worker, '')}"
+        waits = {
+            worker: f"{what}, {now - since:.0f} s{frames.get(worker, '')}"
             for worker, (what, since) in self._doing.items()
             if what and now - since >= 1.0
-        ]
-        return [*stopped, *waits]
+        }
+        states = [*((worker, "frozen") for worker in frozen), *waits.items()]
+        if _is_large(snapshot.cluster_state):
+            return _grouped(states)
+        return [f"{short_id(worker)}: {what}" for worker, what in states]
+
+
+def _is_large(cluster_state: ClusterState | None) -> bool:
+    if cluster_state is None:
+        return False
+    return max(cluster_state.wanted, len(cluster_state.view.members) if cluster_state.view else 0) > LARGE_JOB
+
+
+def _grouped(states: Iterable[tuple[WorkerId, str]]) -> list[str]:
+    """Return one item for each group of workers whose states differ only in numbers, with the state of the first.
+
+    The smallest groups come first, because they are usually those for which the others wait.
+    """
+    groups: dict[str, list[tuple[WorkerId, str]]] = {}
+    for worker, what in states:
+        groups.setdefault(re.sub(r"\d+", "", what), []).append((worker, what))
+    items = []
+    for group in sorted(groups.values(), key=len)[:WAITS_SHOWN]:
+        (first, what), others = group[0], len(group) - 1
+        is_equal = all(state == what for _, state in group)
+        if others and is_equal:
+            items.append(f"{slot_ranges(worker for worker, _ in group)}: {what}")
+        else:
+            items.append(f"{short_id(first)}: {what}" + (f" (and {others} more like it)" if others else ""))
+    return items
 
 
 def _numbers(snapshot: JobSnapshot, still_s: float, wall: float) -> list[Part]:
@@ -295,7 +334,12 @@ def _numbers(snapshot: JobSnapshot, still_s: float, wall: float) -> list[Part]:
             parts.append((Weight.SPEED, f"{progress.steps_per_s:,.3g} steps/s"))
     if cluster_state is not None and cluster_state.view is not None:
         parts.append((Weight.WORKERS, _who(cluster_state.view.workers)))
+        if _is_large(cluster_state) and (absent := cluster_state.wanted - workers_in(cluster_state.view.workers)) > 0:
+            parts.append((Weight.WAIT, f"{absent} missing"))
         parts.append((Weight.VIEW, f"view {cluster_state.view.number}"))
+    elif cluster_state is not None and progress is not None and progress.workers and _is_large(cluster_state):
+        ready = workers_in([worker.id for worker in progress.workers if worker.state == "ready"])
+        parts.append((Weight.WAIT, f"{ready} of {cluster_state.wanted} workers are ready"))
     elif snapshot.importing:
         parts.append((Weight.WAIT, "workers are importing torch"))
     if cluster_state is not None and cluster_state.status is JobStatus.WAITING:

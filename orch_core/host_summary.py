@@ -1,0 +1,119 @@
+"""The summary of a large job's workers by host, with the outliers first. `orch status` and the dashboard show it."""
+
+import statistics
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from orch_core.contracts.ids import WorkerId, slot_and_incarnation, worker_order
+
+PROBLEMS = ("dead", "cut off", "behind", "joining", "leaving", "slow", "restarted")  # the most urgent first
+SLOW = 1.25  # times the median pass
+BEHIND_STEPS, BEHIND_S = 2, 3.0  # workers report at different times, so only a lag of more than both counts
+RESTARTED = 3  # the incarnation from which a slot counts as often restarted
+RANGES_SHOWN = 4
+
+Row = Mapping[str, Any]  # an entry of `workers` in `orch status --json`
+
+
+@dataclass(frozen=True, slots=True)
+class Outliers:
+    """The workers of one host that have the same problem."""
+
+    problem: str  # one of PROBLEMS
+    host: str
+    workers: tuple[WorkerId, ...]
+    slots: str  # such as "w8-w15"
+    detail: str  # about the worst of them
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """The totals of one host's workers."""
+
+    name: str
+    workers: int
+    members: int
+    slots: str
+    step: int | None  # the lowest of its members
+    pass_ms: float  # the longest of its members; 0: unknown
+    problems: Mapping[str, int]  # the number of workers with each, the most urgent first
+
+
+@dataclass(frozen=True, slots=True)
+class HostSummary:
+    """A job's workers by host. Both sequences begin with what needs attention most."""
+
+    states: Mapping[str, int]  # the number of workers in each state
+    pass_ms: Mapping[str, float]  # "median", "p95" and "longest" of the members; empty if none is known
+    outliers: Sequence[Outliers]
+    hosts: Sequence[Host]
+
+
+def summarize_hosts(status: Mapping[str, Any]) -> HostSummary:
+    """Summarize the workers in a job's status, which is the output of `orch status --json`."""
+    rows: Sequence[Row] = status.get("workers") or ()
+    members = [row for row in rows if row["state"] == "member"]
+    passes = sorted(row["pass_ms"] for row in members if row.get("pass_ms"))
+    ranks = {"median": len(passes) // 2, "p95": len(passes) * 95 // 100, "longest": -1}
+    pass_ms = {name: passes[rank] for name, rank in ranks.items() if passes}
+    usual_step = statistics.median_high([row["step"] for row in members if row.get("step") is not None] or [0])
+    least_step = usual_step - max(BEHIND_STEPS, BEHIND_S * (status.get("steps_per_s") or 0.0))
+    silent = {cut["ends"][0] for cut in status.get("partitions") or () if len(cut["ends"]) == 1}
+    by_host: defaultdict[str, list[Row]] = defaultdict(list)
+    found: defaultdict[tuple[str, str], list[tuple[float, str, WorkerId]]] = defaultdict(list)
+    for row in rows:
+        by_host[host := row.get("host") or ""].append(row)
+        if problem := _problem(row, silent, least_step, pass_ms.get("median", 0.0)):
+            found[problem[0], host].append((*problem[1:], row["id"]))
+    outliers, problems = [], defaultdict[str, dict[str, int]](dict)
+    for (name, host), of in sorted(found.items(), key=lambda one: (PROBLEMS.index(one[0][0]), -max(one[1])[0])):
+        workers = tuple(worker for _, _, worker in of)
+        outliers.append(Outliers(name, host, workers, slot_ranges(workers), max(of, key=lambda one: one[0])[1]))
+        problems[host][name] = len(workers)
+    calm = [host for host in by_host if host not in problems]
+    hosts = [_host(host, by_host[host], problems[host]) for host in [*problems, *calm]]
+    return HostSummary(dict(Counter(row["state"] for row in rows).most_common()), pass_ms, outliers, hosts)
+
+
+def slot_ranges(names: Iterable[str]) -> str:
+    """Format worker or slot ids as ranges of slots, such as ``w0-w7, w12``. After a few ranges, only count the rest."""
+    slots = sorted({name.partition(".")[0] for name in names}, key=lambda slot: worker_order(WorkerId(f"{slot}.1")))
+    ranges: list[list[str]] = []
+    for slot in slots:
+        if ranges and ranges[-1][-1] == f"{slot[0]}{int(slot[1:]) - 1}":
+            ranges[-1].append(slot)
+        else:
+            ranges.append([slot])
+    shown = ", ".join(one[0] if len(one) == 1 else f"{one[0]}-{one[-1]}" for one in ranges[:RANGES_SHOWN])
+    more = sum(map(len, ranges[RANGES_SHOWN:]))
+    return f"{shown} and {more} more" if more else shown
+
+
+def _problem(row: Row, silent: set[str], least_step: float, usual_ms: float) -> tuple[str, float, str] | None:
+    """Return a worker's most urgent problem, a number that is higher the worse it is, and a description; or None."""
+    slot, incarnation = slot_and_incarnation(row["id"])
+    state, doing, step = row["state"], row.get("doing") or "", row.get("step")
+    if state == "gone":
+        return "dead", 0, doing
+    if slot in silent:
+        return "cut off", 1, "the leader receives nothing"
+    if unreachable := row.get("unreachable"):
+        return "cut off", 0, f"cannot reach {slot_ranges(unreachable)}"
+    if state != "member":
+        return "leaving" if state == "leaving" else "joining", incarnation, doing or state
+    if step is not None and step < least_step:
+        return "behind", -step, f"at step {step}" + (f", {doing}" if doing else "")
+    if usual_ms and (pass_ms := row.get("pass_ms") or 0.0) > SLOW * usual_ms:
+        return "slow", pass_ms, f"{pass_ms:,.1f} ms per pass, {pass_ms / usual_ms:.1f} times the median"
+    if incarnation >= RESTARTED:
+        return "restarted", incarnation, f"{row['id']} is incarnation {incarnation} of its slot"
+    return None
+
+
+def _host(name: str, rows: Sequence[Row], problems: Mapping[str, int]) -> Host:
+    members = [row for row in rows if row["state"] == "member"]
+    step = min((row["step"] for row in members if row.get("step") is not None), default=None)
+    pass_ms = max((row.get("pass_ms") or 0.0 for row in members), default=0.0)
+    return Host(name, len(rows), len(members), slot_ranges(row["id"] for row in rows), step, pass_ms, problems)
