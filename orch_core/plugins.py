@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pluggy
 
-from orch_core import __version__, hookspecs
+from orch_core import __version__, hookspecs, telemetry_sampling
 from orch_core.contracts.checkpoint import CheckpointStore, scheme_of
 from orch_core.contracts.consensus import Consensus, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError, OrchError, PluginError
@@ -292,6 +292,7 @@ def make_exporter(spec: JobSpec, process: str, role: str) -> Exporter | None:
     """
     if not spec.telemetry:
         return None
+    telemetry_sampling.note_size(spec.workers)
     resource = ProcessResource(spec.name, process, role, socket.gethostname())
     return installed().make_exporter(spec.telemetry, resource)
 

@@ -29,9 +29,12 @@ from typing import NamedTuple, Protocol
 
 from opentelemetry import _logs, metrics, trace
 
+from orch_core import telemetry_sampling
 from orch_core.contracts.ids import WorkerId
 from orch_core.local import cgroups as cgroups  # for exporters, which see nothing else of that folder
 from orch_core.local.step_timing_ring_buffer import Journal
+
+sampling = telemetry_sampling  # for exporters
 
 SCOPE = "orch"  # the instrumentation scope; the version is a resource attribute
 SPANS_LIMIT = 2048  # the maximum number of buffered spans

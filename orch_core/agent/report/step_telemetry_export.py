@@ -9,13 +9,14 @@ distinguish senders by resource.
 """
 
 import logging
+import statistics
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from opentelemetry import context, trace
 
-from orch_core import telemetry
+from orch_core import telemetry, telemetry_sampling
 from orch_core.contracts.ids import WorkerId
 from orch_core.local.shared_memory import Shared
 from orch_core.local.step_timing_ring_buffer import SIZE, Reader, StepRecord
@@ -23,6 +24,7 @@ from orch_core.step_spans import Piece, alone, clock_offset_ns, cut, lasted, spa
 from orch_core.telemetry import PastSpan, Sender, WorkerInstruments
 
 PHASE = "orch.phase"
+SLOW = 1.25  # a worker whose passes take this many times the median of its host is traced even if it is not sampled
 
 logger = logging.getLogger(__name__)
 
@@ -103,8 +105,12 @@ class Journals:
     def _export(self, records: Sequence[tuple[_Journal, Sender, list[StepRecord]]]) -> list[PastSpan]:
         """Record metrics for all completed steps, and return spans for the sampled ones.
 
-        The same step numbers are sampled for every worker.
+        The same step numbers are sampled for every worker. In a large job, a worker that is not sampled has spans only
+        for the step in which it died, and while it is slow.
         """
+        for journal, _, _ in records:
+            telemetry_sampling.note_size(journal.reader.view[1])
+        slow = _slow_worker(records)
         numbers = traced([one for _, _, steps in records for one in steps], len(records))
         offset_ns = clock_offset_ns()
         spans: list[PastSpan] = []
@@ -113,15 +119,19 @@ class Journals:
                 journal.instruments = WorkerInstruments(telemetry.speakers().meter_for(sender))
             whole: list[tuple[StepRecord, list[Piece]]] = []
             logging = alone(steps)
+            is_sampled = telemetry_sampling.is_sampled(sender.worker)
             for one in steps:
                 pieces = cut(one)
-                if one.step in numbers or one.step in logging:
-                    shown = pieces if one.step in numbers else ()
-                    spans += spans_of(one, shown, self._trace_of(one), offset_ns, sender)
+                is_traced = one.step in numbers and (is_sampled or one.cut_off or sender == slow)
+                if is_traced or one.step in logging:
+                    spans += spans_of(one, pieces if is_traced else (), self._trace_of(one), offset_ns, sender)
                 if not one.cut_off:
                     whole.append((one, pieces))
-            self._count(whole, numbers, journal.instruments)
-            _record_view(journal.reader.view, journal.instruments)
+            if whole:
+                _count_own([one for one, _ in whole], journal.instruments)
+            if is_sampled:
+                self._count(whole, numbers, journal.instruments)
+            _record_view(journal.reader.view, journal.instruments, is_sampled=is_sampled)
         return spans
 
     def _count(
@@ -143,7 +153,10 @@ class Journals:
             instruments.sync_duration.record(synced / 1e9, context=carrier)
         for phase, passed in spent.items():
             instruments.phase_time.add(passed / 1e9, {PHASE: phase})
-        _count_all([one for one, _ in records], instruments)
+        newest = records[-1][0]
+        instruments.step_number.set(newest.step + 1)
+        if newest.loss is not None:
+            instruments.train_loss.set(newest.loss)
 
     def _trace_of(self, records: StepRecord) -> telemetry.Trace:
         return telemetry.trace_of(telemetry.STEP, self._job, self._started_at, records.step)
@@ -154,21 +167,26 @@ def _carrier(its: telemetry.Trace) -> context.Context:
     return trace.set_span_in_context(trace.NonRecordingSpan(at), context.Context())
 
 
-def _count_all(records: Sequence[StepRecord], instruments: WorkerInstruments) -> None:
-    """Update the counters and gauges for a batch of steps, once per export instead of once per step."""
+def _slow_worker(records: Sequence[tuple[_Journal, Sender, list[StepRecord]]]) -> Sender | None:
+    """Return the worker with the longest passes if they are much longer than usual on this host, or else None."""
+    passes = {sender: steps[-1].pass_s for _, sender, steps in records if steps and steps[-1].pass_s}
+    slowest = max(passes, key=passes.__getitem__, default=None)
+    return slowest if slowest and passes[slowest] > SLOW * statistics.median_low(passes.values()) else None
+
+
+def _count_own(records: Sequence[StepRecord], instruments: WorkerInstruments) -> None:
+    """Update the metrics that differ between workers, once per export instead of once per step."""
     newest = records[-1]
-    instruments.step_number.set(newest.step + 1)
     instruments.train_samples.add(sum(one.samples for one in records))
     instruments.sync_bytes.add(sum(one.bytes_sent for one in records))
-    if newest.loss is not None:
-        instruments.train_loss.set(newest.loss)
     if newest.pass_s:
         instruments.pass_duration.set(newest.pass_s)
 
 
-def _record_view(view: tuple[int, int], instruments: WorkerInstruments) -> None:
+def _record_view(view: tuple[int, int], instruments: WorkerInstruments, *, is_sampled: bool) -> None:
     """Set the gauges for a worker's view number and size. This runs at every export, even if no step has finished."""
     number, members = view
     if number:
         instruments.view.number.set(number)
+    if number and is_sampled:
         instruments.view.members.set(members)

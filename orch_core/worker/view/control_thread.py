@@ -19,7 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from orch_core import recovery_spans, telemetry
+from orch_core import recovery_spans, telemetry, telemetry_sampling
 from orch_core.contracts import codec
 from orch_core.contracts.address import split
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Recovery, View, ViewMember
@@ -231,7 +231,7 @@ class ControlThread:
         job = self._setting
         leads = self._view is not None and self._view.workers[:1] == (job.worker,)
         end_ns = time.time_ns() - int((time.monotonic() - self._clock.done_at) * 1e9)
-        recovery_spans.export(recovery, job.spec.name, job.started_at, end_ns, leads=leads)
+        recovery_spans.export(recovery, job.spec.name, job.started_at, end_ns, leads=leads, worker=job.worker)
 
     def _wait_s(self) -> float:
         due = [POLL_S]
@@ -438,6 +438,7 @@ class ControlThread:
             index_of = {worker: index for index, worker in enumerate(plan.view.workers)}
             group = Group(plan.index, {index_of[worker]: link for worker, link in zip(others, links, strict=True)})
         self._group = (plan, group)
+        telemetry_sampling.note_size(len(plan.view.members))
         telemetry.STEPS_TOLD.enter_view(plan.view.number, len(plan.view.members))
         logger.info("event=view-open view=%d step=%d members=%d", plan.view.number, plan.step, len(plan.view.members))
         self._bridge.offer(plan, group)

@@ -46,7 +46,7 @@ from opentelemetry.sdk.trace.sampling import Sampler
 from orch_core import __version__, telemetry
 from orch_core.contracts.exporter import Exporter, ProcessResource
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation
-from orch_core.telemetry import PastSpan, Sender
+from orch_core.telemetry import PastSpan, Sender, sampling
 from orch_telemetry_otlp import gpu_metrics, random_isolation, sdk_exporters, system_metrics
 from orch_telemetry_otlp.bounded_queue import BoundedQueue
 from orch_telemetry_otlp.encoding import Ended
@@ -82,7 +82,9 @@ class OtlpExporter(Exporter):
         errors.attach()
         connected = sdk_exporters.connect(settings, self._resource_for)
         to = connected.metrics
-        worker_metrics = WorkerMetrics(self._resource_for, None if to is None else lambda: _reader(to))
+        worker_metrics = WorkerMetrics(
+            self._resource_for, None if to is None else lambda: _reader(to), settings.brief_metrics_s
+        )
         loop = ExportLoop(settings, connected, worker_metrics, errors, warns=self._process.role == "agent")
         loop.install(resource, self._process.role)
         random_isolation.detach()
@@ -139,7 +141,8 @@ class ExportLoop:
         self._own_due = 0.0  # when this process's own metrics are due next
         self._backoff_s: dict[Signal, float] = {}  # current backoff of each signal whose last export failed
         self._logged: set[str] = set()
-        self._drain_failed = False
+        self._drain_failed = self._is_last = False
+        self._role = ""
         self.rounds = self.failures = 0
         self.receivers = receivers
 
@@ -148,6 +151,7 @@ class ExportLoop:
 
         An agent also measures its host and GPUs, and the process of each of its workers.
         """
+        self._role = role
         if self.receivers.metrics is not None:
             self._reader = _reader(self.receivers.metrics)
             meters = MeterProvider([self._reader], resource, shutdown_on_exit=False)
@@ -193,7 +197,7 @@ class ExportLoop:
     def export_remaining(self) -> None:
         """Export all remaining data before exit, skipping the signals whose previous export failed."""
         self._collect()
-        self._own_due = 0.0
+        self._own_due, self._is_last = 0.0, True
         for signal in [signal for signal in self._due if signal not in self._backoff_s]:
             self._send(signal)
 
@@ -226,7 +230,8 @@ class ExportLoop:
         if self._reader is None or self.receivers.metrics is None:
             return True
         own = self._reader.get_metrics_data() if self._is_own_due() else None
-        collected = [*(own.resource_metrics if own is not None else ()), *self._worker_metrics.collect()]
+        of_workers = self._worker_metrics.collect(everything=self._is_last)
+        collected = [*(own.resource_metrics if own is not None else ()), *of_workers]
         return not collected or self.receivers.metrics.export(MetricsData(collected)) is MetricExportResult.SUCCESS
 
     def _export_spans(self, spans: Sequence[Any]) -> bool:
@@ -239,7 +244,9 @@ class ExportLoop:
         now, is_urgent = time.monotonic(), telemetry.take_urgency()
         if now < self._own_due and not is_urgent:
             return False
-        self._own_due = now + self._settings.calm_metrics_s - self._settings.intervals_s["metrics"] / 2
+        is_brief = sampling.is_large() and self._role != "coordinator"
+        interval_s = self._settings.brief_metrics_s if is_brief else self._settings.calm_metrics_s
+        self._own_due = now + interval_s - self._settings.intervals_s["metrics"] / 2
         return True
 
     def _send_all(
@@ -277,9 +284,10 @@ class ExportLoop:
 
     def _dropped(self, _: CallbackOptions) -> Iterable[Observation]:
         lost = telemetry.lost()
-        yield Observation(self._spans.dropped + lost["spans"], {"orch.kind": "span"})
-        yield Observation(lost["steps"], {"orch.kind": "step"})
-        yield Observation(self._events.dropped, {"orch.kind": "event"})
+        counts = {"span": self._spans.dropped + lost["spans"], "step": lost["steps"], "event": self._events.dropped}
+        for kind, count in counts.items():
+            if count or not sampling.is_large():
+                yield Observation(count, {"orch.kind": kind})
 
 
 def _reader(exporter: MetricExporter) -> InMemoryMetricReader:

@@ -16,6 +16,7 @@ from typing import Literal
 from urllib.parse import urlsplit
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.telemetry import sampling
 
 Signal = Literal["metrics", "traces", "logs"]
 Protocol = Literal["grpc", "http/protobuf"]
@@ -68,6 +69,7 @@ class Settings:
     events_waiting: int = EVENTS_WAITING
     span_batch: int = BATCH
     event_batch: int = BATCH
+    brief_metrics_s: float = sampling.BRIEF_INTERVAL_S  # in a large job: of hosts, and of workers that are not sampled
 
 
 def forget_empty(environment: MutableMapping[str, str] = os.environ) -> None:
@@ -90,6 +92,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> Settings | Non
         targets={signal: _target(environment, signal) for signal in wanted},
         intervals_s={signal: _interval_s(environment, signal, INTERVAL_MS) for signal in wanted},
         calm_metrics_s=_interval_s(environment, "metrics", CALM_METRICS_MS),
+        brief_metrics_s=_interval_s(environment, "metrics", round(1000 * sampling.BRIEF_INTERVAL_S)),
         spans_waiting=_number(environment, "OTEL_BSP_MAX_QUEUE_SIZE", SPANS_WAITING),
         events_waiting=_number(environment, "OTEL_BLRP_MAX_QUEUE_SIZE", EVENTS_WAITING),
         span_batch=_number(environment, "OTEL_BSP_MAX_EXPORT_BATCH_SIZE", BATCH),
