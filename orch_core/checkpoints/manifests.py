@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from orch_core.checkpoints.concurrent_requests import for_each
 from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
@@ -30,6 +31,15 @@ def found(store: CheckpointStore) -> list[str]:
 def whole(keys: Iterable[str]) -> list[str]:
     """Return the names of the checkpoints whose manifest is among the store keys `keys`, in the order of the keys."""
     return [key.partition("/")[0] for key in keys if key.endswith(f"/{MANIFEST}")]
+
+
+def exists(store: CheckpointStore, name: str) -> bool:
+    """Return whether the checkpoint `name` is complete, with one request whatever the number of its parts."""
+    try:
+        store.get(f"{name}/{MANIFEST}", 0, 1)
+    except KeyError:
+        return False
+    return True
 
 
 def halves(keys: Iterable[str]) -> dict[str, list[str]]:
@@ -169,8 +179,14 @@ def spoilt(manifest: Mapping[str, Any]) -> str:
 
 def delete(store: CheckpointStore, name: str) -> None:
     """Delete a checkpoint, starting with its manifest so that no reader uses the remaining files."""
-    for key in [f"{name}/{MANIFEST}", *store.list(f"{name}/")]:
-        store.delete(key)
+    delete_keys(store, [f"{name}/{MANIFEST}", *store.list(f"{name}/")])
+
+
+def delete_keys(store: CheckpointStore, keys: Iterable[str]) -> None:
+    """Delete files of checkpoints, and all manifests among them before any other file."""
+    unique = dict.fromkeys(keys)
+    for_each(store.delete, [key for key in unique if key.endswith(f"/{MANIFEST}")])
+    for_each(store.delete, [key for key in unique if not key.endswith(f"/{MANIFEST}")])
 
 
 def is_beginning(manifest: Mapping[str, Any]) -> bool:

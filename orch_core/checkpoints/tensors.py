@@ -16,6 +16,7 @@ from itertools import islice
 from typing import IO, Any
 
 from orch_core.checkpoints import manifests
+from orch_core.checkpoints.concurrent_requests import for_each
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.local.unwrapped_parameter_names import exported
@@ -63,7 +64,7 @@ Part = tuple[Mapping[str, Any], Sequence[Stored]]  # a part's row in the manifes
 
 def parts(store: CheckpointStore, manifest: Mapping[str, Any]) -> list[Part]:
     """List the tensors in each part of a checkpoint, reading only the file headers. Raises MalformedMessage."""
-    return [(row, _stored(store, row)) for row in manifest["parts"]]
+    return for_each(lambda row: (row, _stored(store, row)), manifest["parts"])
 
 
 def _stored(store: CheckpointStore, row: Mapping[str, Any]) -> list[Stored]:

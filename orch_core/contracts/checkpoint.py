@@ -31,8 +31,8 @@ def scheme_of(place: str) -> str:
 class CheckpointStore(ABC):
     """A store of binary objects under slash-separated keys, implemented by checkpoint plugins.
 
-    Every operation on a single object must be atomic, and durable by the time it returns. A plugin returns its store
-    from the hook ``orch_make_checkpoint_store``.
+    Every operation on a single object must be atomic, and durable by the time it returns. Several threads may use a
+    store at once. A plugin returns its store from the hook ``orch_make_checkpoint_store``.
     """
 
     @abstractmethod

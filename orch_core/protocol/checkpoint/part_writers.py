@@ -11,13 +11,18 @@ checkpoint is abandoned and the next one follows soon.
 The final checkpoint has no successor. So all members keep its state until it is complete, and the first live member
 writes the parts of dead ones (:func:`left_to`). If none is alive, a worker that joined later writes a whole checkpoint
 by itself (:meth:`SaveAgreement.heir`).
+
+A state that every member holds completely has at most `PARTS_LIMIT` parts. More would not be written faster, but each
+costs requests to every reader, and each writer is one more whose death abandons the checkpoint.
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from orch_core.contracts.ids import ViewNumber, WorkerId
 from orch_core.protocol.worker.member import Plan
+
+PARTS_LIMIT = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,10 +35,30 @@ class Writers:
     index: int
     workers: tuple[WorkerId, ...]
     view: ViewNumber
+    standby: int = 0  # this many of the last `workers` have no part, and only write for dead members at the end
 
     @property
     def count(self) -> int:
-        return len(self.workers)
+        """The number of parts."""
+        return len(self.workers) - self.standby
+
+    @property
+    def has_part(self) -> bool:
+        """Whether this member has a part of its own."""
+        return self.index < self.count
+
+    def limited(self) -> "Writers":
+        """Return the writers of a state that every member holds completely.
+
+        Those with a part are evenly spaced among the members, and so spread over the hosts. The first stays the first.
+        """
+        members = len(self.workers)
+        if self.count <= PARTS_LIMIT:
+            return self
+        chosen = {part * members // PARTS_LIMIT for part in range(PARTS_LIMIT)}
+        order = sorted(range(members), key=lambda index: index not in chosen)
+        workers = tuple(self.workers[index] for index in order)
+        return replace(self, index=order.index(self.index), workers=workers, standby=members - PARTS_LIMIT)
 
 
 def alone(me: WorkerId, view: ViewNumber) -> Writers:
@@ -114,18 +139,15 @@ def left_to(writers: Writers, missing: Collection[int], news: News) -> tuple[int
     Returns None if another member is responsible for completing the checkpoint. Determine `missing` after receiving
     `news`.
     """
-    gone = {
-        index
-        for index, worker in enumerate(writers.workers)
-        if index != writers.index and news.living is not None and worker not in news.living
-    }
+    living = {*(writers.workers if news.living is None else news.living)}
+    gone = {index for index, worker in enumerate(writers.workers) if index != writers.index and worker not in living}
     if any(index not in gone for index in range(writers.index)):
         return None
     return tuple(index for index in sorted(missing) if index in gone)
 
 
 def are_gone(workers: Collection[WorkerId], news: News) -> bool:
-    return news.living is not None and not any(worker in news.living for worker in workers)
+    return news.living is not None and {*workers}.isdisjoint(news.living)
 
 
 def why_given_up(order: int, missing: Sequence[WorkerId], news: News, *, last: bool = False) -> str:
@@ -134,7 +156,8 @@ def why_given_up(order: int, missing: Sequence[WorkerId], news: News, *, last: b
     `missing` lists the workers whose parts are not durable; determine it after receiving `news`. `last` marks the final
     checkpoint, which no newer request replaces.
     """
-    if news.living is not None and (gone := [worker for worker in missing if worker not in news.living]):
+    living = {*(missing if news.living is None or not missing else news.living)}
+    if gone := [worker for worker in missing if worker not in living]:
         return f"{gone[0]} is gone, and its part is missing"
     return "the leader has ordered another one" if news.order > order and not last else ""
 

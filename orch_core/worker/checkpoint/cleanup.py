@@ -85,10 +85,12 @@ class CheckpointCleanup:
         self._known = {name: self._summary_of(name) for name in whole}
         self._kept = keep([*self._known.values()], self._rule, self._store.free())
         stay = self._kept.names
-        for key in mine:
-            name = key.partition("/")[0]
-            if name not in stay and (name in self._known or manifests.age_of(name) < manifests.age_of(newest)):
-                self._store.delete(key)
+        dropped = {
+            name
+            for name in {key.partition("/")[0] for key in mine}
+            if name not in stay and (name in self._known or manifests.age_of(name) < manifests.age_of(newest))
+        }
+        manifests.delete_keys(self._store, [key for key in mine if key.partition("/")[0] in dropped])
         if begins:
             self._delete_abandoned(others)
 
@@ -163,5 +165,4 @@ class CheckpointCleanup:
             self._incomplete = halves
         for name, keys in halves.items():
             if self._incomplete is not halves and self._incomplete.get(name) == keys:
-                for key in keys:
-                    self._store.delete(key)
+                manifests.delete_keys(self._store, keys)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from orch_core import telemetry
+from orch_core import telemetry, telemetry_sampling
 from orch_core.worker.checkpoint.storage_format import Part
 
 GIVEN_UP = "given-up"  # for example, a writing member is gone; the next checkpoint follows at once
@@ -47,13 +47,16 @@ class Costs:
         self._written_ns = 0
         self.is_spare = False  # other members wrote the checkpoint, so no spans are exported here
         self._about: dict[str, telemetry.Attribute] = {}
-        if copied_s:
+        writers = part.writers
+        self._is_sampled = writers.has_part and telemetry_sampling.is_in_sample(writers.index, writers.count)
+        if copied_s and self._is_sampled:
             telemetry.CHECKPOINT_COPY_DURATION.record(copied_s)
 
     def written(self) -> None:
         """Record the write duration, now that this member's part is durable."""
         self._written_ns = time.time_ns()
-        telemetry.CHECKPOINT_WRITE_DURATION.record((self._written_ns - self._copied_ns) / 1e9)
+        if self._is_sampled:
+            telemetry.CHECKPOINT_WRITE_DURATION.record((self._written_ns - self._copied_ns) / 1e9)
 
     def whole(self, size: int) -> None:
         """Record the total `size` in bytes of a checkpoint whose manifest has been written."""
@@ -66,7 +69,7 @@ class Costs:
 
     def end(self) -> None:
         """Export the spans of this member's part, whether or not the checkpoint was completed."""
-        if self.is_spare:
+        if self.is_spare or not (self._is_sampled or self._about):
             return
         now_ns, trace, is_first = time.time_ns(), self._trace, self._part.writers.index == 0
         about: dict[str, telemetry.Attribute] = {"step": int(self._part.manifest["step"])}

@@ -17,11 +17,12 @@ from orch_core.worker.checkpoint.schedule import SaveSchedule
 from orch_core.worker.checkpoint.storage_format import Part, complete, missing, write
 from orch_core.worker.checkpoint.store_connection import StoreConnection
 from orch_core.worker.checkpoint.user_warnings import warnings
-from orch_core.worker.checkpoint.write_queue import Amendment, QueuedPart, WriteQueue
+from orch_core.worker.checkpoint.write_queue import JOINED_PER_S, Amendment, QueuedPart, WriteQueue
 
 PATIENCE_S = 60.0  # the wait for other members' parts, or ten times as long as this member's part took if that is more
 ROOM_S = 10.0  # the wait for the first member to delete older checkpoints from a full disk
 POLL_S = 0.1
+POLLS_PER_S = 500  # of all members together that wait for another one to complete the final checkpoint
 
 T = TypeVar("T")
 
@@ -88,15 +89,19 @@ class PartWriter:
         )
         if part.writers.index == 0:
             cleanup.tidy(part.name, begins=True)
-        self._find_room(cleanup, part, state_size)
-        self._retry_if_full(
-            lambda: write(store, part, lambda: self._check(part, self._news())), cleanup, part, state_size
-        )
-        costs.written()
+        if part.writers.has_part:
+            self._find_room(cleanup, part, state_size)
+            self._retry_if_full(
+                lambda: write(store, part, lambda: self._check(part, self._news())), cleanup, part, state_size
+            )
+            costs.written()
         took = time.monotonic() - began
         queue.written(took)
         self._schedule.written(began, took)
-        if self._await_parts(store, part, max(PATIENCE_S + queue.joining_s, 10 * took)):
+        patience_s = max(PATIENCE_S + queue.joining_s, 10 * took)
+        if not part.writers.has_part:  # it has not measured the store's speed
+            patience_s += state_size / JOINED_PER_S
+        if self._await_parts(store, part, patience_s):
             manifest = self._retry_if_full(lambda: complete(store, part), cleanup, part, state_size)
             written = cleanup.add(part.name, manifest)
             costs.whole(written.size)
@@ -168,10 +173,12 @@ class PartWriter:
             holds = part.last and self._queue.make_final_part is not None
             if part.writers.index > 0 and not holds:
                 return False
-            absent = missing(store, part)
-            mine = left_to(part.writers, absent, news) if holds else ()
-            if mine is None and manifests.whole(store.list(f"{part.name}/")):
+            follows = holds and left_to(part.writers, (), news) is None
+            if follows and manifests.exists(store, part.name):
                 return False
+            is_late = time.monotonic() > until
+            absent = [] if follows and not is_late else missing(store, part)
+            mine = left_to(part.writers, absent, news) if holds else ()
             for index in mine or ():
                 self._write_for_dead_member(store, part, index)
             left = [part.writers.workers[index] for index in absent if index not in (mine or ())]
@@ -180,10 +187,10 @@ class PartWriter:
             self._check(part, news, () if holds else left)
             if self._queue.alone is not None:
                 raise Abandoned("this worker must exit, and saves the whole state instead")
-            if time.monotonic() > until:
+            if is_late:
                 what = f"{left[0]} has not written its part" if left else "nobody has written the manifest"
                 raise TimeoutError(f"{what} within {patience_s:.0f} s")
-            time.sleep(POLL_S)
+            time.sleep(max(POLL_S, len(part.writers.workers) / POLLS_PER_S) if follows else POLL_S)
 
     def _write_for_dead_member(self, store: CheckpointStore, part: Part, index: int) -> None:
         """Write part `index` of the final checkpoint. Raise Abandoned if the script releases the state meanwhile."""

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from orch_core.checkpoints import manifests
+from orch_core.checkpoints.concurrent_requests import for_each
 from orch_core.checkpoints.tensors import pieces as pieces_of
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
@@ -34,6 +35,7 @@ from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.state.tensorfile import parse, pieces
 
 PIECE = 4 << 20  # bytes passed to the store at a time
+READ_AT_ONCE = 8  # parts, each of which has a few pieces in transit
 ORIGINS_KEPT = 100  # the limit for a job that is resumed many times; older runs' checkpoints are deleted by then
 
 
@@ -194,7 +196,7 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
 
     Raises MalformedMessage if the parts lack some of the sharded optimizer state.
     """
-    rows = [json.loads(store.get(part.key(index, "json"))) for index in range(part.writers.count)]
+    rows = for_each(lambda index: json.loads(store.get(part.key(index, "json"))), range(part.writers.count))
     written = {header[1] for row in rows for header, _ in row["apart"]}
     if lost := [name for name in part.manifest["owned"] if name not in written]:
         raise MalformedMessage(
@@ -214,8 +216,9 @@ def load(store: CheckpointStore, name: str) -> Stored:
     manifest = manifests.read(store, name)
     tensors: dict[str, Tensor] = {}
     shards: dict[Shard, Blob] = {}
-    for row in manifest["parts"]:
-        tensors |= _read(store, row)
+    rows = manifest["parts"]
+    for row, inside in zip(rows, for_each(lambda row: _read(store, row), rows, READ_AT_ONCE), strict=True):
+        tensors |= inside
         for header, keys in row.get("shards", ()):
             shards[Shard(int(header["shard"]))] = Blob(header, [tensors[key] for key in keys])
     blob = Blob(manifest["header"], [tensors[key] for key in manifest["tensors"]])

@@ -95,6 +95,7 @@ class Checkpoints:
         self._copy_buffer: Tensor | None = None
         self._newest: tuple[int, Part] | None = None  # the global step of the newest part, and the part without tensors
         self._stopped = False
+        self._is_mean = False
 
     def open(self) -> int:
         """Start the writer thread. Return an id that is equal for members with the same store, or 0 if none works."""
@@ -125,8 +126,12 @@ class Checkpoints:
         """Adopt the accepted save request and the origins from a state that was received at global step `steps`."""
         self._agreement.followed, self.origins, self._schedule.saved_steps = followed, origins, steps
 
-    def enter_view(self, plan: Plan) -> None:
-        """Record which part this member writes of the checkpoints that are agreed on in a new view."""
+    def enter_view(self, plan: Plan, *, is_mean: bool = False) -> None:
+        """Record which part this member writes of the checkpoints that are agreed on in a new view.
+
+        `is_mean` is true if the sync strategy computes a plain mean, and so keeps no state for shards.
+        """
+        self._is_mean = is_mean
         self._schedule.view = plan.view.number
         if self._connection.store_id:
             self._agreement.enter(plan)
@@ -207,6 +212,8 @@ class Checkpoints:
     def _copy_and_queue(self, writers: Writers, snapshot: Snapshot) -> None:
         began = time.monotonic()
         part, size = self._part_of(writers, snapshot)
+        if not part.writers.has_part:
+            return
         if earlier := self._queue.current_name():  # its tensors still occupy the copy buffer
             self._reporter.failed(part, f"its disk has hung since it began to write {earlier}")
             return
@@ -222,6 +229,8 @@ class Checkpoints:
     def _part_of(self, writers: Writers, snapshot: Snapshot) -> tuple[Part, int]:
         """Return this member's uncopied part of `snapshot`, and the size of the whole state in bytes."""
         facts = {**self._policy.facts, **self._script, **self.measures.take()}
+        if self._is_mean and not (snapshot.owned or snapshot.shards):  # no member has state that the others lack
+            writers = writers.limited()
         part, size = part_of(snapshot, writers, self.followed, facts, self._names)
         self._newest = snapshot.made, replace(part, tensors={})
         return part, size
@@ -303,7 +312,7 @@ class Checkpoints:
 
         def make_part(index: int) -> Part:
             """Build a dead member's part, without the strategy state of its shards, which was lost with it."""
-            other = part_of(bare, replace(writers, index=index), part.save_order, facts, self._names)[0]
+            other = part_of(bare, replace(part.writers, index=index), part.save_order, facts, self._names)[0]
             return replace(other, ready=part.ready)  # this thread's own event would not follow the script's work
 
         self._queue.make_final_part = None if snapshot.owned else make_part  # sharded optimizer state may be lost, too

@@ -162,7 +162,7 @@ class HeldState:
         """Adapt the state to a new view. `lost` lists the shards whose strategy state was lost with a dead worker."""
         if plan.donor != plan.me:
             self.arrival.drop_remarks()
-        self._checkpoints.enter_view(plan)
+        self._checkpoints.enter_view(plan, is_mean=self.reducer.strategy.is_mean)
         self.owners.enter(plan)
         if (
             self._stepper.shards != self.reducer.shards

@@ -19,6 +19,7 @@ from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD
 from orch_core.contracts.keep_best_metric import Metric
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_core.protocol.checkpoint import part_writers
 from orch_core.protocol.checkpoint.part_writers import News, alone
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.sharding.shard_assignment import Position
@@ -64,11 +65,11 @@ class Member:
         self.unsaved += [unsaved] if unsaved else []
         self.warnings = warnings or self.warnings
 
-    def enter(self, number, workers, stores=()):
+    def enter(self, number, workers, stores=(), is_mean=False):
         positions = {worker: Position(Step(0)) for worker in workers}
         view = View(ViewNumber(number), tuple(ViewMember(w, "") for w in workers), Cause.START, "", Step(0), 0.0)
         plan = make_plan(view, self.me, positions, 2)
-        self.checkpoints.enter_view(replace(plan, stores=stores))
+        self.checkpoints.enter_view(replace(plan, stores=stores), is_mean=is_mean)
 
     def hear(self, order=0, living=None):
         self.news = News(order or self.news.order, self.news.living if living is None else living)
@@ -739,3 +740,61 @@ def test_a_metric_that_is_never_logged_is_told(job):
     assert member.warnings == (
         "--keep-best los has no effect yet, because the script has not logged los: did you mean loss?",
     )
+
+
+@pytest.fixture
+def large(monkeypatch):
+    """Yield five members with a plain mean, of which only the first and the third have a part, and their store."""
+    monkeypatch.setattr(part_writers, "PARTS_LIMIT", 2)
+    store = MemoryStore()
+    members = [Member(place, WORKERS, store) for place in range(5)]
+    for member in members:
+        member.enter(1, WORKERS, is_mean=True)
+    yield members, store
+    for member in members:
+        member.hear(living=())
+        member.checkpoints.close()
+
+
+def test_a_thousand_members_agree_on_64_parts_on_different_hosts():
+    workers = tuple(WorkerId(f"w{place}.1") for place in range(1024))
+    everybody = [part_writers.Writers(index, workers, ViewNumber(1)).limited() for index in range(1024)]
+    assert len({one.workers for one in everybody}) == 1
+    assert [one.workers[one.index] for one in everybody] == [*workers]
+    assert [(place, one.index) for place, one in enumerate(everybody) if one.has_part] == [
+        (16 * i, i) for i in range(64)
+    ]
+
+
+def test_a_checkpoint_needs_only_the_members_with_a_part(large):
+    members, store = large
+    save([members[0], members[1], members[2]], 12, 1)
+    wait_until(lambda: members[0].saved)
+    name = members[0].saved[0][0]
+    assert [key for key in store.list(name) if key.endswith("tensors")] == [
+        f"{name}/part-{i}-of-2.safetensors" for i in (0, 1)
+    ]
+    for found, expected in zip(load(store, name).snapshot.state.tensors, snapshot(12).state.tensors, strict=True):
+        assert found.equal(expected)
+
+
+def test_a_member_without_a_part_writes_the_final_checkpoint_for_dead_ones(large):
+    members, store = large
+    for place in (1, 3, 4):
+        members[place].hear(living=(WORKERS[1], *WORKERS[3:]))
+        members[place].checkpoints.end(ViewNumber(1), lambda: snapshot(20))
+    for member in members:
+        member.checkpoints.close()
+    assert [(len(member.saved), member.unsaved) for member in members] == [(0, []), (1, []), (0, []), (0, []), (0, [])]
+    assert load(store, members[1].saved[0][0]).snapshot.state.tensors[-1].item() == 20
+
+
+@pytest.mark.parametrize(("is_mean", "more"), [(False, {}), (True, {"shards": {Shard(0): Blob({"shard": 0})}})])
+def test_every_member_has_a_part_if_it_may_hold_state_of_its_own(large, is_mean, more):
+    members, store = large
+    for member in members:
+        member.enter(1, WORKERS, is_mean=is_mean)
+        member.checkpoints.decide(1, ViewNumber(1))
+        member.checkpoints.begin(Step(4), lambda: replace(snapshot(4), **more), None)
+    wait_until(lambda: members[0].saved)
+    assert len(manifests.read(store, members[0].saved[0][0])["parts"]) == 5

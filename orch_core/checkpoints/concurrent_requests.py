@@ -1,0 +1,51 @@
+"""Concurrent requests to a checkpoint store, for operations that need one request for each part of a checkpoint.
+
+A request to a bucket takes tens of milliseconds, so a thousand in turn would take longer than the checkpoint's data.
+"""
+
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+AT_ONCE = 16
+FEW = 16  # up to this many requests are made in turn, in the calling thread
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+def for_each(request: Callable[[T], R], items: Sequence[T], at_once: int = AT_ONCE) -> list[R]:
+    """Return the results of `request` for all `items`, in order. After an error, start no more requests and raise it.
+
+    The threads are daemons, unlike those of `concurrent.futures`, so a hung store cannot keep a process from exiting.
+    """
+    if len(items) <= FEW:
+        return [request(item) for item in items]
+    results: dict[int, R] = {}
+    errors: list[BaseException] = []
+    indices, lock = iter(range(len(items))), threading.Lock()
+
+    def work() -> None:
+        while not errors:
+            with lock:
+                index = next(indices, None)
+            if index is None:
+                return
+            try:
+                results[index] = request(items[index])
+            except BaseException as error:  # noqa: BLE001 - raised below, in the calling thread
+                errors.append(error)
+
+    threads = []
+    with suppress(RuntimeError):  # no thread can start while the interpreter exits
+        for _ in range(at_once - 1):
+            thread = threading.Thread(target=work, name="orch-requests", daemon=True)
+            thread.start()
+            threads.append(thread)
+    work()
+    for thread in threads:
+        thread.join()
+    if errors:
+        raise errors[0]
+    return [results[index] for index in range(len(items))]

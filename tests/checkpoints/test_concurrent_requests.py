@@ -1,0 +1,34 @@
+import threading
+
+import pytest
+
+from orch_core.checkpoints import manifests
+from orch_core.checkpoints.concurrent_requests import AT_ONCE, for_each
+from orch_core.testing.checkpoint import MemoryStore
+
+
+def test_many_requests_are_made_at_once_and_keep_their_order():
+    together = threading.Barrier(AT_ONCE, timeout=60)
+
+    def request(item):
+        together.wait()
+        return -item
+
+    assert for_each(request, range(4 * AT_ONCE)) == [-item for item in range(4 * AT_ONCE)]
+
+
+def test_the_error_of_a_request_is_raised():
+    with pytest.raises(KeyError, match="77"):
+        for_each(lambda item: {}[item] if item == 77 else item, range(100))
+
+
+def test_no_part_is_deleted_while_a_manifest_lists_it():
+    class Checked(MemoryStore):
+        def delete(self, key):
+            assert key.endswith(manifests.MANIFEST) or not manifests.exists(self, key.partition("/")[0])
+            super().delete(key)
+
+    store = Checked()
+    store.objects = {f"{name}/{file}": b"x" for name in range(40) for file in ("part-0", "part-1", manifests.MANIFEST)}
+    manifests.delete_keys(store, [*store.objects])
+    assert store.objects == {}
