@@ -101,6 +101,7 @@ BENCHMARKS = (
     Benchmark("recording", "curve_recording_overhead.py", "", None),
     Benchmark("runs_page", "runs_page.py", "", None),
     Benchmark("dashboard_hour", "dashboard_hour.py", "--live 10", None),
+    Benchmark("scale_displays", "scale_displays.py", "", None),
 )
 
 

@@ -9,16 +9,20 @@ Partitions come from events (attribute `orch.ends`). One lasts until an event re
 longer lists it.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
+from orch_core.contracts.ids import LARGE_JOB
+from orch_core.telemetry import sampling
 from orch_dashboard_panel.store import Event, Store
 
 SILENT_S = 2.0  # the leader's threshold for a silent worker
 FRESH_S = 5.0  # older metric points are ignored
 ADOPTED_S = 3.0  # time for a new view to appear in the metrics of every worker that received it
 PARTITIONS_LIMIT = 50
+NODES_LIMIT = 15  # workers in the matrix of a large job
 
 Link: TypeAlias = tuple[str, str]  # (receiver, sender)
 
@@ -43,6 +47,7 @@ class Connectivity:
     cut: Mapping[Link, str]  # broken links, each with a human-readable reason
     unknown: tuple[Link, ...]
     cuts: tuple[NetworkPartition, ...]  # newest first
+    left_out: int = 0  # workers of a large job that are not among the nodes
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -51,10 +56,11 @@ class Connectivity:
             "cut": [{"hearer": hearer, "heard": heard, "why": why} for (hearer, heard), why in self.cut.items()],
             "unknown": self.unknown,
             "partitions": self.cuts,
+            **({"left_out": self.left_out} if self.left_out else {}),
         }
 
 
-def reach(status: Mapping[str, Any], store: Store, now_s: float) -> Connectivity:
+def reach(status: Mapping[str, Any], store: Store, now_s: float, *, is_large: bool = False) -> Connectivity:
     """Compute the connectivity between the leader and the workers from the job's current status and its telemetry."""
     with store.lock:
         events = [event for event in store.events if event.name in ("orch.partition", "orch.healed")]
@@ -62,13 +68,32 @@ def reach(status: Mapping[str, Any], store: Store, now_s: float) -> Connectivity
     open_ends = {cut.ends for cut in cuts if cut.healed_s is None}
     leader = str(status.get("leader") or "")
     workers = [row for row in status.get("workers") or () if _is_shown(row, open_ends)]
+    ages, count = _newest(store, "orch.worker.heartbeat.age", now_s), len(workers)
+    if count > LARGE_JOB:
+        workers = _most_affected(workers, open_ends, ages)
     links = _Links(leader, {row["id"]: row for row in workers}, status.get("view") or {}, open_ends)
     links.look_at_workers()
     if leader:
-        views = _newest(store, "orch.view.number", now_s) if _is_settled(status, now_s) else {}
-        links.look_at_leader(_newest(store, "orch.worker.heartbeat.age", now_s), views)
+        late_s = 2 * sampling.BRIEF_INTERVAL_S if is_large or count > LARGE_JOB else 0.0  # most report rarely there
+        views = _newest(store, "orch.view.number", now_s, late_s) if _is_settled(status, now_s - late_s) else {}
+        links.look_at_leader(ages, views)
     nodes = ((leader,) if leader else ()) + tuple(links.workers)
-    return Connectivity(leader, nodes, links.cut, tuple(sorted(links.unknown - links.cut.keys())), cuts)
+    unknown = tuple(sorted(links.unknown - links.cut.keys()))
+    return Connectivity(leader, nodes, links.cut, unknown, cuts, count - len(workers))
+
+
+def _most_affected(
+    workers: list[Mapping[str, Any]], ends: set[tuple[str, ...]], ages: Mapping[str, float]
+) -> list[Mapping[str, Any]]:
+    """Return the `NODES_LIMIT` workers with the most signs of broken links, in their given order."""
+    signs, cut_off = Counter[str](), {end for pair in ends for end in pair}
+    for row in workers:
+        unreachable = row.get("unreachable") or ()
+        signs.update(unreachable)
+        signs[row["id"]] += len(unreachable) + (slot_of(row["id"]) in cut_off) + (ages.get(row["id"], 0.0) > SILENT_S)
+    ranked = sorted(workers, key=lambda row: (-signs[row["id"]], row.get("state") != "ready"))
+    chosen = {row["id"] for row in ranked[:NODES_LIMIT]}
+    return [row for row in workers if row["id"] in chosen]
 
 
 def partitions(events: Iterable[Event], present: frozenset[tuple[str, ...]] | None) -> tuple[NetworkPartition, ...]:
@@ -184,11 +209,11 @@ def _ends(event: Event) -> tuple[str, ...]:
     return (f"agent on {event.resource.get('host.name', 'a host')}",)
 
 
-def _newest(store: Store, metric: str, now_s: float) -> dict[str, float]:
-    """Return each worker's latest value of `metric`, omitting workers without a point in the last FRESH_S seconds."""
+def _newest(store: Store, metric: str, now_s: float, late_s: float = 0.0) -> dict[str, float]:
+    """Return each worker's latest value of `metric`, omitting workers without a point for FRESH_S + `late_s`."""
     found: dict[str, tuple[float, float]] = {}
     for series in store.named(metric):
-        times, values = store.points(series, now_s - FRESH_S, now_s)
+        times, values = store.points(series, now_s - FRESH_S - late_s, now_s)
         worker = dict(series.labels).get("orch_worker", "")
         if worker and len(times) and (worker not in found or times[-1] > found[worker][0]):
             found[worker] = (float(times[-1]), float(values[-1]))

@@ -18,7 +18,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from orch_dashboard_panel import rule_file_copy
+from orch_core.contracts.ids import LARGE_JOB
+from orch_core.host_summary import summarize_hosts
+from orch_dashboard_panel import metric_summaries, rule_file_copy
 from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, restored
 from orch_dashboard_panel.connectivity import reach
 from orch_dashboard_panel.earlier_runs import EarlierRuns
@@ -36,6 +38,7 @@ from orch_dashboard_panel.store import Event, Logged, Phase, Span, Store, Value
 
 TICK_S = 0.25
 HOSTS_S = 1.0
+REACH_S = 2.0  # between two computations of a large job's connectivity
 INSIGHTS_S = 10.0
 SEAL_S = 30.0
 LATE_S = 2.0  # points of the last seconds may still be on their way to the store
@@ -78,7 +81,13 @@ class Board:
         self.feed = Feed()
         self.sender = Sender()
         self._grouping = Grouping()
-        self._due_s = {self._update_insights: 0.0, self._seal: clock() + SEAL_S}
+        self.summaries = metric_summaries.Summaries(self.store)
+        self._is_large = False
+        self._reach: tuple[float, dict[str, Any]] = (
+            -REACH_S,
+            {},
+        )  # of a large job: when it was computed, and the result
+        self._due_s = {self._summarize: 0.0, self._update_insights: 0.0, self._seal: clock() + SEAL_S}
         if job.coordinators_move:
             self._due_s[self._measure_hosts] = 0.0
         self._is_relieved = False
@@ -125,6 +134,14 @@ class Board:
             return self.job.ended_s
         newest_s = self.store.newest_s
         return newest_s if newest_s > 0 else self.clock()
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the pages summarize the job by host. Once true it stays so, because the earlier series remain."""
+        status = self.job.status
+        sizes = (len(status.get("workers") or ()), len((status.get("view") or {}).get("members") or ()))
+        self._is_large = self._is_large or max(*sizes, status.get("wanted") or 0) > LARGE_JOB
+        return self._is_large
 
     async def run(self) -> None:
         """Call :meth:`tick` every TICK_S seconds until cancelled."""
@@ -209,7 +226,7 @@ class Board:
 
         If the job is over, the status includes `ended_s`, and the checkpoint's age is relative to that time.
         """
-        status = self.job.status
+        status = {**self.job.status, "is_large": True} if self.is_large else self.job.status
         if not self.job.is_over:
             return status
         ended_s = self.now_s
@@ -246,7 +263,15 @@ class Board:
         return [{"id": insight.id, **asdict(insight)} for insight in shown]
 
     def describe_reach(self) -> dict[str, Any]:
-        return reach(self.job.status, self.store, self.now_s).to_json()
+        if not self.is_large or abs(self.clock() - self._reach[0]) >= REACH_S:
+            self._reach = self.clock(), reach(self.job.status, self.store, self.now_s, is_large=self.is_large).to_json()
+        return self._reach[1]
+
+    def describe_hosts(self) -> dict[str, Any]:
+        """Return the workers' summary by host, outliers first. A large job's hosts also have their current metrics."""
+        summary = asdict(summarize_hosts(self.job.status))
+        hosts = [{**host, "metrics": self.summaries.of_hosts.get(host["name"], {})} for host in summary["hosts"]]
+        return {**summary, "hosts": hosts, "highest": self.summaries.highest}
 
     def keep_silences(self) -> None:
         self.alerts.forget_silences(self.clock() - SILENCE_KEPT_S)
@@ -297,6 +322,11 @@ class Board:
         self._sent_s[topic] = newest_s
         return frames
 
+    async def _summarize(self, now_s: float) -> None:
+        self._due_s[self._summarize] = now_s + metric_summaries.INTERVAL_S
+        if self.is_large and not self.job.is_over:
+            self.summaries.record(now_s, len((self.job.status.get("view") or {}).get("members") or ()))
+
     async def _update_insights(self, now_s: float) -> None:
         self._due_s[self._update_insights] = now_s + INSIGHTS_S
         figures = Figures(self.store, self.now_s)
@@ -343,7 +373,7 @@ class Board:
         await asyncio.to_thread(self._keep, ALERTS, self.alerts.kept(self.now_s))
         await self.keep_logged()
         until_s = self.now_s + (SEAL_S if is_last else -LATE_S)
-        pieces = await asyncio.to_thread(self.store.seal, until_s)
+        pieces = await asyncio.to_thread(self.store.seal, until_s, is_large=self.is_large)
         phases, spans, events = self.store.take_unsaved()
         try:
             await asyncio.to_thread(self.history.write, pieces, phases, spans, events)

@@ -50,11 +50,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The script has been restarted after {{ $value }} failures in ten minutes'
-      - alert: RecoverySlow # the median of at least three recoveries, not counting the time of two steps
+      - alert: RecoverySlow # the median of at least three recoveries, not counting the time of two steps; in a large job only a sample reports them
         expr: >-
           histogram_quantile(0.5, sum by (le) (increase(orch_recovery_duration_seconds_bucket[10m])))
           > 1 + 2 * sum(increase(orch_step_duration_seconds_sum[10m])) / sum(increase(orch_step_duration_seconds_count[10m]))
-          and sum(increase(orch_recovery_duration_seconds_count[10m])) > 2.5 * (max(orch_view_members) - 1)
+          and (sum(increase(orch_recovery_duration_seconds_count[10m])) > 2.5 * (max(orch_view_members) - 1)
+          or max(increase(orch_recovery_duration_seconds_count[10m])) > 2.5 and max(orch_view_members) > 64)
           unless on () orch_restarts_recent
         labels: {severity: warning}
         annotations:

@@ -7,6 +7,7 @@ gains. Most functions use a time window or need several occurrences, so that a s
 """
 
 import re
+import statistics
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -71,11 +72,10 @@ def straggler(figures: Figures) -> Iterator[Insight]:
     settled = figures.by(WORKER, "count_over_time(orch_pass_duration_seconds[2m] offset 15s)")
     passes = figures.by(WORKER, "quantile_over_time(0.5, orch_pass_duration_seconds[2m])")
     passes = {worker: taken for worker, taken in passes.items() if worker in settled}
-    for worker, taken in passes.items():
-        others = [value for name, value in passes.items() if name != worker]
-        if not others or taken < STRAGGLER_RATIO * (usual := float(np.median(others))) or usual <= 0:
+    speed = sum(1 / value for value in passes.values() if value > 0)
+    for worker, usual in _medians_of_others(passes).items():
+        if (taken := passes[worker]) < STRAGGLER_RATIO * usual or usual <= 0:
             continue
-        speed = sum(1 / value for value in passes.values() if value > 0)
         gain = (1 / usual - 1 / taken) / speed
         if gain < LEAST_GAIN:
             continue
@@ -169,7 +169,7 @@ def view_churn(figures: Figures) -> Iterator[Insight]:
     deaths = Counter(map(_slot_of, lost))
     [(slot, times)] = deaths.most_common(1)
     workers = max(2.0, figures.value("max(orch_view_wanted)") or float(len(deaths)))
-    spent_s = sum(span.end_s - span.start_s for span in figures.spans(WINDOW_S, "recovery")) / (workers - 1)
+    spent_s = sum(map(statistics.fmean, _recoveries(figures, WINDOW_S)))
     share = spent_s / WINDOW_S  # of each survivor's time
     numbers = {"deaths": len(lost), "of_place": times, "recovery_s": spent_s, "recovery_share": share}
     if times < DEATHS:
@@ -443,10 +443,9 @@ def clock_offsets(figures: Figures) -> dict[str, float]:
             ends[phase.step][hosts[phase.worker]].append(phase.end_s)
     offsets: defaultdict[str, list[float]] = defaultdict(list)
     for of_step in ends.values():
-        middles = {host: float(np.median(found)) for host, found in of_step.items()}
-        for host, middle in middles.items():
-            if others := [value for name, value in middles.items() if name != host]:
-                offsets[host].append(middle - float(np.median(others)))
+        middles = {host: statistics.median(found) for host, found in of_step.items()}
+        for host, of_others in _medians_of_others(middles).items():
+            offsets[host].append(middles[host] - of_others)
     return {host: float(np.median(found)) for host, found in offsets.items() if len(found) >= 10}
 
 
@@ -510,10 +509,7 @@ _ADVICE: Final[Mapping[str, str]] = {
 
 def slow_recovery(figures: Figures) -> Iterator[Insight]:
     """Yield advice if recoveries are slow, not counting the unavoidable recomputation of the interrupted step."""
-    lasted: defaultdict[str, list[float]] = defaultdict(list)
-    for span in figures.spans(6 * WINDOW_S, "recovery"):
-        lasted[span.trace].append(span.end_s - span.start_s)
-    recoveries = [float(np.median(each)) for each in lasted.values()]
+    recoveries = [statistics.median(each) for each in _recoveries(figures, 6 * WINDOW_S)]
     if len(recoveries) < RECOVERIES:
         return
     usual, step_s = float(np.median(recoveries)), figures.step_s
@@ -536,6 +532,14 @@ def slow_recovery(figures: Figures) -> Iterator[Insight]:
         _ADVICE[longest],
         {"median_s": usual, "share": of_it, "recoveries": len(recoveries)},
     )
+
+
+def _recoveries(figures: Figures, last_s: float) -> list[list[float]]:
+    """Return, for each recovery of the last `last_s` seconds, its durations on the workers that have reported it."""
+    lasted: defaultdict[str, list[float]] = defaultdict(list)
+    for span in figures.spans(last_s, "recovery"):
+        lasted[span.trace].append(span.end_s - span.start_s)
+    return [*lasted.values()]
 
 
 _SLOW_COMMIT = "histogram_quantile(0.9, sum by (le) (increase(orch_raft_commit_duration_seconds_bucket[10m])))"
@@ -569,6 +573,16 @@ def compute(figures: Figures) -> list[Insight]:
     """Return all insights that currently apply, the most severe first."""
     found = [insight for function in INSIGHTS for insight in function(figures)]
     return sorted(found, key=lambda insight: _ORDER[insight.severity])
+
+
+def _medians_of_others(values: Mapping[str, float]) -> dict[str, float]:
+    """Return for each key the median of the values of all other keys, or {} if there are fewer than two keys."""
+    keys = sorted(values, key=values.__getitem__)
+    if len(keys) < 2:
+        return {}
+    middle = ((len(keys) - 2) // 2, (len(keys) - 1) // 2)  # among the others
+    found = {key: sum(values[keys[at + (at >= rank)]] for at in middle) / 2 for rank, key in enumerate(keys)}
+    return {key: found[key] for key in values}
 
 
 def _slot_of(worker: str) -> str:

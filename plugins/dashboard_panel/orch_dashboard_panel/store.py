@@ -18,6 +18,7 @@ from orch_dashboard_panel.metric_names import Kind, Labels, Metric
 from orch_dashboard_panel.series_buffers import LAST, RAW, TIERS, TIME, WINDOWS, Columns, Floats, Ring, Tier
 
 SERIES_LIMIT = 50_000
+WIDE = 64  # in a large job, a metric with more current series than this keeps only its last hour
 PHASES_LIMIT = 300_000  # 40 B each; ten minutes of 8 workers at 10 steps/s
 UNSAVED_PHASES_LIMIT = 100_000
 UNSAVED_LOGGED_LIMIT = 100_000
@@ -262,18 +263,20 @@ class Store:
 
     # ---- persistence
 
-    def seal(self, until_s: float, *, force: bool = False) -> list[Piece]:
+    def seal(self, until_s: float, *, force: bool = False, is_large: bool = False) -> list[Piece]:
         """Downsample the data up to `until_s`, drop expired points, and return the chunks that must be written to disk.
 
         With `force`, also seal the tiers whose `seal_s` has not elapsed. The lock is taken for one series at a time, so
-        this can run in a background thread.
+        this can run in a background thread. With `is_large`, metrics with more than `WIDE` series are not downsampled.
         """
         with self.lock:
             everything = list(self.series.values())
         pieces: list[Piece] = []
+        widths = Counter(series.name for series in everything if series.ring.newest_s > until_s - RAW.piece_s)
         for series in everything:
+            is_wide = is_large and widths[series.name] > WIDE
             with self.lock:
-                pieces += _seal(series, until_s, force=force)
+                pieces += _seal(series, (RAW,) if is_wide else TIERS, until_s, force=force)
                 series.ring.forget(until_s)
         return pieces
 
@@ -332,8 +335,8 @@ class Store:
         self._phases.keep_newest(PHASES_LIMIT)
 
 
-def _seal(series: Series, until_s: float, *, force: bool) -> Iterable[Piece]:
-    for tier in TIERS:
+def _seal(series: Series, tiers: Sequence[Tier], until_s: float, *, force: bool) -> Iterable[Piece]:
+    for tier in tiers:
         start_s = series.sealed.get(tier, -np.inf)
         end_s = until_s if tier is RAW else until_s // tier.width_s * tier.width_s
         if end_s <= start_s or (end_s - start_s < tier.seal_s and not force):

@@ -12,7 +12,7 @@ from orch_dashboard_panel.api.shared_types import (
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.store import Event, Span
 
-_VIEW_EVENT: Final = re.compile(r"view (?P<number>\d+): (?P<members>[^(]+) \((?P<reason>.*)\)", re.DOTALL)
+_VIEW_EVENT: Final = re.compile(r"view (?P<number>\d+)(?::| has) (?P<members>[^(]+) \((?P<reason>.*)\)", re.DOTALL)
 
 
 def router(board: Board) -> APIRouter:
@@ -32,6 +32,10 @@ def router(board: Board) -> APIRouter:
     @api.get("/workers", summary="All workers")
     async def workers() -> Json:
         return Json({"workers": board.job.status.get("workers", [])})
+
+    @api.get("/hosts", summary="The workers by host, outliers first")
+    async def hosts() -> Json:
+        return Json(board.describe_hosts())
 
     @api.get("/views", summary="Views with their reasons, newest first")
     async def views() -> Json:
@@ -75,5 +79,6 @@ def _view_of_event(event: Event) -> dict[str, Any] | None:
     read = _VIEW_EVENT.fullmatch(event.text) if event.name == "orch.view" else None
     if read is None:
         return None
-    members = read["members"].split(", ")
+    counted = re.fullmatch(r"(\d+) members", read["members"])
+    members = int(counted[1]) if counted else read["members"].split(", ")
     return {"number": int(read["number"]), "members": members, "reason": read["reason"], "at_s": event.at_s}

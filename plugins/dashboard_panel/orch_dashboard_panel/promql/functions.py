@@ -177,7 +177,9 @@ def quantile(q: float, values: Floats) -> float:
         return math.nan
     if q < 0 or q > 1:
         return math.copysign(math.inf, q)
-    return float(np.quantile(values, q))
+    ordered, rank = np.sort(values), q * (len(values) - 1)  # `np.quantile` takes twenty times as long for a few values
+    low, high = float(ordered[math.floor(rank)]), float(ordered[math.ceil(rank)])
+    return math.nan if math.isnan(ordered[-1]) else low if low == high else low + (high - low) * (rank % 1)
 
 
 def histogram_quantile(q: float, bounds: Floats, counts: Floats) -> float:

@@ -1,14 +1,16 @@
 // The Cluster page: workers, coordinators, shard assignment, views and connectivity.
-import { finished, isFresh, isOver, latest, lines, now, orderedSteps, place, process, state, unseen } from "./feed.js"
+import { finished, isFresh, isLarge, isOver, latest, lines, now, orderedSteps, place, process, state, unseen } from "./feed.js"
 import { drawBars, drawLines, legend, note } from "./draw.js"
 import { absent, asking } from "./asking.js"
 import { clock, count, esc, fill, lasted, none, table } from "./text.js"
 import { LINES, PHASES, STEP_PHASES } from "./colors.js"
 import { drawLanes } from "./lanes.js"
-import { drawEvents } from "./lists.js"
+import { briefReason, drawEvents } from "./lists.js"
 import { drawOrders } from "./orders.js"
 import { drawReach } from "./reach.js"
 import { extremes, natural, slowest } from "./crowd.js"
+import { chosenHost, drawHosts, highest } from "./hosts.js"
+export { open } from "./hosts.js"
 
 const views = asking("views"), OVER = "The job is over: its workers have ended."
 const HUES = { member: "var(--ok)", leader: "var(--leader)", follower: "var(--text)", gone: "var(--bad)", unknown: "var(--dim)", starting: "var(--info)", ready: "var(--info)", leaving: "var(--warn)" }
@@ -16,25 +18,28 @@ const stateOf = word => `<span class="state" style="--hue:${HUES[word] ?? "var(-
 const put = (id, html) => fill(document.getElementById(id), html)
 
 export function draw() {
+  if (isLarge()) drawHosts()
   drawLanes("members"); drawWorkers(); drawOrders(); drawCoordinators(); drawReach(); drawShards(); drawViews(); drawEvents(); drawShares()
   const end_s = now(), start_s = end_s - state.window_s
-  drawWorkerTimes(start_s, end_s)
+  if (isLarge()) drawSummary("worker_times", "orch.pass.duration", start_s, end_s, "No pass has been reported yet.", 1000)
+  else drawWorkerTimes(start_s, end_s)
   drawProcesses("terms", "orch.raft.term", process, start_s, end_s, "No coordinator has reported its term yet.")
   drawProcesses("heartbeats", "orch.worker.heartbeat.age", labels => place(labels.orch_worker), start_s, end_s, "No leader has reported heartbeats yet.")
 }
 function drawWorkers() {
   const { job } = state, ages = new Map(latest("orch.worker.heartbeat.age").map(({ labels, value, at_s }) => [labels.orch_worker, [value, at_s]]))
   const front = job.step ?? 0, isOwned = (job.workers ?? []).some(worker => worker.owned_bytes)
-  const rows = (job.workers ?? []).map(worker => {
+  const rows = shownWorkers().map(worker => {
     const [age_s, at_s] = ages.get(worker.id) ?? [NaN, 0], isHeard = isFresh(at_s)
     return `<tr><td><b>${esc(worker.id)}</b></td><td>${stateOf(worker.state)}</td><td class="dim">${esc(worker.host)}</td><td class="number">${worker.pid ?? "–"}</td>
       <td class="number">${count(worker.step ?? NaN)}</td><td class="number">${worker.step == null ? "–" : count(Math.max(0, front - worker.step))}</td>
       <td class="number">${worker.pass_ms ? `${worker.pass_ms.toFixed(1)} ms` : "–"}</td>${isOwned ? `<td class="number">${((worker.owned_bytes ?? 0) / 1e6).toFixed(1)} MB</td>` : ""}
-      <td class="number">${isHeard ? lasted(age_s) : "–"}</td><td class="dim">${esc(worker.doing)}</td></tr>`
+      ${isLarge() ? "" : `<td class="number">${isHeard ? lasted(age_s) : "–"}</td>`}<td class="dim">${esc(worker.doing)}</td></tr>`
   })
-  put("workers", rows.length ? table(["worker", "state", "host", "pid", "step", "behind", "pass", ...(isOwned ? ["owns"] : []), "last heard", "doing"], rows) : none(isOver() ? OVER : "The job has not reported any workers yet."))
-  put("workers-told", job.stale && !isOver() ? "out of date, because no leader answers" : "")
+  put("workers", rows.length ? table(["worker", "state", "host", "pid", "step", "behind", "pass", ...(isOwned ? ["owns"] : []), ...(isLarge() ? [] : ["last heard"]), "doing"], rows) : none(isOver() ? OVER : "The job has not reported any workers yet."))
+  put("workers-told", job.stale && !isOver() ? "out of date, because no leader answers" : isLarge() && rows.length ? esc(`of ${chosenHost()}; click another host to see its workers`) : "")
 }
+const shownWorkers = () => (state.job.workers ?? []).filter(({ host }) => !isLarge() || host === chosenHost())
 function drawCoordinators() {
   const told = metric => new Map(latest(metric).filter(({ at_s }) => isFresh(at_s)).map(({ labels, value }) => [labels.orch_process || labels.instance, value]))
   const terms = told("orch.raft.term"), touch = told("orch.raft.quorum"), commits = lines("orch.raft.commit.index"), entries = id => commits.filter(({ labels }) => process(labels) === id)
@@ -57,7 +62,7 @@ function lag(leader, replica) {
 }
 const word = ([text, hue]) => `<span class="state" style="--hue:${hue}">${text}</span>`
 function drawShards() {
-  const owners = (state.job.workers ?? []).flatMap(worker => (worker.shards ?? []).map(shard => [shard, worker.id])).sort((a, b) => a[0] - b[0])
+  const owners = shownWorkers().flatMap(worker => (worker.shards ?? []).map(shard => [shard, worker.id])).sort((a, b) => a[0] - b[0])
   const ids = [...new Set(owners.map(([, id]) => id))].sort(natural), color = id => LINES[ids.indexOf(id) % LINES.length]
   const legend = ids.map(id => `<span><i style="--c:${color(id)}"></i>${esc(id)}: ${owners.filter(([, owner]) => owner === id).length}</span>`).join("")
   put("shards", owners.length ? `<div class="grid">${owners.map(([shard, id]) => `<span class="number" style="--c:${color(id)}" title="shard ${shard}: ${esc(id)}">${shard}</span>`).join("")}</div><div class="legend">${legend}</div>`
@@ -66,7 +71,7 @@ function drawShards() {
 function drawViews() {
   const { value } = views()
   const rows = (value?.views ?? []).slice(0, 60).map(view => `<tr><td class="number"><b>${view.number}</b></td><td class="number">${clock(view.at_s)}</td>
-    <td class="number">${esc(Array.isArray(view.members) ? view.members.length : view.members ?? "–")}</td><td>${esc(view.cause ?? "")}</td><td class="dim">${esc(view.reason ?? "")}</td></tr>`)
+    <td class="number">${esc(Array.isArray(view.members) ? view.members.length : view.members ?? "–")}</td><td>${esc(view.cause ?? "")}</td><td class="dim">${briefReason(view.reason)}</td></tr>`)
   put("views", rows.length ? table(["view", "at", "members", "cause", "reason"], rows) : absent(value, "There is no view yet."))
 }
 function drawShares() {
@@ -99,7 +104,19 @@ function drawWorkerTimes(start_s, end_s) {
   drawLines("worker_times", shown, { start_s: Number.isFinite(from) ? from : start_s, end_s, floor: 0, absent: "No finished step has been reported yet." })
   legend("worker_times", shown.map((line, i) => [line.label, line.color ?? LINES[i % LINES.length]]))
 }
+// Draw a large job's summary of a metric. If it has several directions, draw only the median and the highest of each.
+const STATS = { lowest: "#4f9cf9", median: "#2dd4a7", p95: "#e0b341", highest: "#ef7d57" }, ORDER = Object.keys(STATS)
+export function drawSummary(name, metric, start_s, end_s, absent, factor = 1) {
+  const way = labels => labels.network_io_direction ?? labels.disk_io_direction, who = highest(metric)
+  const found = lines(metric).filter(({ labels }) => !way(labels) || ["median", "highest"].includes(labels.stat))
+  const shown = joined(found, labels => [way(labels), labels.stat].filter(Boolean).join(" ")).sort((a, b) => ORDER.indexOf(a.label) - ORDER.indexOf(b.label) || natural(a.label, b.label))
+    .map(({ label, times, values }, i) => ({ label: label === "highest" && who ? `highest (${who})` : label, color: STATS[label] ?? LINES[i % LINES.length], times, values: values.map(value => factor * value) }))
+  const from = Math.max(start_s, Math.min(...shown.map(({ times }) => times[0])))
+  drawLines(name, shown, { start_s: Number.isFinite(from) ? from : start_s, end_s, floor: 0, absent })
+  legend(name, shown.map(({ label, color }) => [label, color]))
+}
 export function drawProcesses(name, metric, labelOf, start_s, end_s, absent) {
+  if (lines(metric).some(({ labels }) => labels.stat)) return drawSummary(name, metric, start_s, end_s, absent)
   const shown = extremes(joined(lines(metric), labelOf).filter(({ times }) => times.at(-1) >= start_s).sort((a, b) => natural(a.label, b.label)))
   const from = Math.max(start_s, Math.min(...shown.map(({ times }) => times[0])))
   drawLines(name, shown, { start_s: Number.isFinite(from) ? from : start_s, end_s, floor: 0, absent })

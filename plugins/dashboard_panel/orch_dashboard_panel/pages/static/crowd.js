@@ -1,6 +1,6 @@
 // Reduction of charts for large jobs: rows only for the slowest workers, and lines only for the extremes and the
 // median.
-import { orderedSteps, place, state } from "./feed.js"
+import { isLarge, orderedSteps, place, state } from "./feed.js"
 
 export const ROWS_LIMIT = 24, LINES_LIMIT = 12
 const STEPS = 40, AGAIN_MS = 5000, BUCKETS = 240
@@ -20,9 +20,9 @@ function lateness() {
 }
 export function slowest(given, limit = ROWS_LIMIT) {
   const rows = [...given].sort(natural)
-  if (rows.length <= limit) return { rows, told: "" }
+  if (rows.length <= limit) return { rows, told: isLarge() && rows.length ? `a sample of ${rows.length} workers` : "" }
   const seconds = lateness(), worst = [...rows].sort((a, b) => (seconds.get(b) ?? 0) - (seconds.get(a) ?? 0) || natural(a, b))
-  return { rows: worst.slice(0, limit).sort(natural), told: `the ${limit} slowest of ${rows.length} workers` }
+  return { rows: worst.slice(0, limit).sort(natural), told: `the ${limit} slowest of ${rows.length}${isLarge() ? " sampled" : ""} workers` }
 }
 
 // lines: [{ label, times, values }]. More than LINES_LIMIT are reduced to three: the minimum, median and maximum over

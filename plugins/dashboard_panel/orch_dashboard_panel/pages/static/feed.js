@@ -6,6 +6,16 @@ export const METRICS = [
   "process.uptime", "process.memory.usage", "process.cpu.utilization", "system.cpu.utilization", "system.memory.utilization",
   "system.network.io", "system.disk.io", "hw.gpu.utilization", "hw.gpu.memory.usage", "hw.gpu.memory.limit",
 ]
+// A large job has a series of these metrics for each worker, host or device. Its pages use the dashboard's summaries of
+// them, and do without the unsummarized ones.
+const SUMMARIZED = new Set([
+  "orch.train.samples", "orch.pass.duration", "orch.worker.heartbeat.age", "process.memory.usage", "process.cpu.utilization", "system.cpu.utilization",
+  "system.memory.utilization", "system.network.io", "system.disk.io", "hw.gpu.utilization", "hw.gpu.memory.usage",
+])
+const UNSUMMARIZED = new Set(["orch.view.number", "process.uptime", "hw.gpu.memory.limit"]), SUMMARY = "orch.summary."
+export const isLarge = () => state.job.is_large === true
+const source = name => isLarge() && SUMMARIZED.has(name) ? SUMMARY + name : name
+const metrics = () => isLarge() ? [...new Set([...METRICS, ...SUMMARIZED])].filter(name => !UNSUMMARIZED.has(name)).map(source) : METRICS
 const POINTS_LIMIT = 2400, PHASES_LIMIT = 20000, STEPS_LIMIT = 300, EVENTS_LIMIT = 500, SERIES_LIMIT = 400, RECOVERIES_LIMIT = 300
 
 export const state = {
@@ -46,6 +56,7 @@ export const start = () => connect()
 export async function load() { // also called after a gap frame, and when the time range changes
   const job = await ask("job").catch(() => null)
   if (job) { state.job = job.status; state.hasAnswered = true }
+  subscribe()
   const events = await ask(`events?limit=${EVENTS_LIMIT}`).catch(() => ({ events: [] }))
   state.events = events.events
   if (state.events.length) seen(state.events[0].at_s)
@@ -58,14 +69,21 @@ export async function load() { // also called after a gap frame, and when the ti
   takePhases(phases.phases)
   if (state.steps.size) state.steps.delete(Math.min(...state.steps.keys())) // the first step may be incomplete
   for (const { worker, start_s } of phases.phases) loaded.set(worker, Math.max(start_s, loaded.get(worker) ?? 0))
-  await Promise.all(METRICS.map(loadMetric))
+  await Promise.all(metrics().map(loadMetric))
+}
+let wasLarge = false
+function subscribe() {
+  if (wasLarge !== isLarge()) state.series.clear()
+  wasLarge = isLarge()
+  document.body.classList.toggle("large", wasLarge)
+  if (socket?.readyState === WebSocket.OPEN) socket.send(JSON.stringify({ op: "subscribe", topics: [...TOPICS, ...metrics().map(name => `metric:${name}`)] }))
 }
 // Metrics loaded as raw points: counters, whose rates a query grid would distort, and those that show who was present.
 const RAW = new Set(["orch.train.samples", "orch.view.number", "orch.raft.term", "orch.worker.heartbeat.age", "system.network.io", "system.disk.io"])
 const RAW_S = 900
 async function loadMetric(name) {
   const end_s = now()
-  if (RAW.has(name) && state.window_s <= RAW_S) return loadPoints(name, end_s)
+  if ((RAW.has(name) || name.startsWith(SUMMARY)) && state.window_s <= RAW_S) return loadPoints(name, end_s)
   const query = `${encodeURIComponent(`{"${name}"}`)}&start=${end_s - state.window_s}&step=${Math.max(0.5, state.window_s / 400)}`
   const answer = await ask(`query_range?query=${query}`).catch(() => null)
   const lines = new Map()
@@ -84,13 +102,12 @@ async function loadPoints(name, end_s) {
 const loaded = new Map() // worker -> start of its newest phase from REST, to skip duplicates in the stream
 const keyOf = labels => JSON.stringify(Object.entries(labels).sort())
 
-// Subscribe first and load afterwards, so that no update is missed. Frames that arrive meanwhile are queued.
+// `load` subscribes before it loads anything but the status, so that no update is missed. Frames that arrive meanwhile are queued.
 function connect() {
   let waiting = []
   socket = new WebSocket(new URL("api/v1/stream", location.href).href.replace(/^http/, "ws"))
   const filled = new Promise(done => { socket.onopen = async () => {
     wait_ms = 500; state.isLive = true
-    socket.send(JSON.stringify({ op: "subscribe", topics: [...TOPICS, ...METRICS.map(name => `metric:${name}`)] }))
     await load().catch(() => {})
     waiting.forEach(take); waiting = null
     done()
@@ -104,7 +121,7 @@ function connect() {
   return filled
 }
 function take({ topic, data }) {
-  if (topic === "job") { state.job = data; state.hasAnswered = true }
+  if (topic === "job") { state.job = data; state.hasAnswered = true; if (isLarge() && !wasLarge) { subscribe(); load() } }
   else if (topic === "alerts" || topic === "insights" || topic === "reach") state[topic] = data
   else if (topic === "events") {
     const known = new Set(state.events.slice(0, 50).map(sign))
@@ -159,7 +176,7 @@ function takePhases(fresh) {
 }
 
 // ---- questions
-export const lines = name => [...(state.series.get(name)?.values() ?? [])]
+export const lines = name => [...(state.series.get(source(name))?.values() ?? [])]
 export const orderedSteps = () => [...state.steps.entries()].sort((a, b) => a[0] - b[0])
 export const isFresh = at_s => now() - at_s < 5 // older points are stale
 // All workers finish a step together, so one whose phases end much earlier than the others' did not finish it.

@@ -1,6 +1,6 @@
 // The membership timeline: a row per slot and coordinator that shows presence, leadership and network partitions. It
 // uses views as well as metrics, because a slot is often empty for too short a time to show as a gap in metrics.
-import { installed, isOver, lines, place, state, now } from "./feed.js"
+import { installed, isLarge, isOver, lines, place, state, now } from "./feed.js"
 import { drawBars, legend, note } from "./draw.js"
 import { STATES } from "./colors.js"
 import { esc, lasted } from "./text.js"
@@ -52,19 +52,21 @@ const replica = labels => labels.orch_process || labels.instance
 export function drawLanes(name) {
   const end_s = now(), start_s = Math.max(end_s - state.window_s, begin()), bars = [], cuts = cutsOf(start_s, end_s)
   const places = presence(MEMBERSHIP, labels => place(labels.orch_worker), start_s)
-  const replicas = presence("orch.raft.term", replica, start_s, CALM_GAP_S, starts(replica)), leaders = presence("orch.worker.heartbeat.age", replica, start_s)
-  const { workers, told } = chosen(places, cuts, end_s), coordinators = [...replicas.keys()].sort(natural), rows = [...workers, ...coordinators]
+  const replicas = presence("orch.raft.term", replica, start_s, CALM_GAP_S, starts(replica)), leaders = presence("orch.worker.heartbeat.age", replica, start_s, isLarge() ? CALM_GAP_S : GAP_S)
+  const away = isLarge() ? deaths(end_s).filter(([, , to]) => to > start_s) : absences(end_s)
+  const { workers, told } = isLarge() ? troubled(away, cuts) : chosen(places, cuts, end_s), coordinators = [...replicas.keys()].sort(natural), rows = [...workers, ...coordinators]
   const members = installed().at(-1)?.members.map(place)
   for (const worker of workers) {
+    if (isLarge()) { lane(bars, worker, [[start_s, end_s]], end_s, STATES.member, "member"); continue }
     const runs = places.get(worker) // views decide who was absent, because a busy member may be silent
     lane(bars, worker, members ? [[runs[0][0], members.includes(worker) ? end_s : runs.at(-1)[1]]] : runs, end_s, STATES.member, "member")
   }
-  for (const [row, from, to] of absences(end_s)) if (workers.includes(row) && to > start_s) bars.push(
+  for (const [row, from, to] of away) if (workers.includes(row) && to > start_s) bars.push(
     { row, start: Math.max(from, start_s) * 1000, end: to * 1000, color: STATES.gone, label: `${row}: away for ${lasted(to - from)}` })
   for (const id of coordinators) {
     lane(bars, id, replicas.get(id), end_s, STATES.follower, "follower", LOST_S)
     for (const [from, to] of united(leaders.get(id) ?? [], (from, to) => termAt(id, from) === termAt(id, to))) { // a term has one leader
-      const term = termAt(id, (from + to) / 2), upto = to > end_s - GAP_S ? end_s : to
+      const term = termAt(id, (from + to) / 2), upto = to > end_s - (isLarge() ? CALM_GAP_S : GAP_S) ? end_s : to
       bars.push({ row: id, start: from * 1000, end: upto * 1000, color: STATES.leader, label: `${id} led, term ${term}`, word: `term ${term}` })
     }
   }
@@ -86,6 +88,19 @@ function chosen(present, cuts, end_s) {
   const trouble = worker => present.get(worker).length - 1 + cuts.filter(({ row }) => row === worker).length + ((present.get(worker).at(-1)?.[1] ?? 0) < end_s - GAP_S)
   const workers = [...all].sort((a, b) => trouble(b) - trouble(a) || natural(a, b)).slice(0, LANES_LIMIT).sort(natural)
   return { workers, told: `${LANES_LIMIT} of ${all.length} workers; those that were away or cut off come first` }
+}
+// In a large job, only the slots that were away or cut off have a row, the most recent first.
+function troubled(away, cuts) {
+  const all = [...new Set([...away, ...cuts.map(({ row }) => [row])].map(([row]) => row))].filter(row => /^[ws]\d+$/.test(row))
+  const told = !all.length ? "no worker has died or been cut off" : `${all.length > LANES_LIMIT ? `${LANES_LIMIT} of ` : ""}the ${all.length} that died or were cut off`
+  return { workers: all.slice(0, LANES_LIMIT).sort(natural), told }
+}
+function deaths(end_s) { // [slot, from, to] from each death to the next view that names a successor, newest first
+  const views = state.events.filter(({ name }) => name === "orch.view")
+  return state.events.filter(({ name, attributes }) => name === "orch.died" && /^[ws]\d+\.\d+$/.test(attributes?.["orch.worker"])).map(({ at_s, attributes }) => {
+    const [slot, life] = attributes["orch.worker"].split("."), joins = new RegExp(`\\b${slot}\\.(?!${life}\\b)\\d+ joins`)
+    return [slot, at_s, views.findLast(view => view.at_s >= at_s && (joins.test(view.text) || view.text.endsWith("(all workers had died)")))?.at_s ?? end_s]
+  })
 }
 function lane(bars, row, present, end_s, color, word, silence_s = GAP_S) {
   present.forEach(([from, to], i) => {

@@ -1,13 +1,15 @@
 // Lists that several pages show (active alerts, insights and events), and the handlers of their buttons.
-import { state, ask, isOver, now, post } from "./feed.js"
+import { state, ask, isLarge, isOver, now, post } from "./feed.js"
 import { ORDERS } from "./orders.js"
 import { clock, esc, fill, lasted, none, table, tag } from "./text.js"
 import { SEVERITY } from "./colors.js"
 
 const all = (selector, html) => document.querySelectorAll(selector).forEach(place => fill(place, html))
 
+const ALERTS_SHOWN = 8 // of one rule, in a large job
 export function drawAlerts() {
-  const rows = state.alerts.map(alert => {
+  const seen = new Map(), isShown = ({ name }) => seen.set(name, (seen.get(name) ?? 0) + 1).get(name) <= ALERTS_SHOWN
+  const rows = state.alerts.filter(alert => !isLarge() || isShown(alert)).map(alert => {
     const hue = alert.state === "pending" ? "var(--dim)" : SEVERITY[alert.severity] ?? "var(--warn)"
     const note = [alert.muted_by && `silenced by ${alert.muted_by}`, alert.acknowledged_by && `acknowledged by ${alert.acknowledged_by}`].filter(Boolean).join(", ")
     const summary = alert.annotations?.summary || alert.annotations?.message || ""
@@ -17,6 +19,7 @@ export function drawAlerts() {
       ${note ? `<p>${esc(note)}</p>` : ""}
       <div class="does">${seen}<button class="small" data-act="silence" data-name="${esc(alert.name)}">Silence for 1 h</button></div></div>`
   })
+  for (const [name, many] of seen) if (many > ALERTS_SHOWN) rows.push(none(`and ${many - ALERTS_SHOWN} more of ${name}: api/v1/alerts lists all`))
   all(".alerts", rows.join("") || none("No rule has found a problem."))
 }
 export function drawInsights() {
@@ -27,7 +30,7 @@ export function drawInsights() {
 }
 export function drawEvents() {
   const recovery = recoveries()
-  const rows = state.events.slice(0, 60).map(event => {
+  const rows = state.events.filter(({ name }) => !isLarge() || name !== "orch.assigned").slice(0, 60).map(event => {
     const trace = recovery(event), replay = trace ? `<a class="replay" href="#incidents/${esc(trace)}">Replay</a>` : ""
     return `<tr${trace ? ` class="replays" title="show this recovery, part by part"` : ""}><td class="number">${clock(event.at_s)}</td>
     <td><span class="key" style="--c:${SEVERITY[event.severity] ?? SEVERITY.info}" title="${esc(event.severity)}"></span><code>${esc(event.name)}</code></td><td>${brief(event.text)}${replay}</td></tr>`
@@ -36,8 +39,13 @@ export function drawEvents() {
 }
 const MEMBERS_LIMIT = 12
 function brief(text) { // shorten a large view's member list to a count
-  const [, view, members, why] = /^(view \d+): ([^(]+)(.*)$/s.exec(text ?? "") ?? [], many = members?.split(",").length ?? 0
+  const [, view, members, why] = /^(view \d+)(?::| has) ([^(]+)(.*)$/s.exec(text ?? "") ?? [], many = members?.split(",").length ?? 0
+  if (isLarge() && view) return `${esc(view)}: ${many > 1 ? `${many} members` : esc(members.trim())} (${briefReason(why.slice(1, -1))})`
   return many > MEMBERS_LIMIT ? `<span title="${esc(text)}">${esc(`${view}: ${many} members ${why}`)}</span>` : esc(text)
+}
+export function briefReason(reason) { // a view's reason has a clause for each worker that has left or joined
+  const clauses = String(reason ?? "").split("; ")
+  return isLarge() && clauses.length > 2 ? `<span title="${esc(reason)}">${esc(clauses[0])}, and ${clauses.length - 1} more changes</span>` : esc(reason)
 }
 // Find the recovery trace of an event: by view number for a view, and by time for a failure that causes a recovery.
 const LEADS_TO_ONE = new Set(["orch.died", "orch.lost", "orch.partition"]), SOON_S = 6

@@ -1,7 +1,8 @@
 // Buttons for `orch drain` and `orch scale`. Each asks for confirmation and needs a token.
-import { ask, isOver, post, state } from "./feed.js"
+import { ask, isLarge, isOver, post, state } from "./feed.js"
 import { esc, fill } from "./text.js"
 import { natural } from "./crowd.js"
+import { chosenHost } from "./hosts.js"
 
 const byId = id => document.getElementById(id)
 const drain = (worker, replace, question) => confirm(question) && ask(`workers/${worker}/drain`, post({ replace }))
@@ -18,8 +19,9 @@ export const ORDERS = {
 }
 // The controls are outside the worker table, which is redrawn at every step and would replace a button under the mouse.
 export function drawOrders() {
-  const { job } = state, members = (job.workers ?? []).filter(worker => worker.state === "member").map(({ id }) => id).sort(natural)
-  byId("orders").hidden = isOver() || !members.length
+  const { job } = state, members = (job.workers ?? []).filter(worker => worker.state === "member" && (!isLarge() || worker.host === chosenHost())).map(({ id }) => id).sort(natural)
+  byId("orders").hidden = isOver() || !(job.workers ?? []).some(worker => worker.state === "member")
+  document.querySelectorAll("#drained, #drained ~ button").forEach(control => { control.disabled = !members.length })
   const chosen = byId("drained").value
   fill(byId("drained"), members.map(id => `<option>${esc(id)}</option>`).join(""))
   if (members.includes(chosen)) byId("drained").value = chosen

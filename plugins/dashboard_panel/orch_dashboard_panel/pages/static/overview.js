@@ -1,5 +1,5 @@
 // The Overview page: the job's health, throughput and bottlenecks.
-import { bucketed, finished, isOver, latest, lines, now, orderedSteps, place, state, unseen } from "./feed.js"
+import { bucketed, finished, isLarge, isOver, latest, lines, now, orderedSteps, place, state, unseen } from "./feed.js"
 import { drawArea, drawBars, drawLines, legend, note } from "./draw.js"
 import { bytes, count, duration, esc, fill, lasted, none, percent, short } from "./text.js"
 import { PHASES, STEP_PHASES, heat } from "./colors.js"
@@ -15,7 +15,7 @@ const HEAT_STEPS = 160, APART_STEPS = 4 // with fast steps, a worker reports onl
 
 export function draw() {
   const end_s = now(), start_s = Math.max(end_s - state.window_s, first())
-  const loss = bucketed("orch.train.loss"), throughput = state.job.mode ? { times: [], values: [] } : bucketed("orch.train.samples", { sum: true, rate: true })
+  const loss = bucketed("orch.train.loss"), throughput = state.job.mode ? { times: [], values: [] } : bucketed("orch.train.samples", { sum: true, rate: !isLarge() })
   const smooth = ema(loss.values), marks = flags()
   const found = evaluated(), losses = colored(found.filter(({ label }) => isLoss(label)))
   drawEnding()

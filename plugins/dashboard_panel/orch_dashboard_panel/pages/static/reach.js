@@ -22,7 +22,7 @@ function verdict(cut, partitions) {
 function matrix(nodes, cut, unknown) {
   const pair = (hearer, heard) => `${hearer} ${heard}`
   const why = new Map(cut.map(({ hearer, heard, why }) => [pair(hearer, heard), why])), open = new Set(unknown.map(([hearer, heard]) => pair(hearer, heard)))
-  const shown = choose(nodes, cut), more = nodes.length - shown.length, { leader } = state.reach
+  const shown = choose(nodes, cut), more = nodes.length - shown.length + (state.reach.left_out ?? 0), { leader } = state.reach
   const cell = (hearer, heard) => {
     if (hearer === heard) return `<td class="self"></td>`
     const kind = why.has(pair(hearer, heard)) ? "cut" : open.has(pair(hearer, heard)) ? "unknown" : "ok", [sign, word] = SIGNS[kind]
@@ -33,7 +33,7 @@ function matrix(nodes, cut, unknown) {
   const rows = shown.map(hearer => `<tr><th scope="row">${named(hearer)}</th>${shown.map(heard => cell(hearer, heard)).join("")}</tr>`)
   const legend = Object.entries(SIGNS).map(([kind, [sign, word]]) => `<span><i class="${kind}">${sign}</i>${word}</span>`).join("")
   return `<table class="reach">${head}${rows.join("")}</table><div class="legend signs">${legend}</div>
-    ${more ? `<p class="none">and ${more} more worker${more > 1 ? "s" : ""}, without a broken connection</p>` : ""}`
+    ${more ? `<p class="none">and ${more} more worker${more > 1 ? "s" : ""}, ${state.reach.left_out ? "with fewer signs of broken connections or none" : "without a broken connection"}</p>` : ""}`
 }
 function choose(nodes, cut) { // if not all nodes fit, prefer those with the most broken links
   if (nodes.length <= NODES_LIMIT) return nodes

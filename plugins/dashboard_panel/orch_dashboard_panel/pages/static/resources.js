@@ -1,8 +1,8 @@
 // The Resources page: CPU, memory, network, disk and GPU usage, per process and per host.
-import { isFresh, isOver, latest, lines, now, process, state } from "./feed.js"
+import { isFresh, isLarge, isOver, latest, lines, now, process, state } from "./feed.js"
 import { drawLines, legend } from "./draw.js"
 import { bytes, esc, fill, percent, table } from "./text.js"
-import { drawProcesses } from "./cluster.js"
+import { drawProcesses, drawSummary } from "./cluster.js"
 import { natural } from "./crowd.js"
 import { LINES } from "./colors.js"
 
@@ -21,6 +21,7 @@ export function draw() {
 }
 // A host's counters predate the job, so the jump from a series' initial 0 is not a rate.
 function drawRates(name, metric, labelOf, start_s, end_s) {
+  if (isLarge()) return drawSummary(name, metric, start_s, end_s, ABSENT)
   const shown = lines(metric).map(({ labels, times, values }) => ({
     label: labelOf(labels), times: times.slice(1),
     values: times.slice(1).map((at, i) => values[i + 1] >= values[i] && values[i] > 0 ? (values[i + 1] - values[i]) / (at - times[i]) : NaN),
@@ -38,6 +39,7 @@ function drawDevices(start_s, end_s) {
   const hosts = new Set(lines("hw.gpu.utilization").map(({ labels }) => host(labels))), named = labels => (hosts.size > 1 ? `${host(labels)} ` : "") + device(labels)
   drawProcesses("gpu", "hw.gpu.utilization", named, start_s, end_s, "No device has reported how busy it is.")
   drawProcesses("gpu_memory", "hw.gpu.memory.usage", named, start_s, end_s, "No device has reported its memory.")
+  if (isLarge()) return // the table of hosts takes the place of that of devices
   const told = metric => new Map(latest(metric).filter(({ at_s }) => isOver() || isFresh(at_s)).map(({ labels, value }) => [`${host(labels)} ${device(labels)}`, { labels, value }]))
   const busy = told("hw.gpu.utilization"), used = told("hw.gpu.memory.usage"), sizes = told("hw.gpu.memory.limit")
   const rows = [...new Map([...used, ...busy])].sort((a, b) => natural(a[0], b[0])).map(([key, { labels }]) => {
