@@ -122,7 +122,7 @@ def dashboard(workers: int) -> dict[str, Any]:
 
 async def _dashboard(root: Path, workers: int) -> dict[str, Any]:
     import large_job
-    from orch_dashboard_panel import insights, live_feed
+    from orch_dashboard_panel import insight_queries, insights, live_feed
 
     def ingest(job: Any, seconds: float) -> dict[str, Any]:
         counts = job.board.store.counts
@@ -138,7 +138,7 @@ async def _dashboard(root: Path, workers: int) -> dict[str, Any]:
     board = job.board
     found = ingest(job, PLAYED_S) | {
         "all_alerts_ms": _cpu_ms(lambda: board.alerts.evaluate(job.now_s))[0],
-        "insights_ms": _cpu_ms(lambda: insights.compute(insights.Figures(board.store, job.now_s)))[0],
+        "insights_ms": _cpu_ms(lambda: insights.compute(insight_queries.Figures(board.store, job.now_s)))[0],
         "reach_ms": _cpu_ms(board.describe_reach)[0],
         "hosts_ms": _cpu_ms(board.describe_hosts)[0],
         "status_frame_bytes": len(live_feed.encode("job", board.describe_job())),

@@ -12,8 +12,8 @@ The final checkpoint has no successor. So all members keep its state until it is
 writes the parts of dead ones (:func:`left_to`). If none is alive, a worker that joined later writes a whole checkpoint
 by itself (:meth:`SaveAgreement.heir`).
 
-A state that every member holds completely has at most `PARTS_LIMIT` parts. More would not be written faster, but each
-costs requests to every reader, and each writer is one more whose death abandons the checkpoint.
+A state that every member holds completely has at most `PARTS_LIMIT` parts. That many writers saturate most stores,
+and each further part would cost requests to every reader.
 """
 
 from collections.abc import Collection, Sequence

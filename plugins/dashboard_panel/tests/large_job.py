@@ -11,6 +11,7 @@ The workers of node3 are dead, w42 is slow, w50 is often restarted, and w57 is j
 import argparse
 import asyncio
 import json
+import math
 import os
 import random
 import tempfile
@@ -111,7 +112,9 @@ class LargeJob(Job):
             for point in data.data_points:
                 point.start_time_unix_nano, point.time_unix_nano = int(self._began_s * 1e9), int(self.now_s * 1e9)
                 if shape == "exponential_histogram":
-                    point.positive.bucket_counts[:] = [int(count * scale) for count in point.positive.bucket_counts]
+                    point.positive.bucket_counts[:] = [
+                        math.ceil(count * scale) for count in point.positive.bucket_counts
+                    ]
                     point.count, point.sum = sum(point.positive.bucket_counts), point.sum * scale
                 elif shape == "sum" and data.is_monotonic:
                     point.as_double = (2e9 if "system" in metric.name else point.as_double or point.as_int) * scale

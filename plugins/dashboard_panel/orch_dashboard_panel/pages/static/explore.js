@@ -1,11 +1,11 @@
 // The Explore page: charts any metric or query, and exports it as JSON or CSV.
-import { range, now, state } from "./feed.js"
+import { isLarge, range, now, state } from "./feed.js"
 import { absent, asking } from "./asking.js"
 import { drawLines, legend, missing } from "./draw.js"
 import { count, esc, fill, table } from "./text.js"
 import { LINES } from "./colors.js"
 
-const LINES_LIMIT = 40, AGAIN_MS = 2000
+const LINES_LIMIT = 40, AGAIN_MS = 2000, LARGE_AGAIN_MS = 10000
 const catalogue = asking("metrics", 5000)
 let query = "", found = [], asked_ms = -Infinity, isAsking = false
 const byId = id => document.getElementById(id)
@@ -29,7 +29,7 @@ const selector = text => /[a-zA-Z_:][\w:]*\s*(\{[^}]*\})?(?=\s*(\[|$|\)))/.exec(
 export function draw() {
   drawCatalogue()
   if (!query) return missing("explore", "Choose a metric below, or type a query.")
-  if (!isAsking && performance.now() - asked_ms > AGAIN_MS) look()
+  if (!isAsking && performance.now() - asked_ms > (isLarge() ? LARGE_AGAIN_MS : AGAIN_MS)) look()
   const end_s = now(), first_s = Math.min(...found.map(({ times }) => times[0] ?? Infinity))
   const start_s = Math.max(end_s - state.window_s, Number.isFinite(first_s) ? first_s : 0)
   drawLines("explore", found, { start_s, end_s, absent: "There are no values in this period." })
@@ -41,8 +41,10 @@ async function look() {
   try {
     const { data } = await range(asked)
     if (asked !== query) return // the query has changed meanwhile
+    const newest = ({ values }) => Number(values.at(-1)?.[1]) || 0
+    if (isLarge()) data.result.sort((a, b) => newest(b) - newest(a))
     found = named(data.result.slice(0, LINES_LIMIT).map(line))
-    tell(data.result.length > LINES_LIMIT ? `${data.result.length} series; the first ${LINES_LIMIT} are shown` : `${data.result.length} series`)
+    tell(data.result.length > LINES_LIMIT ? `${data.result.length} series; the ${isLarge() ? "highest" : "first"} ${LINES_LIMIT} are shown` : `${data.result.length} series`)
   } catch (error) { if (asked === query) { found = []; tell(error.message, true) } }
   finally { isAsking = false; asked_ms = asked === query ? performance.now() : -Infinity }
 }

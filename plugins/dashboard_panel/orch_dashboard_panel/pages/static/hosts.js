@@ -9,6 +9,9 @@ const link = host => `<a href="#cluster/${esc(encodeURIComponent(host))}">${esc(
 const problem = (word, text = word) => tag(text, HUES[word] ?? "var(--warn)")
 let chosen = ""
 
+// The tables are redrawn often, which could replace a link between the press and the release of a click.
+addEventListener("pointerdown", ({ target, button }) => { if (button === 0 && target.matches?.("#hosts a, #outliers a")) location.hash = target.hash })
+
 export const open = host => { chosen = host }
 export const chosenHost = () => chosen || summary().value?.hosts[0]?.name // by default the one with the most urgent problem
 export const highest = metric => summary().value?.highest[metric]
