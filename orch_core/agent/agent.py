@@ -54,6 +54,7 @@ from orch_core.protocol.job_summary import exit_code, summarize
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.rpc.leader_stream import LeaderStream
 from orch_core.rpc.tls_mismatch import check_tls_mode
+from orch_core.rpc.wire import MAIN_AGENT
 
 FIT_S = 5.0  # while there is no leader, how often to check for a configuration mismatch
 COORDINATORS_S = 2.0  # from SIGTERM to SIGKILL
@@ -194,7 +195,7 @@ class Agent:
             logger.info("event=started job=%s pid=%d priority=%s", self._job.job, os.getpid(), priority)
             self._event_reporter.call_hooks("orch_run_started", job=self._job.spec, folder=self._folder.path)
             addresses = [c.address for c in self._job.coordinators]
-            who = "agent" if self._part is None else str(self._part.agent)
+            who = MAIN_AGENT if self._part is None else str(self._part.agent)
             job = self._job
             look = job.whereabouts or (self._duties.addresses if self._duties is not None else "")
             async with self._connect(addresses, job.token, who, job.tls_token, look) as line:

@@ -5,10 +5,11 @@ Field names are part of that format, so some use older terms: "place" for slot, 
 resharding and "made" for global step.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from functools import cached_property
+from functools import cached_property, lru_cache
+from itertools import pairwise
 from typing import Literal, TypeVar
 
 from orch_core.contracts.address import host_of
@@ -28,9 +29,10 @@ from orch_core.contracts.ids import (
     WorkerId,
     slot_and_incarnation,
 )
-from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec, JobStatus
+from orch_core.contracts.job import LARGE_JOB, NEWEST, UNHEARD, JobSpec, JobStatus
 
 VIEWS_KEPT = 64
+MEMBERS_KEPT = 2048  # in all of `ClusterState.views`; older views become a `PastView`
 EVENTS_KEPT = 256
 RECOVERIES_KEPT = 256
 HAS_LEFT = "has left"  # `Slot.why` for Ending.LEFT
@@ -129,10 +131,50 @@ class View:
     def workers(self) -> tuple[WorkerId, ...]:
         return tuple(member.worker for member in self.members)
 
+    @cached_property
+    def worker_set(self) -> frozenset[WorkerId]:
+        return frozenset(self.workers)
+
+    @cached_property
+    def slots(self) -> frozenset[SlotId]:
+        return frozenset(slot_and_incarnation(worker)[0] for worker in self.workers)
+
     @property
     def hosts(self) -> tuple[str, ...]:
         """The host of each member, in member order."""
         return tuple(host_of(member.address) for member in self.members)
+
+
+@dataclass(frozen=True, slots=True)
+class PastView:
+    """An old view of a large job, stored as its difference from the view that followed it."""
+
+    view: View  # without its members, and without its origin if `same_origin`
+    members: tuple[tuple[int, int] | ViewMember, ...]  # a pair is a slice of the following view's members
+    same_origin: bool = False
+
+    @classmethod
+    def of(cls, view: View, following: View) -> "PastView":
+        index_of = {member.worker: index for index, member in enumerate(following.members)}
+        parts: list[tuple[int, int] | ViewMember] = []
+        for member in view.members:
+            index = index_of.get(member.worker)
+            if index is None or following.members[index].address != member.address:
+                parts.append(member)
+            elif parts and isinstance(last := parts[-1], tuple) and last[1] == index:
+                parts[-1] = (last[0], index + 1)
+            else:
+                parts.append((index, index + 1))
+        same_origin = view.origin == following.origin
+        return cls(replace(view, members=(), origin=() if same_origin else view.origin), tuple(parts), same_origin)
+
+    def restore(self, following: View) -> View:
+        """Return the complete view."""
+        members: list[ViewMember] = []
+        for part in self.members:
+            members += following.members[part[0] : part[1]] if isinstance(part, tuple) else (part,)
+        origin = following.origin if self.same_origin else self.view.origin
+        return replace(self.view, members=tuple(members), origin=origin)
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,7 +327,7 @@ class Replica:
     peer_address: str  # host:port for the other coordinators
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
 class ClusterState:
     """The replicated state of a job: its spec, slots, views, checkpoints, events and outcome."""
 
@@ -297,7 +339,7 @@ class ClusterState:
     drained: tuple[SlotId, ...] = ()  # slots that stay empty although a higher one is filled, and removed servers
     draining: tuple[WorkerId, ...] = ()  # workers that were asked to leave and are not gone yet
     places: tuple[Slot, ...] = ()
-    views: tuple[View, ...] = ()
+    views: tuple[View, ...] = ()  # the newest ones: see `history`
     formed: ViewNumber | None = None
     formed_members: tuple[WorkerId, ...] = ()  # kept although the view itself may have left `views`
     partitions: tuple[Partition, ...] = ()  # ongoing network partitions
@@ -343,6 +385,12 @@ class ClusterState:
     rejected: tuple[Rejection, ...] = ()  # joiners that do not fit, which their agents end
     device_hangs: tuple[Stuck, ...] = ()  # the newest workers that were killed because their device hung
     mode_state: str = ""  # the replicated state of the plugin that `JobSpec.mode` names, as JSON
+    past_views: tuple[PastView, ...] = ()  # the views before `views`, oldest first
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the job has, or is about to have, more than LARGE_JOB slots."""
+        return max(self.wanted, len(self.places)) > LARGE_JOB
 
     @property
     def is_ending(self) -> bool:
@@ -353,6 +401,40 @@ class ClusterState:
     def view(self) -> View | None:
         """The current view, or None before the first one."""
         return self.views[-1] if self.views else None
+
+    @cached_property
+    def history(self) -> tuple[View, ...]:
+        """The last VIEWS_KEPT views, oldest first."""
+        views = list(self.views)
+        for past in reversed(self.past_views):
+            views.insert(0, past.restore(views[0]))
+        return tuple(views)
+
+    @cached_property
+    def removals_for_links(self) -> tuple[tuple[View, frozenset[SlotId]], ...]:
+        """The views of `history` caused by silent or unreachable members, each with the slots that it lost."""
+        causes = (Cause.SILENCE, Cause.UNREACHABLE)
+        return tuple((new, old.slots - new.slots) for old, new in pairwise(self.history) if new.cause in causes)
+
+    def views_from(self, number: int) -> tuple[View, ...]:
+        """Return the views of `history` from `number` on, restoring no past view unless one is among them."""
+        views = self.history if self.past_views and self.past_views[-1].view.number >= number else self.views
+        return tuple(view for view in views if view.number >= number)
+
+    def with_view(self, view: View) -> "ClusterState":
+        """Return a copy of the cluster state with a new current view.
+
+        Every commit carries the whole state, so only the newest views of a large job list all their members. The same
+        holds for their events.
+        """
+        views, past, events = [*self.views, view][-VIEWS_KEPT:], list(self.past_views), self.events
+        while len(views) > 2 and sum(len(one.members) for one in views) > MEMBERS_KEPT:
+            old = views.pop(0)
+            past.append(PastView.of(old, views[0]))
+            text = f"view {old.number} has {len(old.members)} members ({old.reason})"
+            events = tuple(replace(e, text=text) if (e.kind, e.view) == ("view", old.number) else e for e in events)
+        kept = tuple(past[max(0, len(past) + len(views) - VIEWS_KEPT) :])
+        return replace(self, views=tuple(views), past_views=kept, views_total=self.views_total + 1, events=events)
 
     def told(
         self,
@@ -371,18 +453,44 @@ class ClusterState:
         events = (*kept, Event(at, kind, text, worker, view, step, took_s, stacks, ends))[-EVENTS_KEPT:]
         return replace(self, events=events, events_total=self.events_total + 1)
 
+    def with_events(self, events: Sequence[Event]) -> "ClusterState":
+        """Return the cluster state with `events`, which have no stacks, appended. This is faster than `told` each."""
+        if not events:
+            return self
+        return replace(
+            self, events=(*self.events, *events)[-EVENTS_KEPT:], events_total=self.events_total + len(events)
+        )
+
     def had_ended(self, at: float) -> bool:
         """Return whether the job had already ended at Unix time `at`."""
         ends = [event.at for event in self.events if event.kind in ("ended", "failed")]
         return self.status.final and at > max(ends, default=self.started_at)
 
-    @property
+    @cached_property
+    def dead_set(self) -> frozenset[WorkerId]:
+        return frozenset(self.dead)
+
+    @cached_property
+    def slot_of(self) -> Mapping[WorkerId, Slot]:
+        """A map from the newest incarnation of each slot to that slot."""
+        return {slot.worker: slot for slot in self.places}
+
+    @cached_property
+    def slots_by_id(self) -> Mapping[SlotId, Slot]:
+        return {slot.id: slot for slot in self.places}
+
+    @cached_property
+    def assignment_of(self) -> Mapping[SlotId, Assignment]:
+        return {assignment.place: assignment for assignment in self.assignments}
+
+    @cached_property
     def living_members(self) -> tuple[WorkerId, ...]:
         """The members of the current view that are not known to be dead.
 
         If there are none, training resumes from a checkpoint.
         """
-        return () if self.view is None else tuple(worker for worker in self.view.workers if worker not in self.dead)
+        dead = self.dead_set
+        return () if self.view is None else tuple(worker for worker in self.view.workers if worker not in dead)
 
     @property
     def addresses_of_hosts(self) -> Mapping[str, str]:
@@ -416,30 +524,43 @@ class ClusterState:
         That is the case if a later view is a restart or has none of the formed view's members. The number of lost steps
         is known only when one of the later views is formed.
         """
-        since = [view for view in self.views if view.number > (self.formed or 0)]
+        since, formed = self.views_from((self.formed or 0) + 1), {*self.formed_members}
         return any(
-            (view.fresh and view.number > 1) or (self.formed and {*self.formed_members}.isdisjoint(view.workers))
+            (view.fresh and view.number > 1) or (self.formed and all(m.worker not in formed for m in view.members))
             for view in since
         )
 
     @property
     def filled(self) -> tuple[Slot, ...]:
         """The slots that have a live worker or will get one, excluding those vacated for good."""
-        seats = self.seats
+        seats = self.seat_set
         return tuple(slot for slot in self.places if slot.state is not IncarnationState.GONE or slot.id in seats)
 
     @property
     def seats(self) -> tuple[SlotId, ...]:
         """The ids of the slots that should be filled, including servers."""
-        servers = (SlotId(f"s{i}") for i in range(self.job.servers))
-        return (*self.worker_seats, *(slot for slot in servers if slot not in self.drained))
+        return _seats(self.wanted, self.job.servers, self.drained)
+
+    @cached_property
+    def seat_set(self) -> frozenset[SlotId]:
+        return frozenset(self.seats)
 
     @property
     def worker_seats(self) -> tuple[SlotId, ...]:
         """The ids of the worker slots that should be filled: the lowest `wanted` ones that are not drained."""
-        candidates = (SlotId(f"w{i}") for i in range(self.wanted + len(self.drained)))
-        return tuple([slot for slot in candidates if slot not in self.drained][: self.wanted])
+        return _seats(self.wanted, 0, self.drained)
+
+    @cached_property
+    def _draining_set(self) -> frozenset[WorkerId]:
+        return frozenset(self.draining)
 
     def sends_away(self, worker: WorkerId) -> bool:
         """Return whether `worker` must leave, because it is being drained or its slot is no longer wanted."""
-        return worker in self.draining or slot_and_incarnation(worker)[0] not in self.seats
+        return worker in self._draining_set or slot_and_incarnation(worker)[0] not in self.seat_set
+
+
+@lru_cache(16)
+def _seats(workers: int, servers: int, drained: tuple[SlotId, ...]) -> tuple[SlotId, ...]:
+    empty = {*drained}
+    lowest = [slot for i in range(workers + len(drained)) if (slot := SlotId(f"w{i}")) not in empty][:workers]
+    return (*lowest, *(slot for i in range(servers) if (slot := SlotId(f"s{i}")) not in empty))

@@ -9,6 +9,7 @@ contain any go through :mod:`json`, which escapes them.
 """
 
 import json
+import zlib
 from typing import Any, Never, TypeVar
 
 import msgspec
@@ -16,7 +17,8 @@ import msgspec
 from orch_core.contracts.errors import MalformedMessage
 
 V = TypeVar("V")
-MESSAGE_LIMIT = 16 * 1024 * 1024  # bytes; a cluster state is about 10 KB
+MESSAGE_LIMIT = 16 * 1024 * 1024  # bytes; a cluster state is about 10 KB, and 400 KB with 1,024 workers
+_COMPRESSED = b"\x78\x01"  # how the output of `compress` begins, and no JSON does
 
 
 def encode(value: Any) -> bytes:
@@ -29,8 +31,18 @@ def encode(value: Any) -> bytes:
         return json.dumps(strict, separators=(",", ":")).encode()
 
 
+def compress(data: bytes) -> bytes:
+    """Compress encoded JSON into a form that :func:`decode` accepts too."""
+    return zlib.compress(data, 1)
+
+
 def decode(kind: type[V], data: bytes | str) -> V:
     """Decode JSON into an instance of `kind`. Raises MalformedMessage if the data is invalid or too large."""
+    if isinstance(data, bytes) and data.startswith(_COMPRESSED):
+        try:
+            data = zlib.decompressobj().decompress(data, MESSAGE_LIMIT + 1)
+        except zlib.error as error:
+            raise _malformed(kind, error) from error
     if len(data) > MESSAGE_LIMIT:
         raise MalformedMessage(f"a {kind.__name__} of {len(data)} bytes is larger than {MESSAGE_LIMIT}")
     try:

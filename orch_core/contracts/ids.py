@@ -26,6 +26,7 @@ SUBMITTER = AgentId("submitter")  # the agent that `orch run --on` leaves on the
 BEFORE_FIRST_STEP = Step(-1)  # the last applied step of a worker that has State(0)
 
 _WORKER = re.compile(r"([ws]\d+)\.(\d+)")
+_IDS_CACHED = 16_384  # far more than a job has at a time: a scan of all would empty a smaller cache
 _LAST = 1_000_000  # servers come after all other workers
 
 
@@ -34,7 +35,7 @@ def worker_id(place: SlotId, life: int) -> WorkerId:
     return WorkerId(f"{place}.{life}")
 
 
-@functools.lru_cache(1024)
+@functools.lru_cache(_IDS_CACHED)
 def slot_and_incarnation(worker: WorkerId) -> tuple[SlotId, int]:
     """Split a worker id into its slot and incarnation number: ``"w2.3"`` gives ``("w2", 3)``.
 
@@ -57,7 +58,7 @@ def workers_in(workers: Iterable[WorkerId]) -> int:
     return sum(not is_server(worker) for worker in workers)
 
 
-@functools.lru_cache(1024)
+@functools.lru_cache(_IDS_CACHED)
 def worker_order(worker: WorkerId) -> tuple[int, int]:
     """Return a key that sorts worker ids by slot number, then incarnation, with servers last."""
     place, life = slot_and_incarnation(worker)

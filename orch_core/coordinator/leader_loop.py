@@ -5,12 +5,17 @@ statuses and commands, and the loop takes them in between two commits. :mod:`orc
 tracks the statuses and draws the conclusions. Statuses are dropped when the leadership ends, because all live processes
 send theirs again to the next leader.
 
+The loop shares its thread with consensus and with all streams. So it takes its turn with the streams
+(:mod:`orch_core.coordinator.turnstile`), and with many workers it rests for up to 50 ms between two rounds, unless an
+agent reports a death.
+
 If no worker or agent reports for 3 s while the job trains, the leader resigns (:meth:`Leadership.resign`), because they
 may be able to reach another replica. The timeout doubles with each consecutive resignation, because they may also all
 be dead.
 """
 
 import asyncio
+import contextlib
 import logging
 import secrets
 import time
@@ -25,18 +30,20 @@ from orch_core.contracts.consensus import Consensus, Leadership
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import Status, WorkerStatus
+from orch_core.contracts.status import AgentStatus, ProcessState, Status, WorkerStatus
 from orch_core.coordinator.consensus_membership import Membership
 from orch_core.coordinator.election_monitor import Elections
 from orch_core.coordinator.publish import Board
 from orch_core.coordinator.status_document import saved_at
 from orch_core.protocol.leader import next_cluster_state
-from orch_core.protocol.leader.leader_state import HEARD_LIMIT, Clock, Judge
+from orch_core.protocol.leader.leader_state import HEARD_LIMIT, PENDING_S, Clock, Judge
 from orch_core.protocol.leader.pluggable_rules import Rules
 
 PROGRESS_S = 0.1  # progress is published at most this often
-HEARTBEAT_INTERVAL_S = 0.5  # ... and this often even if nothing has changed
+HEARTBEAT_INTERVAL_S = 0.5  # ... and this often if nothing has changed, or the job is large
 MEASURED_S = 1.0  # metrics are exported this often, so that a missing leader shows up quickly
+REST_S = 200e-6  # between two rounds of the loop, for each worker: about ten times what a round costs
+RESTS_FROM = 9  # workers
 COMMANDS_LIMIT = 16
 RESIGN_AFTER_S = 3.0  # the leader resigns after this long without a status; doubles each time in a row
 RESIGN_AFTER_LIMIT_S = 60.0
@@ -164,7 +171,7 @@ class _LeaderTerm:
         self.replaces_lost_replicas = False
         self.membership: Membership | None = None  # if the coordinators move
         self._commands: deque[_Command] = deque()
-        self._wake = asyncio.Event()
+        self._wake, self._urgent = asyncio.Event(), asyncio.Event()
         self._woke_at = clock()
         self._showed_at = self._showed_workers_at = self._measured_at = float("-inf")
         self._news = True  # something was received or committed since progress was last published
@@ -175,6 +182,11 @@ class _LeaderTerm:
         if not self._judge.post(status):
             who = status.worker if isinstance(status, WorkerStatus) else status.agent
             logger.warning("event=status-dropped who=%s why=%r", who, f"more than {HEARD_LIMIT} processes report")
+        if isinstance(status, AgentStatus):
+            known = self._judge.agents.get(status.agent)
+            ended = (report for report in status.processes if report.state is not ProcessState.RUNNING)
+            if known is not None and any(report not in known.status.processes for report in ended):
+                self._urgent.set()
         self._wake.set()
 
     def remind(self, client: str, cluster_state: ClusterState) -> None:
@@ -212,7 +224,6 @@ class _LeaderTerm:
         while True:
             await self._wait()
             self._woke_at = self._clock()
-            self._wake.clear()
             self._collect_statuses()
             if (recalled := judge.recall(self._wall(), secrets.token_hex(4))) is not None:
                 await self._publish(recalled)
@@ -221,6 +232,9 @@ class _LeaderTerm:
                 await self._replace_lost_replicas()
                 while (cluster_state := judge.decide(self._wall())) is not None:
                     await self._publish(cluster_state)
+                    self._publish_progress()  # the heartbeat, which a series of commits must not hold up
+                    self._wake.set()
+                    await self._wait()
                     self._collect_statuses()
                 await self._move_coordinators()
             self._publish_progress()
@@ -236,11 +250,19 @@ class _LeaderTerm:
         return trains and not self.resigned and self._judge.now - self._judge.heard_at > self.patience_s
 
     async def _wait(self) -> None:
-        try:
-            async with asyncio.timeout(self._judge.wait_s):
-                await self._wake.wait()
-        except TimeoutError:
-            pass
+        """Wait until there is something to decide.
+
+        The judge's clock advances by a limited amount per round. Because the loop queues behind the statuses that have
+        arrived, a leader that cannot keep up does not take their senders for silent.
+        """
+        wait_s, workers = self._judge.wait_s, len(self._judge.workers)
+        rest_s = min(REST_S * workers, PENDING_S) if workers >= RESTS_FROM else 0.0
+        if rest_s:
+            await _until_set(self._urgent, rest_s)
+        await _until_set(self._wake, wait_s - rest_s)
+        await self._board.turnstile.wait()
+        self._wake.clear()
+        self._urgent.clear()
 
     def _collect_statuses(self) -> None:
         consensus, known = self._consensus.status(), {*self._judge.workers}
@@ -323,9 +345,9 @@ class _LeaderTerm:
         """Publish the job's progress and update the metrics, if enough time has passed since the last time."""
         now = self._clock()
         since = now - self._showed_at
-        if since < (PROGRESS_S if self._news else HEARTBEAT_INTERVAL_S):
-            return
         assert self._judge.cluster_state is not None
+        if since < (PROGRESS_S if self._news and not self._judge.cluster_state.is_large else HEARTBEAT_INTERVAL_S):
+            return
         self._showed_at, self._news = now, False
         to_workers = now - self._showed_workers_at >= HEARTBEAT_INTERVAL_S
         if to_workers:
@@ -348,8 +370,9 @@ class _LeaderTerm:
         gone = {slot.worker for slot in cluster_state.places if slot.state is IncarnationState.GONE}
         for worker in self._judge.workers.keys() - gone:  # departed workers have no heartbeat age
             telemetry.HEARTBEAT_AGE.set(self._judge.now - self._judge.workers[worker].at, {"orch.worker": worker})
+        living = {*cluster_state.living_members}
         for report, agent in self._judge.observed.reports() if cluster_state.job.mode else ():
-            if report.worker in cluster_state.living_members:  # only its agent reports for such a worker
+            if report.worker in living:  # only its agent reports for such a worker
                 telemetry.HEARTBEAT_AGE.set(self._judge.now - agent.at, {"orch.worker": report.worker})
         if cluster_state.job.checkpoint and cluster_state.first_step_at is not None and cluster_state.finished is None:
             # Before the first checkpoint, the age counts from the first step: that much training would be lost.
@@ -361,6 +384,12 @@ class _LeaderTerm:
                 speed and cluster_state.job.checkpoint_every_steps / speed
             ):
                 telemetry.CHECKPOINT_INTERVAL.set(every_s)
+
+
+async def _until_set(event: asyncio.Event, timeout_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
 
 
 async def _until_lost(leadership: Leadership) -> None:

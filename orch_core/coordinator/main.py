@@ -7,6 +7,7 @@ which exits by itself when that agent is gone. All other settings come from ``jo
 import argparse
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import signal
@@ -31,6 +32,7 @@ from orch_core.coordinator.publish import Board
 from orch_core.coordinator.service import Service
 from orch_core.local.folder_archive import ARCHIVE
 from orch_core.local.priority import raise_priority
+from orch_core.local.resource_limits import raise_file_limit
 from orch_core.network import calls, links
 from orch_core.network.hosts import leaves_host, to_listen_on
 from orch_core.rpc.tls_mismatch import check_tls_mode
@@ -93,6 +95,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
         is_ignored = number == signal.SIGTERM and job.spec.coordinators_move
         asyncio.get_running_loop().add_signal_handler(number, (lambda: None) if is_ignored else stop.set)
     row = _row(job, me)
+    raise_file_limit()
     _private(folder)
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(plugins.exporting_if_possible(job.spec, me, "coordinator"))
@@ -121,6 +124,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
         service = Service(job, consensus, board, leader, folder.parent / ARCHIVE)
         await _start(consensus, stack)
         await start_server(service, _listening(row.address), stack, job.tls_token)
+        gc.freeze()  # later collections, which stop consensus, skip all that has been imported
         logger.info("event=serving address=%s peers=%s", row.address, row.peer_address)
         async with asyncio.TaskGroup() as group:
             tasks = [

@@ -2,17 +2,39 @@
 
 A stream has no queue. It remembers which revision and which progress it sent last, and takes the newest when it is
 ready for more. A slow receiver therefore costs no memory and sees only current values.
+
+Whatever has a row for each worker, and goes to each worker or host, costs the square of the job's size. So in a large
+job (`ClusterState.is_large`) nothing of that kind is sent while nothing happens, and the rest is compressed:
+
+* A commit that only records how far training has come goes to no open stream.
+* One that only concerns slots or events reaches the workers with every fourth heartbeat. At the start there is such a
+  commit for each worker.
+* The agents of the workers' hosts get the progress without the workers' rows.
 """
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import replace
+from dataclasses import fields, replace
+from enum import Enum, auto
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import Term
 from orch_core.contracts.status import Progress
+from orch_core.coordinator.turnstile import Turnstile
 from orch_core.rpc.wire import Update
+
+MINOR_EVERY = 4  # heartbeats
+_ADVANCES = ("revision", "reached", "reached_evaluations", "reached_at")
+_MINOR = (*_ADVANCES, "places", "assignments", "restarts", "partitions", "recoveries", "events", "events_total")
+
+
+class Audience(Enum):
+    """The kinds of clients, which receive different forms of the cluster state and the progress."""
+
+    WORKER = auto()
+    HOST = auto()  # an agent that runs a part of the workers
+    USER = auto()  # the agent of `orch run`, which shows the whole job
 
 
 class Board:
@@ -25,65 +47,103 @@ class Board:
         self.term: Term | None = None  # None: closed
         self.cluster_state: ClusterState | None = None
         self.progress: Progress | None = None
-        self._bytes: dict[bool, bytes] = {}  # is it the short form for workers? -> encoded cluster state
-        self._progress_bytes = b""
-        self._progress_numbers = {False: 0, True: 0}  # short form? -> sequence number of the newest progress
-        self._changed = asyncio.Event()
+        self.turnstile = Turnstile()
+        self._state_bytes: dict[bool, bytes] = {}  # is it the short form for workers? -> encoded cluster state
+        self._progress_bytes: dict[Audience, bytes] = {}
+        self._state_numbers = dict.fromkeys(Audience, 0)  # count the cluster states that open streams must send
+        self._workers_lag = False  # they lack a minor change
+        self._progress_numbers = dict.fromkeys(Audience, 0)
+        self._changed = {audience: asyncio.Event() for audience in Audience}
 
     def open(self, term: Term, cluster_state: ClusterState) -> None:
         """Start publishing for a new leader term, beginning with `cluster_state`."""
-        self.term = term
-        self.progress, self._progress_bytes = None, b""
+        self.term, self.cluster_state = term, None
+        self.progress, self._progress_bytes = None, {}
         self.put(cluster_state)
 
     def put(self, cluster_state: ClusterState) -> None:
-        """Publish a newly committed cluster state, encoding it once for all streams."""
-        self.cluster_state = cluster_state
-        self._bytes = {False: codec.encode(cluster_state), True: codec.encode(for_workers(cluster_state))}
-        self._wake()
+        """Publish a newly committed cluster state."""
+        before, self.cluster_state, self._state_bytes = self.cluster_state, cluster_state, {}
+        if before is None or not cluster_state.is_large or _differ(before, cluster_state, beyond=_MINOR):
+            self._workers_lag = False
+            self._announce(self._state_numbers, *Audience)
+        elif _differ(before, cluster_state, beyond=_ADVANCES):
+            self._workers_lag = True
+            self._announce(self._state_numbers, Audience.HOST, Audience.USER)
 
     def show(self, progress: Progress, *, to_workers: bool = True) -> None:
         """Publish new progress to agents, and to workers if `to_workers` is set. Workers use it only as a heartbeat."""
-        self.progress = progress
-        self._progress_bytes = codec.encode(progress)
-        self._progress_numbers[False] += 1
-        self._progress_numbers[True] += to_workers
-        self._wake()
+        self.progress, self._progress_bytes = progress, {}
+        self._announce(self._progress_numbers, Audience.HOST, Audience.USER, *[Audience.WORKER] * to_workers)
+        if to_workers and self._workers_lag and self._progress_numbers[Audience.WORKER] % MINOR_EVERY == 0:
+            self._workers_lag = False
+            self._announce(self._state_numbers, Audience.WORKER)
 
     def close(self) -> None:
         """End all streams, because this replica is no longer the leader."""
         self.term = None
-        self._wake()
+        self._wake(*Audience)
 
-    async def read(self, *, short: bool) -> AsyncIterator[Update]:
-        """Yield the current cluster state, then the newest state and progress as they change, until the board closes.
-
-        With `short`, the cluster state is in the short form for workers.
-        """
-        term, revision, number = self.term, -1, -1
+    async def read(self, audience: Audience) -> AsyncIterator[Update]:
+        """Yield the current cluster state, then the newest state and progress as they change, until the term ends."""
+        term, sent = self.term, (-1, -1)
         while self.term is not None and self.term == term:
-            changed = self._changed
-            cluster_state = self.cluster_state
-            assert cluster_state is not None
-            new_document, new_progress = cluster_state.revision != revision, self._progress_numbers[short] != number
-            revision, number = cluster_state.revision, self._progress_numbers[short]
-            if new_document or new_progress:
-                yield Update(
-                    self._bytes[short] if new_document else None,
-                    self._progress_bytes if new_progress else None,
-                    term,
-                    revision if new_document else 0,
-                    cluster_state.lineage if new_document else (),
-                    tuple(replica.address for replica in cluster_state.coordinators) if new_document else (),
-                )
-            else:
-                await changed.wait()
+            if sent == (self._state_numbers[audience], self._progress_numbers[audience]):
+                await self._changed[audience].wait()
+                continue
+            await self.turnstile.wait()
+            if self.term != term:
+                return
+            before, sent = sent, (self._state_numbers[audience], self._progress_numbers[audience])
+            yield self._update(audience, term, has_state=sent[0] != before[0], has_progress=sent[1] != before[1])
 
-    def _wake(self) -> None:
-        self._changed.set()
-        self._changed = asyncio.Event()
+    def _update(self, audience: Audience, term: Term, *, has_state: bool, has_progress: bool) -> Update:
+        """Build a message. Each form of a value is encoded once, when the first stream needs it."""
+        state, short = self.cluster_state, audience is Audience.WORKER
+        assert state is not None
+        if has_progress and self.progress is not None and audience not in self._progress_bytes:
+            progress = self.progress
+            if short:
+                progress = Progress(progress.step)
+            elif audience is Audience.HOST and state.is_large:
+                progress = replace(progress, workers=())
+            self._progress_bytes[audience] = _encode(progress, compress=state.is_large)
+        shown = self._progress_bytes.get(audience, b"") if has_progress else None
+        if not has_state:
+            return Update(None, shown, term)
+        if short not in self._state_bytes:
+            self._state_bytes[short] = _encode(for_workers(state) if short else state, compress=state.is_large)
+        addresses = tuple(replica.address for replica in state.coordinators)
+        return Update(self._state_bytes[short], shown, term, state.revision, state.lineage, addresses)
+
+    def _announce(self, numbers: dict[Audience, int], *audiences: Audience) -> None:
+        for audience in audiences:
+            numbers[audience] += 1
+        self._wake(*audiences)
+
+    def _wake(self, *audiences: Audience) -> None:
+        for audience in audiences:
+            self._changed[audience].set()
+            self._changed[audience] = asyncio.Event()
 
 
 def for_workers(cluster_state: ClusterState) -> ClusterState:
     """Return the short form of the cluster state that workers receive, which omits history and alert settings."""
-    return replace(cluster_state, views=cluster_state.views[-1:], events=(), recoveries=(), deaths=(), dashboard=None)
+    return replace(
+        cluster_state,
+        views=cluster_state.views[-1:],
+        past_views=(),
+        events=(),
+        recoveries=(),
+        deaths=(),
+        dashboard=None,
+    )
+
+
+def _differ(one: ClusterState, other: ClusterState, *, beyond: tuple[str, ...]) -> bool:
+    """Return whether two cluster states differ in a field other than those in `beyond`."""
+    return any(getattr(one, f.name) != getattr(other, f.name) for f in fields(one) if f.name not in beyond)
+
+
+def _encode(value: ClusterState | Progress, *, compress: bool) -> bytes:
+    return codec.compress(codec.encode(value)) if compress else codec.encode(value)

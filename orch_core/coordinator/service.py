@@ -24,7 +24,7 @@ from orch_core.contracts.job import JobFile
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
 from orch_core.coordinator.cannot_vote_messages import say
 from orch_core.coordinator.leader_loop import Leader
-from orch_core.coordinator.publish import Board
+from orch_core.coordinator.publish import Audience, Board
 from orch_core.coordinator.status_document import coordinators, status_json
 from orch_core.rpc import wire
 from orch_core.rpc.folder_transfer import send_archive
@@ -69,7 +69,7 @@ class Service(control_pb2_grpc.CoordinatorServicer):
             logger.info("event=stream-opened who=%s", who)
             reader = asyncio.create_task(self._read(requests, who), name=f"report {who}")
             try:
-                async for update in self._board.read(short=_is_worker(who)):
+                async for update in self._board.read(_audience(who)):
                     await context.write(wire.pack_update(update))
             finally:
                 reader.cancel()
@@ -115,6 +115,8 @@ class Service(control_pb2_grpc.CoordinatorServicer):
     async def _read(self, requests: AsyncIterator[pb.StatusUp], who: str) -> None:
         try:
             async for message in requests:
+                if _is_worker(who):  # agents are few, and report the deaths
+                    await self._board.turnstile.wait()
                 try:
                     match wire.unpack_status(message):
                         case ClusterState() as cluster_state:
@@ -166,6 +168,10 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         if self._read_newest is None and self._newest is not None:
             self._read_newest = codec.decode(ClusterState, self._newest.document)
         return self._read_newest
+
+
+def _audience(who: str) -> Audience:
+    return Audience.WORKER if _is_worker(who) else Audience.USER if who == wire.MAIN_AGENT else Audience.HOST
 
 
 def _is_worker(who: str) -> bool:

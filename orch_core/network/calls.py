@@ -10,6 +10,7 @@ import grpc.aio
 from orch_core import network
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import WORKERS_LIMIT
 from orch_core.network import links, tls
 from orch_core.network.certificate_authority import NAME, identity
 from orch_core.network.hosts import leaves_host
@@ -17,7 +18,9 @@ from orch_core.network.hosts import leaves_host
 KEEPALIVE_MS = 2_000  # a host that is gone is noticed within twice this; also becomes TCP_USER_TIMEOUT
 CONNECT_MS = 1_000  # with gRPC's default of 20 s, TCP's back-off would cost 3 s or more after a partition heals
 ANSWER_S = 1.0
-CALLS_LIMIT = 1024  # concurrent calls per server
+CALLS_LIMIT = (
+    4 * WORKERS_LIMIT
+)  # concurrent calls per server: a stream for each worker and agent, also while it redials
 
 _Options = Sequence[tuple[str, Any]]
 _BOTH: _Options = [
@@ -38,6 +41,8 @@ _SERVER: _Options = [
     *_BOTH,
     ("grpc.http2.min_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
     ("grpc.http2.max_ping_strikes", 0),
+    ("grpc.server.max_pending_requests", CALLS_LIMIT),  # all clients call a new leader at once
+    ("grpc.server.max_pending_requests_hard_limit", CALLS_LIMIT),
 ]
 
 

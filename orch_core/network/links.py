@@ -19,7 +19,7 @@ from orch_core.network import tls
 from orch_core.network.hosts import Endpoint, endpoints, leaves_host, look_up, stays_here
 
 KEEPALIVE_S = 1
-BACKLOG = 128
+BACKLOG = 4096  # all workers of a job may dial at once; the kernel lowers it to net.core.somaxconn
 ACCEPT_AGAIN_S = 0.05
 HEAD_LIMIT = 8192  # bytes of a request to a proxy, or of its answer
 

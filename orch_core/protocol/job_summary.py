@@ -53,7 +53,8 @@ def summarize(
         resumed_at=cluster_state.resumed_at,
         lost_steps=cluster_state.lost_steps,
         views=tuple(
-            ViewSummary(view.number, view.workers, view.reason, view.at_step, view.at_s) for view in cluster_state.views
+            ViewSummary(view.number, view.workers, view.reason, view.at_step, view.at_s)
+            for view in cluster_state.history
         ),
         recoveries=cluster_state.recoveries,
         restarts=cluster_state.restarts,

@@ -8,6 +8,10 @@ The stream finds the leader by asking. A follower answers with the leader's addr
 replica is gone, so the others are asked at once. A replica that does not answer (stopped, or starved of CPU) blocks
 nothing: after a short delay the next one is asked in parallel.
 
+Slowness is not absence. A leader that a thousand clients call at once answers late, and calling again would make that
+worse. So the stream keeps waiting for a replica that the others name as the leader, and asks them ever less often. It
+also does not blame the leader for a silence during which this process itself was kept from running.
+
 Coordinators may move. The leader sends their current addresses with each cluster state. If the stream has missed that,
 and none of the known ones leads, it looks the addresses up again.
 """
@@ -16,7 +20,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from types import TracebackType
@@ -40,6 +44,9 @@ STAGGER_S = 0.1  # after this long without an answer, the next replica is asked 
 ANSWER_S = 3.0  # after this long without an answer, a replica is given up
 AGAIN_S = 0.25  # while one replica does not answer, those that have answered are asked again this often
 SILENCE_S = 1.5  # a leader sends a message at least every 500 ms
+BUSY_S = 30.0  # the longest wait for a replica that the others name as the leader
+LATE_S = 0.05  # a timer that is later than this shows that this process lacks CPU time
+SILENCE_LIMIT_S = 10.0  # the longest silence that is put down to that
 STEADY_S = 0.1  # a stream that ends earlier than this counts as a failed attempt
 
 Whereabouts: TypeAlias = str | Callable[[], Sequence[str]]
@@ -69,6 +76,27 @@ class _Connection:
     call: Any  # grpc.aio.StreamStreamCall of untyped stubs
     first: Update
     close: AsyncExitStack
+
+
+class _Silence:
+    """A timer that ends `timeout` SILENCE_S after `heard_at`, or later while this process lacks CPU time."""
+
+    def __init__(self, timeout: asyncio.Timeout) -> None:
+        self._timeout, self._loop = timeout, asyncio.get_running_loop()
+        self.heard_at = self._loop.time()
+        self._timer = self._loop.call_later(SILENCE_S, self._check)
+
+    def close(self) -> None:
+        self._timer.cancel()
+
+    def _check(self) -> None:
+        now = self._loop.time()
+        if now < self.heard_at + SILENCE_S:
+            self._timer = self._loop.call_at(self.heard_at + SILENCE_S, self._check)
+        elif now - self._timer.when() > LATE_S and now < self.heard_at + SILENCE_LIMIT_S:
+            self._timer = self._loop.call_later(AGAIN_S, self._check)
+        else:
+            self._timeout.reschedule(now)
 
 
 class LeaderStream:
@@ -194,9 +222,11 @@ class LeaderStream:
 
     async def _search(self, order: Sequence[str]) -> _Connection:
         """Ask the coordinators in order, overlapping slow ones, and return a stream to the leader. Raises NoLeader."""
-        todo, asked = deque(order), set[str]()
+        todo, asked, again_s = deque(order), set[str](), AGAIN_S
         tasks: dict[asyncio.Task[_Connection | Redirect], str] = {}
-        until = asyncio.get_running_loop().time() + ANSWER_S
+        timeouts: dict[str, asyncio.Timeout] = {}  # of the calls that are open
+        loop = asyncio.get_running_loop()
+        began, until = loop.time(), loop.time() + ANSWER_S
         try:
             while todo or tasks:
                 if todo:
@@ -204,9 +234,9 @@ class LeaderStream:
                     if address in asked:
                         continue
                     asked.add(address)
-                    tasks[asyncio.create_task(self._ask(address), name=f"ask {address}")] = address
+                    tasks[asyncio.create_task(self._ask(address, timeouts), name=f"ask {address}")] = address
                 done, _ = await asyncio.wait(
-                    tasks, timeout=STAGGER_S if todo else AGAIN_S, return_when=asyncio.FIRST_COMPLETED
+                    tasks, timeout=STAGGER_S if todo else again_s, return_when=asyncio.FIRST_COMPLETED
                 )
                 tasks = {task: address for task, address in tasks.items() if task not in done}
                 found = [task.result() for task in done]
@@ -215,26 +245,35 @@ class LeaderStream:
                     await spare.close.aclose()
                 if lines:
                     return lines[0]
-                todo.extendleft(answer.leader for answer in found if isinstance(answer, Redirect) and answer.leader)
-                if not (done or todo) and asyncio.get_running_loop().time() < until:  # an election may be over by now
+                for leader in (answer.leader for answer in found if isinstance(answer, Redirect) and answer.leader):
+                    if leader not in timeouts or timeouts[leader].expired():
+                        todo.appendleft(leader)
+                    elif loop.time() < began + BUSY_S:
+                        until = loop.time() + ANSWER_S
+                        timeouts[leader].reschedule(until)
+                        again_s = min(max(AGAIN_S, (loop.time() - began) / 2), ANSWER_S / 3)
+                        todo.clear()
+                if not (done or todo) and loop.time() < until:  # an election may be over by now
                     asked = {*tasks.values()}
                     todo.extend(order)
         finally:
             await _cancel({*tasks})
         raise NoLeader("no coordinator leads")
 
-    async def _ask(self, address: str) -> _Connection | Redirect:
+    async def _ask(self, address: str, timeouts: dict[str, asyncio.Timeout]) -> _Connection | Redirect:
         async with AsyncExitStack() as stack:
             channel = aio_channel(address, self._tls_token)
             stack.push_async_callback(channel.close, None)
             stub = control_pb2_grpc.CoordinatorStub(channel)
             try:
-                async with asyncio.timeout(ANSWER_S):
+                async with asyncio.timeout(ANSWER_S) as timeouts[address]:
                     call = stub.Report(metadata=self._metadata)
                     answer = await _read(call)
             except (grpc.RpcError, MalformedMessage, TimeoutError) as error:
                 logger.debug("event=coordinator-failed who=%s address=%s error=%r", self._who, address, _cause(error))
                 return Redirect("")
+            finally:
+                timeouts.pop(address, None)
             if isinstance(answer, Redirect):
                 return answer
             return _Connection(address, call, answer, stack.pop_all())
@@ -253,10 +292,11 @@ class LeaderStream:
         writer = asyncio.create_task(self._write(line.call), name="leader-stream-writer")
         try:
             self._take(line.first)
-            async with asyncio.timeout(SILENCE_S) as silence:
-                while isinstance(answer := await _read(line.call), Update):
-                    self._take(answer)
-                    silence.reschedule(loop.time() + SILENCE_S)
+            async with asyncio.timeout(None) as timeout:
+                with closing(_Silence(timeout)) as silence:
+                    while isinstance(answer := await _read(line.call), Update):
+                        self._take(answer)
+                        silence.heard_at = loop.time()
             successor = answer.leader
             cause = f"it leads no more; its successor: {successor or 'unknown'}"
         except (grpc.RpcError, MalformedMessage, TimeoutError) as error:

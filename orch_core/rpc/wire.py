@@ -12,6 +12,7 @@ from orch_core.rpc.v1 import control_pb2 as pb
 
 VERSION = 1
 TOKEN_KEY, WHO_KEY = "orch-token", "orch-who"
+MAIN_AGENT = "agent"  # the name under which the agent of `orch run` calls
 MISFIT_KEY = "orch-misfit"  # the caller only reports that it disagrees about --insecure: see `tls_mismatch`
 
 

@@ -20,7 +20,7 @@ from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, Proces
 from orch_core.coordinator import leader_loop
 from orch_core.coordinator.election_monitor import Elections
 from orch_core.coordinator.leader_loop import Leader
-from orch_core.coordinator.publish import Board
+from orch_core.coordinator.publish import Audience, Board
 from orch_core.protocol.leader import leader_state
 from orch_core.protocol.leader import next_cluster_state as cluster
 from orch_core.protocol.leader.next_cluster_state import NextClusterState, Observed
@@ -463,7 +463,7 @@ def test_a_leader_of_whom_nobody_wants_anything_still_gives_signs_of_life() -> N
 
 
 async def _some(board: Board, count: int) -> AsyncIterator[Any]:
-    async for update in board.read(short=False):
+    async for update in board.read(Audience.USER):
         yield update
         count -= 1
         if not count:

@@ -7,7 +7,7 @@ from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.ids import JobName, Step, Term
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Progress
-from orch_core.coordinator.publish import Board, for_workers
+from orch_core.coordinator.publish import Audience, Board, for_workers
 
 
 def cluster_state(revision: int) -> ClusterState:
@@ -18,7 +18,7 @@ def test_a_slow_reader_gets_the_newest_document_and_the_newest_progress_only() -
     async def scenario() -> None:
         board = Board()
         board.open(Term(1), cluster_state(1))
-        stream = board.read(short=False)
+        stream = board.read(Audience.USER)
         assert (await anext(stream)).revision == 1
         for number in range(2, 1000):
             board.put(cluster_state(number))
@@ -40,7 +40,7 @@ def test_progress_is_for_people_and_to_workers_a_sign_of_life() -> None:
     async def scenario() -> None:
         board = Board()
         board.open(Term(1), cluster_state(1))
-        agent, worker = board.read(short=False), board.read(short=True)
+        agent, worker = board.read(Audience.USER), board.read(Audience.WORKER)
         for stream in (agent, worker):
             await anext(stream)
         board.show(Progress(step=Step(5)), to_workers=False)
@@ -60,7 +60,7 @@ def test_all_streams_end_with_the_leadership_even_if_the_next_one_begins_at_once
     async def scenario() -> None:
         board = Board()
         board.open(Term(1), cluster_state(1))
-        streams = [board.read(short=short) for short in (True, False)]
+        streams = [board.read(audience) for audience in (Audience.WORKER, Audience.USER)]
         for stream in streams:
             await anext(stream)
         waiting = [asyncio.ensure_future(anext(stream, None)) for stream in streams]
@@ -76,7 +76,7 @@ def test_each_document_is_encoded_once_for_all_streams() -> None:
     async def scenario() -> None:
         board = Board()
         board.open(Term(1), cluster_state(1))
-        one, two = board.read(short=True), board.read(short=True)
+        one, two = board.read(Audience.WORKER), board.read(Audience.WORKER)
         assert (await anext(one)).cluster_state is (await anext(two)).cluster_state
         await one.aclose()
         await two.aclose()

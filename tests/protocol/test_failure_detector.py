@@ -7,7 +7,7 @@ from orch_core.protocol.leader.failure_detector import (
     SILENCE_S,
     STALL_S,
     Observed,
-    broken_pairs,
+    broken_links,
     can_be_spared,
     doubtful_until,
     hear,
@@ -99,16 +99,16 @@ def test_who_has_missed_one_heartbeat_is_doubtful_until_it_is_stale():
 
 def test_one_complaint_makes_a_broken_pair():
     complaint = status(A, view=ViewNumber(2), unreachable=(B,))
-    assert broken_pairs(VIEW, observed(complaint), ()) == {frozenset((A, B))}
+    assert broken_links(VIEW, observed(complaint), ()) == {A: {B}, B: {A}}
 
 
 def test_a_complaint_counts_in_its_view_only():
-    assert not broken_pairs(VIEW, observed(status(A, view=ViewNumber(1), unreachable=(B,))), ())
+    assert not broken_links(VIEW, observed(status(A, view=ViewNumber(1), unreachable=(B,))), ())
 
 
 def test_the_dead_are_in_no_pair():
     complaint = status(A, view=ViewNumber(2), unreachable=(B, C))
-    assert broken_pairs(VIEW, observed(complaint), (B,)) == {frozenset((A, C))}
+    assert broken_links(VIEW, observed(complaint), (B,)) == {A: {C}, C: {A}}
 
 
 def test_a_state_is_held_by_who_says_so():

@@ -144,7 +144,7 @@ rest-without-membership: a worker that is not a member does not run the code aft
 taken-in-without-a-state: a joining worker is admitted when it has caught up
     leader.admission.ready: (Phase.READY,) if train else => (Phase.READY, Phase.FOLLOWING) or
 joins-unreached: a joining worker can reach all others in the next view
-    leader.admission._in_reach: return status is not None and other in status.reached => return True
+    leader.admission._in_reach: return status is not None and not others.difference(status.reached) => return True
 joins-at-once: a slot whose links flap waits until they are stable
     leader.admission.hold_s: return 0.0 if times < 2 else => return 0.0 if True else
 follower-waits-for-ever: if too few members are left to train, a joiner is admitted without catching up
@@ -152,22 +152,22 @@ follower-waits-for-ever: if too few members are left to train, a joiner is admit
 
 # decide
 pair-drops-the-keeper: of a broken pair, the last member of the formed view stays
-    leader.views._pair_losers: next((w for w in order if w in may_go and survivors - {w}), None) => order[0]
+    leader.views._pair_losers: and loser in may_go and _has_other(survivors, loser) =>
 pair-by-seniority-only: of a pair the stopped or stale one goes first
-    leader.views._pair_losers: not is_stale(w, observed, now), =>
+    leader.views._pair_losers: worker not in stale, => True,
 pair-judged-in-doubt: a member that has just missed a heartbeat is not judged yet
     leader.views._decidable_pairs: if (t := doubtful_until(w, observed, now)) is not None => if (t := None) is not None
 pair-judged-on-coming-back: a member that was away and is back gets the time to exchange hellos
     leader.failure_detector.doubtful_until: if heard.back_at is not None and
         => if False and heard.back_at is not None and
 accuser-goes-for-the-stale: a stale member that must stay causes no eviction
-    leader.views._pair_losers: if not any(is_stale(w, observed, now) and not survivors - {w} for w in p) =>
+    leader.views._pair_losers: if not _has_other(survivors, w) => if False
 last-formed-evicted: if only silent formed members are left, they stay
     leader.views._removals: set(silent) if restart or not survivors - set(silent) else set() => set()
 last-holder-leaves: the last member with the state cannot leave
     leader.views._removals: status.leaving and others => status.leaving
 leavers-by-age: if all members leave, the first to go is one whose replacement the others wait for
-    leader.views._has_successor: in cluster_state.seats => is None
+    leader.views._has_successor: in cluster_state.seat_set => is None
 leaver-gone-at-once: a leaving worker exits when the view without it is formed
     worker.member.Member._leave_if_free: if self._formed < self._left_out.number: => if False:
 formed-without-a-word: a view is formed only when a member has reported in it that it holds the state
@@ -181,7 +181,7 @@ unheard-parted-from-who-came-back: after a leaving worker returns, no member is 
 overtaken-goes-on: a worker that returned and is more than a step behind exits to be replaced
     worker.member.stand: if w not in behind and w not in lagging) => if False)
 drained-place-filled: a drained slot stays empty
-    leader.next_cluster_state.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.seats => False
+    leader.next_cluster_state.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.seat_set => False
     leader.commands.with_slots: drained=drained => drained=()
 last-place-kept: a leaving member does not keep a waiting worker out of the view
     leader.views.next_view: sum(not leaves(m.worker, cluster_state, observed) for m in stay) => len(stay)
@@ -240,7 +240,7 @@ last-device-killed: without a checkpoint, the last holders of the state are not 
 last-device-kept: with a checkpoint, the job continues even if all devices hang
     leader.device_hangs._outcome: if can_restart else => if False else
 stalled-holder-counts: a member whose own device is stalled cannot take over the state
-    leader.device_hangs._outcome: if stalled_s(s) < STALLED_S =>
+    leader.device_hangs.judge: if stalled_s(s) < STALLED_S =>
 hung-joiner-kept: a worker whose device hangs is replaced even before it is a member
     leader.device_hangs.watched: , *joiners => ,
 mute-is-not-stuck: a running worker that sends no status is in user code, whatever its last status shows

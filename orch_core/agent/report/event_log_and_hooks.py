@@ -62,11 +62,10 @@ class EventReporter:
     def on_update(self, cluster_state: ClusterState, processes: Iterable[Process]) -> None:
         """Record the new events in a cluster state, and report its new views. `processes` are this host's workers."""
         self.tasks.do(functools.partial(self._events.append, exports=self._exports(cluster_state)), cluster_state)
-        for view in cluster_state.views:
-            if view.number > self._reported_view:
-                self._reported_view = view.number
-                self._export_deaths(cluster_state, view, processes)
-                self.call_hooks("orch_view_changed", view=view)
+        for view in cluster_state.views_from(self._reported_view + 1):
+            self._reported_view = view.number
+            self._export_deaths(cluster_state, view, processes)
+            self.call_hooks("orch_view_changed", view=view)
 
     def measure(self, cluster_state: ClusterState | None, progress: Progress) -> None:
         """Export the latest values that the script has logged, if this is the exporting agent.
@@ -100,7 +99,7 @@ class EventReporter:
         if not view.cause.is_failure:
             return
         trace = telemetry.trace_of(telemetry.RECOVERY, self._job.job, cluster_state.started_at, view.number)
-        before = next((v.workers for v in cluster_state.views if v.number == view.number - 1), ())
+        before = next((v.workers for v in cluster_state.views_from(view.number - 1) if v.number < view.number), ())
         now, unix_ns = time.monotonic(), time.time_ns()
         for process in processes:
             seen_at = process.exited_at if process.dying_at is None else process.dying_at

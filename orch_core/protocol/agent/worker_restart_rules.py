@@ -32,7 +32,8 @@ with it, and are reported as dead (`inherited`).
 """
 
 import signal
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import TypeAlias
@@ -185,9 +186,12 @@ def reconcile(
     if intent is Intent.END:
         return _terminate_all(living, now, until)
     allowed = None if agent is None else _allowed(cluster_state, agent)
+    by_slot: defaultdict[SlotId, list[Process]] = defaultdict(list)
+    for process in sorted(processes, key=lambda p: p.started_at):
+        by_slot[slot_and_incarnation(process.worker)[0]].append(process)
     verdicts = [
         _reconcile_slot(
-            slot, cluster_state, spec, processes, now, intent, heard_at, None if allowed is None else allowed[slot]
+            slot, cluster_state, spec, by_slot[slot], now, intent, heard_at, None if allowed is None else allowed[slot]
         )
         for slot in _wanted_slots(cluster_state, spec)
         if allowed is None or slot in allowed
@@ -229,7 +233,7 @@ def _observe(process: Process, cluster_state: ClusterState, step: GlobalStep, no
     if not process.alive:
         explained = not process.left and process.exit_code == 0 and _has_left(process.worker, cluster_state)
         return replace(process, left=True) if explained else process
-    mine = next((p for p in cluster_state.places if p.worker == process.worker), None)
+    mine = cluster_state.slot_of.get(process.worker)
     if mine is not None and mine.state in (IncarnationState.MEMBER, IncarnationState.LEAVING):
         joined = step if process.joined is None else process.joined
         process = replace(process, joined=joined, steps=max(process.steps, step - joined))
@@ -241,7 +245,7 @@ def _observe(process: Process, cluster_state: ClusterState, step: GlobalStep, no
 
 
 def _has_left(worker: WorkerId, cluster_state: ClusterState) -> bool:
-    mine = next((p for p in cluster_state.places if p.worker == worker), None)
+    mine = cluster_state.slot_of.get(worker)
     if mine is None:
         return False
     return mine.state is IncarnationState.LEAVING or (mine.state is IncarnationState.GONE and mine.ended is Ending.LEFT)
@@ -249,10 +253,10 @@ def _has_left(worker: WorkerId, cluster_state: ClusterState) -> bool:
 
 def _is_gone(worker: WorkerId, cluster_state: ClusterState) -> bool:
     slot, incarnation = slot_and_incarnation(worker)
-    mine = next((p for p in cluster_state.places if p.id == slot), None)
+    mine = cluster_state.slots_by_id.get(slot)
     if mine is not None and slot_and_incarnation(mine.worker)[1] > incarnation:
         return True
-    return worker in cluster_state.dead or (
+    return worker in cluster_state.dead_set or (
         mine is not None and mine.worker == worker and mine.state is IncarnationState.GONE
     )
 
@@ -295,15 +299,12 @@ def _reconcile_slot(
     slot: SlotId,
     cluster_state: ClusterState | None,
     spec: JobSpec,
-    processes: Sequence[Process],
+    incarnations: Sequence[Process],
     now: float,
     intent: Intent,
     heard_at: float | None,
     allowed: int | None,
 ) -> Reconciliation:
-    incarnations = sorted(
-        (p for p in processes if slot_and_incarnation(p.worker)[0] == slot), key=lambda p: p.started_at
-    )
     if any(p.alive for p in incarnations):
         return Reconciliation()
     last = incarnations[-1] if incarnations else None
@@ -396,8 +397,8 @@ def _next_start_at(incarnations: Sequence[Process]) -> float:
 
 def _next_incarnation(slot: SlotId, incarnations: Sequence[Process], cluster_state: ClusterState | None) -> int:
     known = [slot_and_incarnation(p.worker)[1] for p in incarnations]
-    if cluster_state is not None:
-        known += [slot_and_incarnation(p.worker)[1] for p in cluster_state.places if p.id == slot]
+    if cluster_state is not None and slot in cluster_state.slots_by_id:
+        known.append(slot_and_incarnation(cluster_state.slots_by_id[slot].worker)[1])
     return max(known, default=0) + 1
 
 
@@ -408,7 +409,7 @@ def _stop_if_unwanted(
     if cluster_state is None:
         must_leave, member = slot_and_incarnation(process.worker)[0] not in _wanted_slots(None, spec), False
     else:
-        mine = next((p for p in cluster_state.places if p.worker == process.worker), None)
+        mine = cluster_state.slot_of.get(process.worker)
         must_leave = cluster_state.sends_away(process.worker)
         member = mine is not None and mine.state not in (IncarnationState.STARTING, IncarnationState.READY)
     if not must_leave or member:
@@ -438,23 +439,16 @@ def processes_to_report(processes: tuple[Process, ...], cluster_state: ClusterSt
     for process in processes:
         slot, incarnation = slot_and_incarnation(process.worker)
         newest[slot] = max(newest.get(slot, 0), incarnation)
-    gone = _gone(cluster_state)
+
+    def gone(worker: WorkerId) -> bool:
+        slot, incarnation = slot_and_incarnation(worker)
+        if cluster_state is None or (known := cluster_state.slots_by_id.get(slot)) is None:
+            return False
+        is_replaced = slot_and_incarnation(known.worker)[1] > incarnation
+        return is_replaced or (known.worker == worker and known.state is IncarnationState.GONE)
 
     def is_needed(process: Process) -> bool:
         slot, incarnation = slot_and_incarnation(process.worker)
         return process.alive or incarnation == newest[slot] or not gone(process.worker)
 
     return tuple(p for p in processes if is_needed(p))
-
-
-def _gone(cluster_state: ClusterState | None) -> Callable[[WorkerId], bool]:
-    if cluster_state is None:
-        return lambda _: False
-    incarnations = {p.id: (slot_and_incarnation(p.worker)[1], p.state) for p in cluster_state.places}
-
-    def is_gone(worker: WorkerId) -> bool:
-        slot, incarnation = slot_and_incarnation(worker)
-        known, state = incarnations.get(slot, (0, IncarnationState.STARTING))
-        return known > incarnation or (known == incarnation and state is IncarnationState.GONE)
-
-    return is_gone

@@ -7,9 +7,7 @@ A slot that was removed from views repeatedly because of its links rejoins only 
 that doubles with each removal. This keeps a flapping link from making views flap.
 """
 
-from itertools import pairwise
-
-from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, View, ViewMember
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState, ViewMember
 from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import Phase
 from orch_core.protocol.leader.device_faults import may_join
@@ -18,7 +16,6 @@ from orch_core.protocol.leader.failure_detector import Observed, is_stale, leave
 FLAPS_FORGOTTEN_S = 300.0
 FIRST_HOLD_S = 0.5  # after a slot's second removal; doubles with each further one
 LONGEST_HOLD_S = 30.0
-_LINKS = (Cause.SILENCE, Cause.UNREACHABLE)
 
 
 def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
@@ -31,20 +28,18 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
     if cluster_state.ended or cluster_state.finished is not None:
         return []
     view = cluster_state.view
-    present = view.workers if view else ()
-    living = [observed.status(w) for w in present if w not in cluster_state.dead]
+    present = view.worker_set if view else frozenset()
+    living = [observed.status(w) for w in present if w not in cluster_state.dead_set]
     train = any(s is None or not (s.paused or s.phase is Phase.DONE) for s in living)
     waiting = (Phase.READY,) if train else (Phase.READY, Phase.FOLLOWING, Phase.DONE)
     regular = all(s is None or s.training is None or s.training.regular for s in living)
     found = []
     for slot in cluster_state.places:
+        if slot.worker in present:
+            continue
         status = observed.status(slot.worker)
         waits = status is not None and status.phase in waiting and not leaves(slot.worker, cluster_state, observed)
-        fine = (
-            slot.worker not in cluster_state.dead
-            and slot.worker not in present
-            and slot.state is not IncarnationState.GONE
-        )
+        fine = slot.worker not in cluster_state.dead_set and slot.state is not IncarnationState.GONE
         can_begin = status is not None and (status.applied is not None or regular or not train)
         if cluster_state.checkpoints and not living and status is not None:
             can_begin = status.applied is not None or status.starts_anew  # otherwise it must read a checkpoint first
@@ -58,12 +53,13 @@ def joiners(
 ) -> list[ViewMember]:
     """Select up to `room` ready workers to join the members in `stay`, requiring stable links to all of them."""
     taken: list[ViewMember] = []
+    others = {member.worker for member in stay}
     for candidate in ready(cluster_state, observed):
         if len(taken) >= room:
             break
         if is_stale(candidate.worker, observed, now):
             continue
-        if not all(_in_reach(candidate.worker, m.worker, observed) for m in (*stay, *taken)):
+        if not _in_reach(candidate.worker, others, observed):
             continue
         until = steady_since(candidate.worker, observed) + hold_s(
             slot_and_incarnation(candidate.worker)[0], cluster_state, wall
@@ -72,13 +68,14 @@ def joiners(
             observed.workers[candidate.worker].at >= until
         ):  # compare with the time of its status, because `reached` is soon out of date
             taken.append(candidate)
+            others.add(candidate.worker)
     return taken
 
 
-def _in_reach(joiner: WorkerId, other: WorkerId, observed: Observed) -> bool:
-    """Return whether `other` has answered the joiner's probe, which proves the link in both directions."""
+def _in_reach(joiner: WorkerId, others: set[WorkerId], observed: Observed) -> bool:
+    """Return whether all `others` have answered the joiner's probe, which proves the link in both directions."""
     status = observed.status(joiner)
-    return status is not None and other in status.reached
+    return status is not None and not others.difference(status.reached)
 
 
 def hold_s(slot: SlotId, cluster_state: ClusterState, wall: float) -> float:
@@ -90,11 +87,4 @@ def hold_s(slot: SlotId, cluster_state: ClusterState, wall: float) -> float:
 def recent_removals(slot: SlotId, cluster_state: ClusterState, wall: float) -> int:
     """Count the recent views that removed this slot's worker because it was silent or unreachable."""
     since = wall - cluster_state.started_at - FLAPS_FORGOTTEN_S
-    recent = [(before, after) for before, after in pairwise(cluster_state.views) if after.at_s >= since]
-    return sum(
-        after.cause in _LINKS and _has_slot(before, slot) and not _has_slot(after, slot) for before, after in recent
-    )
-
-
-def _has_slot(view: View, slot: SlotId) -> bool:
-    return any(slot_and_incarnation(worker)[0] == slot for worker in view.workers)
+    return sum(after.at_s >= since and slot in removed for after, removed in cluster_state.removals_for_links)

@@ -32,13 +32,16 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
             names = (*(known for known in cluster_state.checkpoints if known != UNHEARD), name)[-NAMES_KEPT:]
             cluster_state = replace(cluster_state, checkpoints=names, saved=number)
             cluster_state = cluster_state.told(wall, "checkpoint", f"checkpoint {name} is complete")
+    warned: set[str] = set()
     for status in statuses:
         if status.unsaved is not None and cluster_state.saved < status.unsaved[0] > cluster_state.unsaved:
             cluster_state = replace(cluster_state, unsaved=status.unsaved[0])
             text = f"{status.worker} could not write its part of a checkpoint: {status.unsaved[1]}"
             cluster_state = _warn_once(cluster_state, wall, text)
         for text in status.warnings:
-            cluster_state = _warn_once(cluster_state, wall, text, "checkpoint-warning")
+            if text not in warned:
+                warned.add(text)
+                cluster_state = _warn_once(cluster_state, wall, text, "checkpoint-warning")
     if (
         cluster_state.job.checkpoint
         and cluster_state.formed
@@ -100,7 +103,7 @@ def _all_leave(cluster_state: ClusterState) -> bool:
 
 def _has_member_left(cluster_state: ClusterState) -> bool:
     """Return whether a member has left the view since the newest checkpoint request."""
-    changes = (change for change in pairwise(cluster_state.views) if change[1].number > cluster_state.save_in)
+    changes = pairwise(cluster_state.views_from(cluster_state.save_in))
     return any(not {*before.workers} <= {*after.workers} for before, after in changes)
 
 

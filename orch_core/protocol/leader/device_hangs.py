@@ -22,7 +22,7 @@ hangs three times although the job has gone back to a checkpoint. Two slots are 
 replaced without losing training state.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Set
 from enum import StrEnum
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Stuck
@@ -62,51 +62,59 @@ def stalled_s(status: WorkerStatus) -> float:
 def watched(cluster_state: ClusterState) -> list[WorkerId]:
     """Return the workers whose devices are judged: the living members, and the workers that are about to join."""
     waits = (IncarnationState.STARTING, IncarnationState.READY)
-    joiners = [p.worker for p in cluster_state.places if p.state in waits and p.worker not in cluster_state.dead]
+    joiners = [p.worker for p in cluster_state.places if p.state in waits and p.worker not in cluster_state.dead_set]
     return list(dict.fromkeys((*cluster_state.living_members, *joiners)))
 
 
-def limit_s(status: WorkerStatus, cluster_state: ClusterState, observed: Observed) -> float:
+def step_s(cluster_state: ClusterState, observed: Observed) -> float:
+    """Return the duration of a typical step on the slowest member, or 0 if none has measured it."""
+    speeds = [s.steps_per_s for w in cluster_state.living_members if (s := observed.status(w)) and s.steps_per_s]
+    return 1 / min(speeds) if speeds else 0.0
+
+
+def limit_s(status: WorkerStatus, cluster_state: ClusterState, step_s: float) -> float:
     """Return the time without progress after which a worker's device counts as hanging."""
     job = cluster_state.job
-    speeds = [s.steps_per_s for w in cluster_state.living_members if (s := observed.status(w)) and s.steps_per_s]
     least_s = job.device_patience_s * (1 if status.steps_per_s else FIRST_STEPS_FACTOR)
-    return max(least_s, job.step_timeout_s or 0.0, *(PATIENCE_STEPS / speed for speed in speeds))
+    return max(least_s, job.step_timeout_s or 0.0, PATIENCE_STEPS * step_s)
 
 
 def judge(cluster_state: ClusterState, observed: Observed, now: float) -> Iterator[tuple[WorkerId, Outcome]]:
     """Yield each worker whose device hangs, with the consequence. A worker is left out while that is uncertain."""
     stalled = [s for w in watched(cluster_state) if (s := observed.status(w)) and stalled_s(s) >= STALLED_S]
-    hung = [
-        status.worker
+    typical_s = step_s(cluster_state, observed) if stalled else 0.0
+    hung = {
+        status.worker: status
         for status in stalled
-        if stalled_s(status) >= limit_s(status, cluster_state, observed) and not is_stale(status.worker, observed, now)
-    ]
-    for worker in hung:
-        if (outcome := _outcome(observed.workers[worker].status, hung, cluster_state, observed, now)) is not None:
-            yield worker, outcome
-
-
-def _outcome(
-    status: WorkerStatus, hung: Sequence[WorkerId], cluster_state: ClusterState, observed: Observed, now: float
-) -> Outcome | None:
-    if cluster_state.job.step_timeout_s == 0:
-        return Outcome.TURNED_OFF
-    view = cluster_state.view
-    if view is None or status.worker not in view.workers or status.applied is None:
-        return Outcome.REPLACED
+        if stalled_s(status) >= limit_s(status, cluster_state, typical_s) and not is_stale(status.worker, observed, now)
+    }
+    if not hung:
+        return
     others = [worker for worker in cluster_state.living_members if worker not in hung]
     heard = [s for w in others if (s := observed.status(w)) and not is_stale(w, observed, now)]
     working = [s for s in heard if stalled_s(s) < STALLED_S]
-    holders = [
-        s
+    view, were_formed = cluster_state.view, {*cluster_state.formed_members}
+    held = {
+        s.owned
         for s in working
-        if holds_state(s.worker, observed) and (s.worker in cluster_state.formed_members or s.opened == view.number)
-    ]
-    if holders and not (status.owned and lost((nothing(status.owned), *(s.owned for s in holders)))):
+        if view and holds_state(s.worker, observed) and (s.worker in were_formed or s.opened == view.number)
+    }
+    for worker in hung:
+        if (outcome := _outcome(hung[worker], held, cluster_state, all_work=len(working) == len(others))) is not None:
+            yield worker, outcome
+
+
+def _outcome(status: WorkerStatus, held: Set[str], cluster_state: ClusterState, *, all_work: bool) -> Outcome | None:
+    """Return the consequence of a hang. `held` has the `owned` of each working member that holds the state."""
+    if cluster_state.job.step_timeout_s == 0:
+        return Outcome.TURNED_OFF
+    view = cluster_state.view
+    if view is None or status.worker not in view.worker_set or status.applied is None:
         return Outcome.REPLACED
-    if len(working) < len(others):
-        return None  # one of them may turn out to have the state, or to hang too
+    if held and not (status.owned and lost((nothing(status.owned), *held))):
+        return Outcome.REPLACED
+    if not all_work:
+        return None  # one of the others may turn out to have the state, or to hang too
     can_restart = cluster_state.named_checkpoints or cluster_state.resumed_at or status.applied < 0
     return Outcome.RESTARTED if can_restart else Outcome.KEPT
 

@@ -13,12 +13,15 @@ All times are seconds on the judge's clock, which advances by at most 100 ms per
 stalled does not mistake others for silent.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
+from functools import cached_property
+from operator import attrgetter
+from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from orch_core.contracts.cluster_state import ClusterState, View
-from orch_core.contracts.ids import BEFORE_FIRST_STEP, AgentId, CoordinatorId, GlobalStep, Step, WorkerId
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, AgentId, CoordinatorId, GlobalStep, Step, ViewNumber, WorkerId
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_core.protocol.exit_code_descriptions import how_it_ended
 from orch_core.protocol.sharding.optimizer_state_holders import lost, nothing
@@ -32,6 +35,9 @@ SILENCE_S = 2.0
 STALL_S = 30.0
 TICK_S = 0.001  # a deadline is checked this long after it expires
 
+_POSITION = attrgetter("applied", "entered", "computing", "in_collective")
+
+BrokenLinks: TypeAlias = Mapping[WorkerId, Set[WorkerId]]  # each link is listed at both of its ends
 S = TypeVar("S", bound=WorkerStatus | AgentStatus)
 
 
@@ -84,19 +90,18 @@ def _progress(previous: Heard[S], status: S, now: float) -> tuple[float, float]:
     old: WorkerStatus | AgentStatus = previous.status
     if not isinstance(status, WorkerStatus) or not isinstance(old, WorkerStatus):
         return previous.moved_at, 0.0
-    if all(
-        getattr(old, name) == getattr(status, name) for name in ("applied", "entered", "computing", "in_collective")
-    ):
+    if _POSITION(old) == _POSITION(status):
         return previous.moved_at, previous.longest_s
     stayed = now - previous.moved_at
     return now, max(stayed, previous.longest_s) if old.applied == status.applied else 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
 class Observed:
     """The newest status of each process that the leader has received during its term.
 
-    Statuses are not replicated; every process sends its status to the next leader.
+    Statuses are not replicated; every process sends its status to the next leader. They are indexed on first
+    use, so create a new instance whenever `workers` or `agents` change.
     """
 
     workers: Mapping[WorkerId, Heard[WorkerStatus]] = field(default_factory=dict)
@@ -115,7 +120,27 @@ class Observed:
                 yield report, heard
 
     def report(self, worker: WorkerId) -> tuple[ProcessReport, Heard[AgentStatus]] | None:
-        return next(((r, h) for r, h in self.reports() if r.worker == worker), None)
+        return self._reports.get(worker)
+
+    def broken_links(self, view: ViewNumber) -> BrokenLinks:
+        """Return the links of which one end reports, in `view`, that it cannot reach the other."""
+        return self._broken_links.get(view, {})
+
+    @cached_property
+    def _broken_links(self) -> Mapping[ViewNumber | None, BrokenLinks]:
+        by_view: dict[ViewNumber | None, dict[WorkerId, set[WorkerId]]] = defaultdict(lambda: defaultdict(set))
+        for worker, heard in self.workers.items():
+            if heard.status.unreachable and (peers := {*heard.status.unreachable} - {worker}):
+                links = by_view[heard.status.view]
+                links[worker] |= peers
+                for peer in peers:
+                    links[peer].add(worker)
+        return {view: dict(links) for view, links in by_view.items()}
+
+    @cached_property
+    def _reports(self) -> Mapping[WorkerId, tuple[ProcessReport, Heard[AgentStatus]]]:
+        """The first report on each worker."""
+        return {r.worker: (r, h) for h in reversed([*self.agents.values()]) for r in reversed(h.status.processes)}
 
 
 def silent_at(worker: WorkerId, observed: Observed) -> float:
@@ -169,18 +194,20 @@ def is_stopped(worker: WorkerId, observed: Observed) -> bool:
     return found is not None and found[0].state is ProcessState.STOPPED
 
 
-def broken_pairs(view: View, observed: Observed, gone: Iterable[WorkerId]) -> frozenset[frozenset[WorkerId]]:
-    """Return the pairs of members in which one reports, in this view, that it cannot reach the other.
+def broken_links(view: View, observed: Observed, gone: Iterable[WorkerId]) -> BrokenLinks:
+    """Return the links between members of which one reports, in this view, that it cannot reach the other.
 
     Members in `gone` are ignored.
     """
-    living = set(view.workers) - set(gone)
-    pairs: set[frozenset[WorkerId]] = set()
-    for worker in living:
-        status = observed.status(worker)
-        if status is not None and status.view == view.number:
-            pairs.update(frozenset((worker, peer)) for peer in status.unreachable if peer in living and peer != worker)
-    return frozenset(pairs)
+    links = observed.broken_links(view.number)
+    return without(links, {*gone, *(links.keys() - view.worker_set)})
+
+
+def without(links: BrokenLinks, workers: Set[WorkerId]) -> BrokenLinks:
+    """Return `links` without the links of `workers`."""
+    if workers.isdisjoint(links):
+        return links
+    return {one: rest for one, peers in links.items() if one not in workers and (rest := peers - workers)}
 
 
 def holds_state(worker: WorkerId, observed: Observed) -> bool:
@@ -196,11 +223,10 @@ def can_be_spared(worker: WorkerId, members: Collection[WorkerId], view: View, o
     settled in a view that lists the worker as leaving. While no member is training nothing is transferred, and one copy
     has to suffice.
     """
-    statuses = {member: observed.status(member) for member in members}
-    mine = statuses.pop(worker, None)
+    mine = observed.status(worker) if worker in members else None
     if mine is None or not mine.owned:
         return True
-    others = [status for status in statuses.values() if status is not None]
+    others = [status for member in members if member != worker and (status := observed.status(member))]
     settled = all(status.view == view.number and status.settled for status in (mine, *others))
     known = settled and (worker in view.leaving or mine.owned == nothing(mine.owned))
     trains = any(status.phase is Phase.TRAINING and not status.paused for status in (mine, *others))
@@ -257,4 +283,6 @@ def reached(cluster_state: ClusterState, observed: Observed) -> TrainingPoint:
     if cluster_state.loses_steps:
         return known
     members = {*cluster_state.formed_members, *(cluster_state.view.workers if cluster_state.view else ())}
-    return max([known, *(training_point_of(s) for w in members if (s := observed.status(w)) and s.applied is not None)])
+    holders = [s for w in members if (s := observed.status(w)) and s.applied is not None]
+    furthest = max((s.applied for s in holders if s.applied is not None), default=None)
+    return max([known, *(training_point_of(s) for s in holders if s.applied == furthest)])

@@ -24,7 +24,7 @@ A device that hangs needs no member that waits for it, and its worker is replace
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Stuck, View, amended
+from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, IncarnationState, Stuck, View, amended
 from orch_core.contracts.ids import Shard, Step, WorkerId
 from orch_core.contracts.status import Phase, ProcessState, Stacks, WorkerStatus
 from orch_core.protocol.leader import device_hangs
@@ -107,24 +107,28 @@ def _waited_for(
     cluster_state: ClusterState, view: View, observed: Observed, now: float
 ) -> Iterator[tuple[WorkerId, float, bool]]:
     """Yield each member that others wait for, the time at which it counts as stuck, and whether its device is why."""
-    living = [h for w in view.workers if w not in cluster_state.dead and (h := observed.workers.get(w)) is not None]
+    living = [h for w in view.workers if w not in cluster_state.dead_set and (h := observed.workers.get(w)) is not None]
+    in_script = {h.status.worker for h in living if where(h, observed, now) is not None}
+    idle = [h for h in living if h.status.worker not in in_script and stalled_s(h.status) < STALLED_S]
+    by_step: dict[Step, tuple[bool, float, float]] = {}  # whether others wait in it, since when, and the patience
     for heard in living:
-        status, is_in_script = heard.status, where(heard, observed, now) is not None
+        status, is_in_script = heard.status, heard.status.worker in in_script
         if status.applied is None or not (is_in_script or stalled_s(status) >= STALLED_S):
             continue
-        waiting = [other for other in living if _waits_in(other, view, observed, now, Step(status.applied + 1))]
-        patience_s = _patience_s(cluster_state, waiting)
+        if (step := Step(status.applied + 1)) not in by_step:
+            others = [other for other in idle if _has_entered(other.status, view, step)]
+            first_at = min((other.moved_at for other in others), default=0.0)
+            by_step[step] = bool(others), first_at, _patience_s(cluster_state, others)
+        waiting, waiting_since, patience_s = by_step[step]
         if waiting and (is_in_script or stalled_s(status) >= patience_s):
-            since = max(heard.moved_at, min((other.moved_at for other in waiting), default=0.0))
+            since = max(heard.moved_at, waiting_since)
             yield status.worker, since + patience_s, stalled_s(status) >= max(STALLED_S, patience_s / 2)
 
 
-def _waits_in(heard: Heard[WorkerStatus], view: View, observed: Observed, now: float, step: Step) -> bool:
-    """Return whether a member is waiting for the other members in `step`, after its passes or in a collective."""
-    status = heard.status
+def _has_entered(status: WorkerStatus, view: View, step: Step) -> bool:
+    """Return whether a member has begun `step` or a later one, and `view` is intact for it."""
     is_in = status.phase is Phase.TRAINING and status.view == view.number and status.broken != view.number
-    is_there = status.entered is not None and status.entered >= step
-    return is_in and is_there and _is_idle(heard, observed, now)
+    return is_in and status.entered is not None and status.entered >= step
 
 
 def _is_idle(heard: Heard[WorkerStatus], observed: Observed, now: float) -> bool:
@@ -156,7 +160,10 @@ def _entry(heard: Heard[WorkerStatus], outcome: Outcome, now: float, wall: float
 
 
 def _is_still_stuck(entry: Stuck, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
-    if entry.worker not in (device_hangs.watched(cluster_state) if entry.device else cluster_state.living_members):
+    is_member = cluster_state.view is not None and entry.worker in cluster_state.view.worker_set
+    slot = cluster_state.slot_of.get(entry.worker)
+    joins = entry.device and slot is not None and slot.state in (IncarnationState.STARTING, IncarnationState.READY)
+    if entry.worker in cluster_state.dead_set or not (is_member or joins):
         return False
     heard = observed.workers.get(entry.worker)
     if heard is None:  # it has not reported to a new leader yet
@@ -169,7 +176,8 @@ def _is_still_stuck(entry: Stuck, cluster_state: ClusterState, observed: Observe
 def _record_device_kills(cluster_state: ClusterState) -> ClusterState:
     """Add the workers that were to be killed for a device hang, and are gone now, to `ClusterState.device_hangs`."""
     doomed = [entry for entry in cluster_state.stuck if entry.device and entry.replaced]
-    gone = [entry for entry in doomed if entry.worker not in device_hangs.watched(cluster_state)]
+    watched = {*device_hangs.watched(cluster_state)} if doomed else set()
+    gone = [entry for entry in doomed if entry.worker not in watched]
     return amended(cluster_state, device_hangs=(*cluster_state.device_hangs, *gone)[-DEATHS_KEPT:])
 
 
@@ -184,7 +192,7 @@ def _check_collective(
     if not all(_is_idle(h, observed, now) and not is_stale(h.status.worker, observed, now) for h in members):
         return cluster_state
     waited_s = min(now - max(heard.moved_at for heard in members), max(status.device_wait_s for status in inside))
-    if waited_s < device_hangs.limit_s(inside[0], cluster_state, observed):
+    if waited_s < device_hangs.limit_s(inside[0], cluster_state, device_hangs.step_s(cluster_state, observed)):
         return cluster_state
     reason = f"a collective has made no progress for {waited_s:.0f} s, so it is aborted"
     return install(cluster_state, view.members, Cause.BROKEN, reason, observed, wall, fresh=False, leaving=view.leaving)
@@ -197,7 +205,7 @@ def _check_last_member(
 
     Returns the cluster state and the time at which to check again.
     """
-    living = [w for w in view.workers if w not in cluster_state.dead]
+    living = [w for w in view.workers if w not in cluster_state.dead_set]
     heard = observed.workers.get(living[0]) if len(living) == 1 else None
     location = where(heard, observed, now) if heard is not None else None
     timeout_s = cluster_state.job.step_timeout_s

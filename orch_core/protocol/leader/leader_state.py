@@ -9,15 +9,21 @@ The judge's clock
     A leader that was itself stalled (SIGSTOP, a starved host) must not mistake others for silent. So the clock that
     `decide` uses advances by at most 100 ms per wake-up. After a stall of any length, the statuses waiting in the
     sockets are read long before any timeout expires.
+
+A new leader
+    A thousand processes need several seconds to connect to a new leader. So its first period of silence does not end
+    while members keep arriving: `Observed.leading_since` moves along with them.
 """
 
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
+from orch_core.contracts.job import WORKERS_LIMIT
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
-from orch_core.protocol.leader.failure_detector import Heard, Observed, hear
+from orch_core.protocol.leader.failure_detector import MISSED_S, SILENCE_S, Heard, Observed, hear
 from orch_core.protocol.leader.log_recovery import Memory
 from orch_core.protocol.leader.next_cluster_state import NextClusterState
 from orch_core.protocol.leader.slot_assignment import forgotten
@@ -26,7 +32,7 @@ JUDGE_LIMIT_S = 0.1  # the judge's clock advances by no more than this per wake-
 PENDING_S = 0.05  # the driver wakes up this often while `decide` waits for something
 IDLE_S = 0.1
 SHORTEST_S = 0.001
-HEARD_LIMIT = 1024  # processes
+HEARD_LIMIT = 4 * WORKERS_LIMIT  # processes: each worker may have its own agent, and a predecessor that still reports
 
 Clock: TypeAlias = Callable[[], float]
 Decide: TypeAlias = Callable[[ClusterState, Observed, float, float], NextClusterState]
@@ -66,6 +72,7 @@ class Judge:
         self._memory = Memory(alone=alone)
         self._posted: dict[WorkerId | AgentId, Status] = {}
         self._again: float | None = None
+        self._leading_since = 0.0
 
     @property
     def now(self) -> float:
@@ -107,13 +114,17 @@ class Judge:
         self._posted = {}
         if posted:
             self.heard_at = now
+        view = None if self.cluster_state is None else self.cluster_state.view
+        arrives = view is not None and not view.worker_set.isdisjoint(posted.keys() - self.workers.keys())
+        if arrives and now < self._leading_since + SILENCE_S:
+            self._leading_since = max(self._leading_since, now + MISSED_S - SILENCE_S)
         for status in posted.values():
             if isinstance(status, WorkerStatus):
                 if (worker := hear(self.workers.get(status.worker), status, now)) is not None:
                     self.workers[status.worker], news = worker, True
             elif (agent := hear(self.agents.get(status.agent), status, now)) is not None:
                 self.agents[status.agent], news = agent, True
-        self.observed = Observed(self.workers, self.agents, unheard=frozenset(unheard), refused=frozenset(refused))
+        self.observed = Observed(self.workers, self.agents, self._leading_since, frozenset(unheard), frozenset(refused))
         return news
 
     def recall(self, wall: float, name: str) -> ClusterState | None:
@@ -147,3 +158,4 @@ class Judge:
             del self.workers[worker]
         for agent in forgotten(cluster_state, self.observed, self.now):
             del self.agents[agent]
+        self.observed = replace(self.observed)  # without its index

@@ -73,7 +73,11 @@ class Memory:
             return  # likewise, but this client has missed that job's end
         if own.view is None or dict(mark(own)).keys() & dict(mark(cluster_state)).keys():
             self._since = self._since if self._known else now
-            self._known[client] = cluster_state
+            # Most clients send the same state, which is large if they are many.
+            same = (
+                one for one in self._known.values() if one.revision == cluster_state.revision and one == cluster_state
+            )
+            self._known[client] = next(same, cluster_state)
 
     def listens(self, own: ClusterState, observed: Observed, now: float) -> bool:
         """Return whether the leader must not decide yet, because a client has sent a cluster state or still may."""
@@ -157,7 +161,7 @@ def recall(
     if cluster_state.finished is not None or cluster_state.status.final:
         return cluster_state
     begins = view.fresh and cluster_state.formed != view.number
-    members = tuple(member for member in view.members if member.worker not in cluster_state.dead)
+    members = tuple(member for member in view.members if member.worker not in cluster_state.dead_set)
     reason = "the coordinator had lost its log, and makes sure that all are here"
     return install(cluster_state, members or view.members, Cause.BROKEN, reason, observed, wall, fresh=begins)
 
@@ -168,7 +172,7 @@ def _newest(known: Collection[ClusterState]) -> ClusterState:
     If their histories have diverged, prefer one that is not waiting for members after a recovery, because all workers
     were together in it.
     """
-    marks = [mark(cluster_state) for cluster_state in known]
+    marks = {mark(cluster_state) for cluster_state in known}
     last = [d for d in known if not any(knows(other, mark(d)) and not knows(mark(d), other) for other in marks)]
     return max(last, key=lambda d: (d.view is not None, d.forgotten is None, d.revision, len(d.events)))
 

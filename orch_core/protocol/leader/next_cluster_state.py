@@ -23,7 +23,7 @@ are certainly dead.* Worker ids are never reused, so that member has been in eve
 with a barrier message from every member, so no worker outside the view can be further ahead.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
 from orch_core.contracts.cluster_state import ClusterState, Ending, Failure, IncarnationState, Slot, View, amended
@@ -196,15 +196,15 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
 
 def _saves_until(cluster_state: ClusterState, failure: Failure, observed: Observed) -> float:
     """Return the Unix time until which a failed job waits for a worker to save the state, or 0 if none is saving."""
-    statuses = [heard.status for worker, heard in observed.workers.items() if worker not in cluster_state.dead]
+    statuses = [heard.status for worker, heard in observed.workers.items() if worker not in cluster_state.dead_set]
     saving = any(status.is_saving and status.failure is not None for status in statuses)
     return failure.at + SAVING_S if saving else 0.0
 
 
 def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Progress:
     """Summarize the statuses as the uncommitted progress shown to users. `now` is on the judge's clock."""
-    statuses = [h.status for w, h in observed.workers.items() if w not in cluster_state.dead]
-    members = cluster_state.view.workers if cluster_state.view else ()
+    statuses = [h.status for w, h in observed.workers.items() if w not in cluster_state.dead_set]
+    members = cluster_state.view.worker_set if cluster_state.view else frozenset()
     ahead = max(
         (s for s in statuses if s.applied is not None), key=lambda s: (s.applied, s.worker in members), default=None
     )
@@ -213,7 +213,7 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
         step = ahead.made
     if cluster_state.finished is not None:
         step = cluster_state.finished.steps
-    by_worker, unheard = {s.worker: s for s in statuses}, unheard_members(cluster_state, observed, now)
+    by_worker, unheard = {s.worker: s for s in statuses}, {*unheard_members(cluster_state, observed, now)}
     # A script may evaluate after its loops, and end at once.
     reporting = statuses if cluster_state.finished is None else [h.status for h in observed.workers.values()]
     evaluated = max(reporting, key=lambda s: (s.evaluated_at or -1, len(s.evaluated)), default=None)
@@ -239,7 +239,7 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
 def _all_done(cluster_state: ClusterState, observed: Observed) -> bool:
     """Return whether every member of the current view has finished its loops after the same number of steps."""
     view = cluster_state.view
-    if view is None or any(w in cluster_state.dead for w in view.workers):
+    if view is None or any(w in cluster_state.dead_set for w in view.workers):
         return False
     done = [s.done if (s := observed.status(w)) and s.phase is Phase.DONE else None for w in view.workers]
     steps = {d.steps if d else None for d in done}
@@ -252,7 +252,7 @@ def _is_main_expected(cluster_state: ClusterState, observed: Observed, now: floa
     The end of training waits for it, because the code after the loops may run only on the main worker.
     """
     view = cluster_state.view
-    if cluster_state.stop or view is None or MAIN not in cluster_state.seats:
+    if cluster_state.stop or view is None or MAIN not in cluster_state.seat_set:
         return False
     if any(slot_and_incarnation(w)[0] == MAIN for w in view.workers):
         return False
@@ -295,7 +295,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         cluster_state.stop, JobStatus.FINISHED
     )
     has_main = any(slot_and_incarnation(worker)[0] == MAIN for worker in cluster_state.ended)
-    if how is JobStatus.FINISHED and MAIN in cluster_state.seats and not has_main:
+    if how is JobStatus.FINISHED and MAIN in cluster_state.seat_set and not has_main:
         text = (
             f"the main worker, {MAIN}, has not completed the script, so files that only it writes may be missing: run "
             "the job again with --resume"
@@ -312,7 +312,7 @@ def _end_is_lost(cluster_state: ClusterState) -> bool:
     return (
         cluster_state.view is not None
         and not cluster_state.ended
-        and all(w in cluster_state.dead for w in cluster_state.view.workers)
+        and all(w in cluster_state.dead_set for w in cluster_state.view.workers)
     )
 
 
@@ -347,27 +347,31 @@ def _disagreement(cluster_state: ClusterState, observed: Observed, now: float, w
     view = cluster_state.view
     if view is None or cluster_state.failure is not None:
         return cluster_state
-    statuses = [s for w in view.workers if (s := observed.status(w)) and w not in cluster_state.dead]
+    statuses = [s for w in view.workers if (s := observed.status(w)) and w not in cluster_state.dead_set]
+    by_worker = {status.worker: status for status in statuses}
     for one in statuses:
-        other = next((s for s in statuses if s.worker == one.astray), None)
+        other = None if one.astray is None else by_worker.get(one.astray)
         if other is not None and (newcomer := latest_newcomer(view.workers, one, other)) is not None:
             return _evict_newcomer(cluster_state, newcomer, wall)
+    continuing: dict[int | None, list[WorkerStatus]] = {}  # the members that are in their loops, by step
+    for one in statuses:
+        waits = one.exchanges and now < observed.workers[one.worker].moved_at + EXCHANGE_S
+        if one.left is None and not waits:
+            continuing.setdefault(one.entered, []).append(one)
     for gone in statuses:
-        if gone.left is None:
+        if gone.left is None or gone.left + 1 not in continuing:
             continue
-        for other in statuses:
-            waits = other.exchanges and now < observed.workers[other.worker].moved_at + EXCHANGE_S
-            if other.entered == gone.left + 1 and other.left is None and not waits:
-                if (newcomer := latest_newcomer(view.workers, gone, other)) is not None:
-                    return _evict_newcomer(cluster_state, newcomer, wall)
-                last = GlobalStep(gone.made - 1)
-                message = (
-                    f"{gone.worker} left its loops after step {last}, but {other.worker} continued: base that "
-                    "decision on run.step, batch.means or objects given to run.keep, which are equal on all workers, "
-                    "or call run.stop(); and call run.evaluate() on all workers, not only where run.is_main is true"
-                )
-                failure = Failure(gone.worker, "configuration", message, step=last, exit_code=2)
-                return replace(cluster_state, failure=failure, status=JobStatus.FAILED)
+        other = continuing[gone.left + 1][0]
+        if (newcomer := latest_newcomer(view.workers, gone, other)) is not None:
+            return _evict_newcomer(cluster_state, newcomer, wall)
+        last = GlobalStep(gone.made - 1)
+        message = (
+            f"{gone.worker} left its loops after step {last}, but {other.worker} continued: base that "
+            "decision on run.step, batch.means or objects given to run.keep, which are equal on all workers, "
+            "or call run.stop(); and call run.evaluate() on all workers, not only where run.is_main is true"
+        )
+        failure = Failure(gone.worker, "configuration", message, step=last, exit_code=2)
+        return replace(cluster_state, failure=failure, status=JobStatus.FAILED)
     return cluster_state
 
 
@@ -383,7 +387,7 @@ def _stop(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     view = cluster_state.view
     if view is None or cluster_state.end_at is not None:
         return cluster_state
-    known = (observed.status(w) for w in view.workers if w not in cluster_state.dead)
+    known = (observed.status(w) for w in view.workers if w not in cluster_state.dead_set)
     statuses = [s if s is not None and s.opened == view.number else None for s in known]
     last = max((s.stops for s in statuses if s is not None and s.stops is not None), default=None)
     if last is None:
@@ -410,12 +414,12 @@ def _status(cluster_state: ClusterState) -> JobStatus:
     view = cluster_state.view
     if view is None:
         return JobStatus.STARTING
-    living = [w for w in view.workers if w not in cluster_state.dead]
-    return JobStatus.RUNNING if workers_in(living) >= max(1, cluster_state.job.min_workers) else JobStatus.WAITING
+    living = workers_in(cluster_state.living_members)
+    return JobStatus.RUNNING if living >= max(1, cluster_state.job.min_workers) else JobStatus.WAITING
 
 
 def _worker_progress(
-    slot: Slot, status: WorkerStatus | None, view: View | None, unheard: Sequence[WorkerId]
+    slot: Slot, status: WorkerStatus | None, view: View | None, unheard: Set[WorkerId]
 ) -> WorkerProgress:
     step = None
     if status is not None and status.applied is not None:

@@ -22,12 +22,13 @@ is silent: it may be training behind a partition, and a new incarnation elsewher
 slot stays with its agent until that agent or an operator declares it dead.
 """
 
+import heapq
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import Assignment, ClusterState, Ending, IncarnationState, Slot, amended
+from orch_core.contracts.cluster_state import Assignment, ClusterState, Ending, Event, IncarnationState, Slot
 from orch_core.contracts.ids import MAIN, AgentId, SlotId, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import AgentProgress, Offer
 from orch_core.protocol.leader.failure_detector import STALL_S, TICK_S, Observed
@@ -52,10 +53,11 @@ def assign(
         or cluster_state.failure is not None
     ):
         return cluster_state, None
-    held, slots_by_id = {a.place: a for a in cluster_state.assignments}, {p.id: p for p in cluster_state.places}
+    held, slots_by_id = dict(cluster_state.assignment_of), cluster_state.slots_by_id
     waiting, load = _waiting(cluster_state, offers, observed, now)
-    for slot in {*cluster_state.seats} - {*waiting}:
-        held[slot] = amended(held[slot], life=max(held[slot].life, _allowed_incarnation(slots_by_id.get(slot))))
+    for slot in cluster_state.seat_set.difference(waiting):
+        if (life := _allowed_incarnation(slots_by_id.get(slot))) > held[slot].life:
+            held[slot] = Assignment(slot, held[slot].agent, life)
     chosen = _distribute(waiting, cluster_state.seats, held, offers, load)
     again = _next_loss(observed, now)
     if MAIN in waiting and MAIN not in chosen:
@@ -69,11 +71,14 @@ def assign(
         newest = slots_by_id.get(slot)
         skipped = held[slot].life if slot in held else 0
         held[slot] = Assignment(slot, agent, max(_incarnation(newest), skipped) + 1)
-        cluster_state = _mark_lost(cluster_state, newest).told(
-            wall, "assigned", f"{slot} is assigned to host {_host(agent, observed)}"
+    if held != cluster_state.assignment_of:
+        events = [Event(wall, "assigned", f"{s} is assigned to host {_host(a, observed)}") for s, a in chosen.items()]
+        cluster_state = replace(
+            cluster_state.with_events(events),
+            places=tuple(_mark_lost(p) if p.id in chosen else p for p in cluster_state.places),
+            assignments=tuple(sorted(held.values(), key=lambda a: int(a.place[1:]))),
         )
-    assignments = tuple(sorted(held.values(), key=lambda a: int(a.place[1:])))
-    return replace(cluster_state, assignments=assignments), None if again == math.inf else again
+    return cluster_state, None if again == math.inf else again
 
 
 def has_agent(slot: SlotId, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
@@ -85,10 +90,7 @@ def has_agent(slot: SlotId, cluster_state: ClusterState, observed: Observed, now
 
 def can_make_room(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
     """Return whether some agent could give up a slot to run the main worker, whose own host is lost."""
-    return (
-        _slot_to_yield(cluster_state, {a.place: a for a in cluster_state.assignments}, _offers(observed, now))
-        is not None
-    )
+    return _slot_to_yield(cluster_state, cluster_state.assignment_of, _offers(observed, now)) is not None
 
 
 def unhosted(cluster_state: ClusterState, observed: Observed, now: float) -> int:
@@ -117,7 +119,7 @@ def _waiting(
     cluster_state: ClusterState, offers: Mapping[AgentId, Offer], observed: Observed, now: float
 ) -> tuple[Sequence[SlotId], Counter[AgentId]]:
     """Return the slots that need an agent, and the number of other slots that each agent holds."""
-    held, slots_by_id = {a.place: a for a in cluster_state.assignments}, {p.id: p for p in cluster_state.places}
+    held, slots_by_id = cluster_state.assignment_of, cluster_state.slots_by_id
     load: Counter[AgentId] = Counter()
     waiting = set()
     filled = {p.id for p in cluster_state.places if p.state is not IncarnationState.GONE}
@@ -142,19 +144,26 @@ def _distribute(
     Agents are filled in proportion to their capacity. Each gets consecutive slots, next to one that it already holds if
     possible.
     """
-    chosen = {slot: min(by) for slot in waiting if (by := [a for a, offer in offers.items() if slot in offer.places])}
-    others = [slot for slot in waiting if slot not in chosen]
+    asked = {slot: agent for agent in sorted(offers, reverse=True) for slot in offers[agent].places}
+    chosen = {slot: asked[slot] for slot in waiting if slot in asked}
+    others, unplaced = {*waiting} - chosen.keys(), {*waiting}
+    free = sorted((load[a] / o.workers, a) for a, o in offers.items() if not o.places and load[a] < o.workers)  # a heap
     shares: Counter[AgentId] = Counter()
     for _ in others:
-        free = [a for a, offer in offers.items() if not offer.places and load[a] + shares[a] < offer.workers]
         if free:
-            shares[min(free, key=lambda a: ((load[a] + shares[a]) / offers[a].workers, a))] += 1
-    before = NOBODY
-    for slot in seats:
-        if slot in others and shares.total():
+            agent = heapq.heappop(free)[1]
+            shares[agent] += 1
+            if (taken := load[agent] + shares[agent]) < offers[agent].workers:
+                heapq.heappush(free, (taken / offers[agent].workers, agent))
+    before, left = NOBODY, shares.total()
+    for slot in seats if left else ():
+        if slot in others and left:
             chosen[slot] = before if shares[before] else min(shares, key=lambda agent: (-shares[agent], agent))
             shares[chosen[slot]] -= 1
-        before = chosen.get(slot, NOBODY) if slot in waiting else held[slot].agent
+            left -= 1
+            if not shares[chosen[slot]]:
+                del shares[chosen[slot]]
+        before = chosen.get(slot, NOBODY) if slot in unplaced else held[slot].agent
     return chosen
 
 
@@ -177,7 +186,7 @@ def _make_room(
     yielding = _slot_to_yield(cluster_state, held, offers)
     if yielding is None:
         return cluster_state, None
-    newest = _newest(yielding.place, cluster_state)
+    newest = cluster_state.slots_by_id.get(yielding.place)
     if newest is None or newest.state is IncarnationState.GONE:
         held[yielding.place] = replace(yielding, agent=NOBODY)
         return cluster_state, yielding.agent
@@ -197,7 +206,7 @@ def _slot_to_yield(
     The last live member is not eligible, because it cannot leave before the main worker has started.
     """
     for slot in reversed(cluster_state.worker_seats):
-        mine, newest = held.get(slot), _newest(slot, cluster_state)
+        mine, newest = held.get(slot), cluster_state.slots_by_id.get(slot)
         if slot == MAIN or mine is None or mine.agent not in offers or offers[mine.agent].places:
             continue
         worker = None if newest is None or newest.state is IncarnationState.GONE else newest.worker
@@ -208,7 +217,7 @@ def _slot_to_yield(
 
 def heard_agents(cluster_state: ClusterState, observed: Observed, now: float) -> tuple[AgentProgress, ...]:
     """Return the capacity and load of each agent that offers workers and is neither lost nor leaving."""
-    seats = cluster_state.seats
+    seats = cluster_state.seat_set
     held = Counter(a.agent for a in cluster_state.assignments if a.place in seats)
     offers = _offers(observed, now)
     return tuple(
@@ -236,8 +245,8 @@ def forgotten(cluster_state: ClusterState, observed: Observed, now: float) -> Co
 def is_superseded(worker: WorkerId, cluster_state: ClusterState) -> bool:
     """Return whether the worker's incarnation was skipped, because its slot was reassigned before it reported."""
     slot, life = slot_and_incarnation(worker)
-    assigned = next((a.life for a in cluster_state.assignments if a.place == slot), 0)
-    return life < assigned and all(p.worker != worker for p in cluster_state.places)
+    assigned = cluster_state.assignment_of.get(slot)
+    return assigned is not None and life < assigned.life and worker not in cluster_state.slot_of
 
 
 def _is_free(
@@ -249,6 +258,8 @@ def _is_free(
     now: float,
 ) -> bool:
     """Return whether an assigned slot may move to another agent."""
+    if newest is not None and newest.state is IncarnationState.MEMBER and current.agent in offers:
+        return False  # the usual case
     lost = now > _lost_at(current.agent, observed)
     if newest is None or newest.state is IncarnationState.GONE:
         offer = offers.get(current.agent)
@@ -266,20 +277,15 @@ def _lost_at(agent: AgentId, observed: Observed) -> float:
     return max(heard.at if heard is not None else observed.leading_since, observed.leading_since) + LOST_S
 
 
-def _mark_lost(cluster_state: ClusterState, newest: Slot | None) -> ClusterState:
+def _mark_lost(slot: Slot) -> Slot:
     """Mark a worker that was not a member yet as lost with its agent, so that it is rejected if it reports again."""
-    if newest is None or newest.state is IncarnationState.GONE:
-        return cluster_state
-    gone = replace(newest, state=IncarnationState.GONE, why="lost with its host", ended=Ending.DIED)
-    return replace(cluster_state, places=tuple(gone if p.id == gone.id else p for p in cluster_state.places))
+    if slot.state is IncarnationState.GONE:
+        return slot
+    return replace(slot, state=IncarnationState.GONE, why="lost with its host", ended=Ending.DIED)
 
 
 def _host(agent: AgentId, observed: Observed) -> str:
     return observed.agents[agent].status.host
-
-
-def _newest(slot: SlotId, cluster_state: ClusterState) -> Slot | None:
-    return next((p for p in cluster_state.places if p.id == slot), None)
 
 
 def _incarnation(newest: Slot | None) -> int:

@@ -33,11 +33,11 @@ Only view 1 names holders of State(0) (`View.origin`), and it is formed at once.
 members report. So is the first view of a resumed job, in which some members may not have read a checkpoint.
 """
 
-from collections.abc import Iterable, Mapping
+import heapq
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
 from orch_core.contracts.cluster_state import (
-    VIEWS_KEPT,
     Cause,
     ClusterState,
     Failure,
@@ -59,9 +59,10 @@ from orch_core.protocol.leader.admission import joiners, ready
 from orch_core.protocol.leader.failure_detector import (
     SILENCE_S,
     STALE_S,
+    BrokenLinks,
     Observed,
     TrainingPoint,
-    broken_pairs,
+    broken_links,
     can_be_spared,
     count_ownerless,
     death_of,
@@ -72,6 +73,7 @@ from orch_core.protocol.leader.failure_detector import (
     reached,
     silent_at,
     training_point_of,
+    without,
 )
 from orch_core.protocol.leader.slot_assignment import without_device
 from orch_core.protocol.sharding.optimizer_state_holders import lost
@@ -82,6 +84,8 @@ NEWEST_PATIENCE_S = 60.0
 HAND_OVER_S = 30.0  # for a drained worker, whose strategy state may have to wait for a slow step
 BLAMELESS_S = 0.02  # a broken view for which no member is responsible is replaced after this long
 BLAMELESS_MAX_S = 1.0  # ... doubled each time in a row up to this, in case a link breaks at once each time
+LISTED_LIMIT = 64  # parts of a view's reason
+PEERS_LISTED_LIMIT = 16  # unreachable peers in one part
 BLAME_S = STALE_S  # the wait if a member may be at fault: by then all have reported or are stale
 
 
@@ -107,8 +111,10 @@ def next_view(
         change = replace(change, out={**change.out, **{m.worker: f"{m.worker} has not left yet" for m in back}})
     if not stay:
         return _start(cluster_state, waiting, observed, now, wall, "all workers had died")
-    room = len(cluster_state.seats) - sum(not leaves(m.worker, cluster_state, observed) for m in stay)
-    new = joiners(cluster_state, observed, stay, max(0, room), now, wall)
+    new: list[ViewMember] = []
+    if waiting:
+        room = len(cluster_state.seats) - sum(not leaves(m.worker, cluster_state, observed) for m in stay)
+        new = joiners(cluster_state, observed, stay, max(0, room), now, wall)
     reasons = list(change.out.values())
     cause = change.cause
     if cause is None and new and cluster_state.formed == view.number:
@@ -121,7 +127,7 @@ def next_view(
     if not reasons:
         reasons.append(f"{', '.join(change.leaving)} leaves as soon as others have taken over what only it has")
     members, joined = (*stay, *new), len(new)
-    reason = "; ".join(reasons)
+    reason = _listed(reasons, "; ", LISTED_LIMIT)
     nobody_found_one = view.fresh and not view.rereads and cluster_state.formed != view.number
     may_be_saved = bool(
         cluster_state.checkpoints or (cluster_state.job.checkpoint and cluster_state.formed)
@@ -143,6 +149,11 @@ def next_view(
         )
         cluster_state = cluster_state.told(wall, "lost", f"{gone}: all workers {then}")
     return cluster_state, change.again
+
+
+def _listed(parts: Sequence[str], separator: str, limit: int) -> str:
+    """Join the first `limit` parts, and count the others."""
+    return separator.join(parts if len(parts) <= limit else (*parts[:limit], f"{len(parts) - limit} more"))
 
 
 def _begin(
@@ -177,7 +188,9 @@ def _departing_holders(cluster_state: ClusterState, view: View, observed: Observ
     return [
         ViewMember(p.worker, s.address if (s := observed.status(p.worker)) else p.address)
         for p in cluster_state.places
-        if p.state is IncarnationState.LEAVING and p.worker not in view.workers and p.worker not in cluster_state.dead
+        if p.state is IncarnationState.LEAVING
+        and p.worker not in view.worker_set
+        and p.worker not in cluster_state.dead_set
     ]
 
 
@@ -247,66 +260,70 @@ def _has_successor(worker: WorkerId, cluster_state: ClusterState) -> bool:
     If all holders of the state leave, one stays until a new incarnation has taken over the state. That must not be a
     worker whose own slot the new incarnation needs, because a slot has one process at a time.
     """
-    return slot_and_incarnation(worker)[0] in cluster_state.seats
+    return slot_and_incarnation(worker)[0] in cluster_state.seat_set
 
 
 def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: float) -> _Change:
     """Determine which members to remove from the current view and why, subject to the module's keep rule."""
-    out: dict[WorkerId, str] = {w: death_of(w, observed) for w in view.workers if w in cluster_state.dead}
+    out: dict[WorkerId, str] = {w: death_of(w, observed) for w in view.workers if w in cluster_state.dead_set}
     cause = Cause.DEATH if out else None
     living = [w for w in view.workers if w not in out]
     # If a worker that was leaving is back in this view, membership of the formed view proves nothing until this one is
     # formed.
     leavers = {p.worker for p in cluster_state.places if p.state is IncarnationState.LEAVING}
     restarting = cluster_state.begins_anew and not leavers.isdisjoint(living)
-    survivors = {w for w in living if w in cluster_state.formed_members and not restarting}
+    survivors = set() if restarting else set(living).intersection(cluster_state.formed_members)
     restart = False
     if not survivors:
         survivors = _furthest({w for w in living if holds_state(w, observed)}, observed)
         if not survivors:
             restart, survivors = True, set(living)
-    silent = [w for w in living if now >= silent_at(w, observed)]
+    silent_from = {w: silent_at(w, observed) for w in living}
+    silent = [w for w, at in silent_from.items() if now >= at]
     # A member that reported in this view without state has none. The others may hold the last copy, so they stay.
     heard_in = {w for w in living if (s := observed.status(w)) and s.view == view.number}
     unheard = set(living) - heard_in if restarting else set()
     kept_silent = set(silent) if restart or not survivors - set(silent) else set()
     for worker in silent:
-        if worker not in kept_silent | unheard:
+        if worker not in kept_silent and worker not in unheard:
             out[worker] = f"{worker} was silent for {SILENCE_S:.0f} s"
             cause = cause or Cause.SILENCE
     survivors -= set(out)
-    pairs, judged_at = _decidable_pairs(
-        {p for p in broken_pairs(view, observed, out) if not p & (kept_silent | unheard)}, observed, now
-    )
+    links, judged_at = _decidable_pairs(broken_links(view, observed, {*out, *kept_silent, *unheard}), observed, now)
     may_go = heard_in if restart else set(living)
-    for loser, reason in _pair_losers(pairs, view, survivors, may_go, observed, now):
+    for loser, reason in _pair_losers(links, view, survivors, may_go, observed, now):
         out[loser] = reason
         survivors.discard(loser)
         cause = cause or Cause.UNREACHABLE
     replaced = {w for w in survivors if leaves(w, cluster_state, observed) and _has_successor(w, cluster_state)}
     held_up: list[WorkerId] = []
     hand_over_until: list[float] = []
+    present, lasting = set(living) - set(out), survivors - replaced
     for worker in () if restart or restarting else living:
         status = observed.status(worker)
-        others = survivors - {worker} - (set() if worker in replaced else replaced)
+        others = _has_other(survivors if worker in replaced else lasting, worker)
         if worker not in out and status is not None and status.leaving and others:
-            present = set(living) - set(out)
             until = _hands_over_until(worker, present, cluster_state, observed, now)
             if until is not None or not can_be_spared(worker, present, view, observed):
                 hand_over_until += [] if until is None else [until]
                 held_up.append(worker)
                 continue
             out[worker] = f"{worker} leaves"
-            survivors.discard(worker)
+            for members in (survivors, lasting, present):
+                members.discard(worker)
             cause = cause or Cause.LEAVE
     if not {*held_up} <= {*view.leaving}:
         cause = cause or Cause.LEAVE  # the next view tells the others what to take over
-    again = min((silent_at(w, observed) for w in living if w not in out and w not in silent), default=None)
+    again = min((at for w, at in silent_from.items() if w not in out and now < at), default=None)
     again = min((t for t in (again, judged_at, *hand_over_until) if t is not None), default=None)
     if cause is None:
         cause, blameless = _blameless(cluster_state, view, observed, now, accused=judged_at is not None)
         again = min((t for t in (again, blameless) if t is not None), default=None)
     return _Change(out, cause, restart and cause is not None, again, tuple(held_up))
+
+
+def _has_other(workers: Set[WorkerId], worker: WorkerId) -> bool:
+    return len(workers) > (worker in workers)
 
 
 def _hands_over_until(
@@ -318,10 +335,12 @@ def _hands_over_until(
     not worth being killed for, so the limit after SIGTERM is short.
     """
     heard = observed.workers[worker]
-    statuses = [status for member in present if (status := observed.status(member))]
+    if not heard.status.has_shard_state:
+        return None
+    statuses = (status for member in present if (status := observed.status(member)))
     trains = any(status.phase is Phase.TRAINING and not status.paused for status in statuses)
     stays = any(member != worker and not leaves(member, cluster_state, observed) for member in present)
-    if not heard.status.has_shard_state or not trains or not stays:
+    if not trains or not stays:
         return None
     patience_s = HAND_OVER_S if cluster_state.sends_away(worker) else cluster_state.job.grace_s / 4
     until = (now if heard.leaving_since is None else heard.leaving_since) + patience_s
@@ -331,24 +350,23 @@ def _hands_over_until(
 def _furthest(holders: set[WorkerId], observed: Observed) -> set[WorkerId]:
     """Return the holders of state that are at most one step behind the most advanced one."""
     applied = {w: s.applied for w in holders if (s := observed.status(w)) and s.applied is not None}
-    return {w for w, step in applied.items() if step >= max(applied.values()) - 1}
+    furthest = max(applied.values(), default=0)
+    return {w for w, step in applied.items() if step >= furthest - 1}
 
 
-def _decidable_pairs(
-    pairs: set[frozenset[WorkerId]], observed: Observed, now: float
-) -> tuple[set[frozenset[WorkerId]], float | None]:
+def _decidable_pairs(links: BrokenLinks, observed: Observed, now: float) -> tuple[BrokenLinks, float | None]:
     """Return the broken pairs that can be judged now, and the time at which to check the others.
 
     A member that has just missed a heartbeat gets time to report or become stale: a leader that was itself stalled may
     read the accuser's status first, and would remove the healthy member. A member that has just come back gets time to
     exchange hellos, because the reports about it date from its absence.
     """
-    waits = {w: t for pair in pairs for w in pair if (t := doubtful_until(w, observed, now)) is not None}
-    return {p for p in pairs if not p & waits.keys()}, min(waits.values(), default=None)
+    waits = {w: t for w in links if (t := doubtful_until(w, observed, now)) is not None}
+    return without(links, {*waits}), min(waits.values(), default=None)
 
 
 def _pair_losers(
-    pairs: set[frozenset[WorkerId]],
+    links: BrokenLinks,
     view: View,
     survivors: set[WorkerId],
     may_go: set[WorkerId],
@@ -361,22 +379,28 @@ def _pair_losers(
     `survivors` always stays, and the next candidate goes instead. But if that member is stale, its pairs wait until
     it reports or becomes silent, because removing its peer would not help.
     """
-    seniority = {w: i for i, w in enumerate(view.workers)}
-    survivors = set(survivors)
-    pairs = {p for p in pairs if not any(is_stale(w, observed, now) and not survivors - {w} for w in p)}
-    while pairs:
-        involved = {w for pair in pairs for w in pair}
-        order = sorted(
-            involved,
-            key=lambda w: (not is_stale(w, observed, now), -sum(w in p for p in pairs), -seniority[w]),
-        )
-        loser = next((w for w in order if w in may_go and survivors - {w}), None)
-        if loser is None:
-            return
-        others = sorted({w for p in pairs if loser in p for w in p} - {loser}, key=worker_order)
+    survivors, stale = set(survivors), {w for w in links if is_stale(w, observed, now)}
+    links = without(links, {w for w in stale if not _has_other(survivors, w)})
+    seniority, gone = {w: i for i, w in enumerate(view.workers) if w in links}, set[WorkerId]()
+    order = {w: i for i, w in enumerate(sorted(links, key=worker_order))}
+
+    def rank(worker: WorkerId, pairs: int) -> tuple[bool, int, int, WorkerId]:
+        return worker not in stale, -pairs, -seniority[worker], worker
+
+    candidates = sorted(rank(w, len(links[w])) for w in links)  # a heap; removals only move a candidate further back
+    while candidates:
+        loser = (queued := heapq.heappop(candidates))[-1]
+        peers = links[loser] - gone
+        if not (peers and loser in may_go and _has_other(survivors, loser)):
+            continue
+        if queued != rank(loser, len(peers)):
+            heapq.heappush(candidates, rank(loser, len(peers)))
+            continue
+        gone.add(loser)
         survivors.discard(loser)
-        pairs = {p for p in pairs if loser not in p}
-        yield loser, f"{loser} and {', '.join(others)} cannot reach each other"
+        ordered = sorted(peers, key=order.__getitem__)
+        others = _listed(ordered, ", ", PEERS_LISTED_LIMIT)
+        yield loser, f"{loser} and {others} cannot reach each other"
 
 
 def _blameless(
@@ -398,7 +422,7 @@ def _blameless(
     if not since:
         return None, None
     in_a_row = 0
-    for earlier in reversed(cluster_state.views):
+    for earlier in reversed([*(past.view for past in cluster_state.past_views), *cluster_state.views]):
         if earlier.cause is not Cause.BROKEN or earlier.at_step != view.at_step:
             break
         in_a_row += 1
@@ -449,13 +473,7 @@ def install(
         leaving=leaving,
         rereads=rereads,
     )
-    cluster_state = replace(
-        cluster_state,
-        views=(*cluster_state.views, view)[-VIEWS_KEPT:],
-        views_total=cluster_state.views_total + 1,
-        reached=stands.step,
-        reached_evaluations=stands.evaluations,
-    )
+    cluster_state = replace(cluster_state.with_view(view), reached=stands.step, reached_evaluations=stands.evaluations)
     text = f"view {number}: {', '.join(workers)} ({reason})"
     return cluster_state.told(wall, "view", text, view=number, step=view.at_step)
 
@@ -474,10 +492,11 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     first = view.number == 1 and bool(view.origin)
     if not first and not any(s is not None and s.opened == view.number for s in statuses.values()):
         return cluster_state  # a leaving worker waits until a member has reported that it holds the state
+    were_formed = {*cluster_state.formed_members}
     for worker in view.workers:
         status = statuses[worker]
         reported = status is not None and status.opened == view.number
-        if not (first or reported or (not view.fresh and worker in cluster_state.formed_members)):
+        if not (first or reported or (not view.fresh and worker in were_formed)):
             return cluster_state
     lost, stands = 0, TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
     if cluster_state.loses_steps:

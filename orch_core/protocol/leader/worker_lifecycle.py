@@ -15,6 +15,7 @@ from orch_core.contracts.cluster_state import (
     ClusterState,
     Death,
     Ending,
+    Event,
     Failure,
     IncarnationState,
     Slot,
@@ -57,10 +58,12 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
 
 def _record_incarnations(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     """Record the newest incarnation of each slot, and mark the one that it replaces as dead where that is certain."""
-    newest = {p.id: p for p in cluster_state.places}
+    seen = {*observed.workers, *(r.worker for r, _ in observed.reports())} - cluster_state.slot_of.keys()
+    if not seen:
+        return cluster_state
+    newest, relevant = dict(cluster_state.slots_by_id), _relevant(cluster_state)
     dead, restarts = list(cluster_state.dead), cluster_state.restarts
-    seen = [h.status.worker for h in observed.workers.values()] + [r.worker for r, _ in observed.reports()]
-    for worker in sorted(set(seen), key=worker_order):
+    for worker in sorted(seen, key=worker_order):
         slot, incarnation = slot_and_incarnation(worker)
         known = newest.get(slot)
         if (known is not None and slot_and_incarnation(known.worker)[1] >= incarnation) or is_superseded(
@@ -68,11 +71,12 @@ def _record_incarnations(cluster_state: ClusterState, observed: Observed) -> Clu
         ):
             continue
         if known is not None:
-            if cluster_state.forgotten is not None and known.worker in _members(cluster_state) - {*dead}:
+            is_dead = known.worker in cluster_state.dead_set
+            if cluster_state.forgotten is not None and known.worker in _members(cluster_state) and not is_dead:
                 continue  # whether it has really left the job is not known yet
             # If the slot moved to another agent, the earlier incarnation may only be partitioned.
             proves = known.state is not IncarnationState.GONE or not cluster_state.assignments
-            if proves and known.worker not in dead and known.worker in _relevant(cluster_state):
+            if proves and not is_dead and known.worker in relevant:
                 dead.append(known.worker)
             restarts += _was_failure(known, observed)
         newest[slot] = Slot(slot, worker, IncarnationState.STARTING)
@@ -90,44 +94,49 @@ def _was_failure(slot: Slot, observed: Observed) -> bool:
 def _relevant(cluster_state: ClusterState) -> set[WorkerId]:
     """Return the workers whose death still matters: members of the formed or current view, and each slot's newest."""
     view = cluster_state.view
-    return {*cluster_state.formed_members, *(view.workers if view else ()), *(p.worker for p in cluster_state.places)}
+    return {*cluster_state.formed_members, *(view.workers if view else ()), *cluster_state.slot_of}
 
 
 def _record_exits(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
     """Record in the cluster state the worker exits that agents report."""
-    dead, deaths, ended = list(cluster_state.dead), list(cluster_state.deaths), list(cluster_state.ended)
-    members = _members(cluster_state)
-    for report, _ in observed.reports():
-        if report.state is not ProcessState.EXITED or report.worker in ended:
+    exits = [report for report, _ in observed.reports() if report.state is ProcessState.EXITED]
+    if not exits and not cluster_state.dead:
+        return cluster_state
+    dead, ended = dict.fromkeys(cluster_state.dead), dict.fromkeys(cluster_state.ended)  # ordered sets
+    deaths, events, finished = list(cluster_state.deaths), [], cluster_state.finished
+    members, relevant = _members(cluster_state), _relevant(cluster_state)
+    for report in exits:
+        if report.worker in ended:
             continue
-        if report.exit_code == 0 and report.agreed and cluster_state.finished is None and report.worker in members:
+        if report.exit_code == 0 and report.agreed and finished is None and report.worker in members:
             text = f"training ended after {report.agreed.steps} steps, while there was no leader"
-            cluster_state = replace(cluster_state, finished=report.agreed).told(wall, "finished", text)
-        if report.exit_code == 0 and cluster_state.finished is not None and report.worker in members:
-            ended.append(report.worker)  # only members have the final state
+            finished = report.agreed
+            events.append(Event(wall, "finished", text))
+        if report.exit_code == 0 and finished is not None and report.worker in members:
+            ended[report.worker] = None  # only members have the final state
         if report.worker in members and _may_know_forgotten_view(report, cluster_state):
             continue
-        if report.worker in dead or report.worker not in _relevant(cluster_state):
+        if report.worker in dead or report.worker not in relevant:
             continue
-        dead.append(report.worker)
+        dead[report.worker] = None
         expected = report.exit_code == 0 or was_sent_away(report.worker, cluster_state)
         kind = "exited" if expected else "died"
-        cluster_state = cluster_state.told(wall, kind, f"{report.worker} {end_of(report)}", report.worker)
+        events.append(Event(wall, kind, f"{report.worker} {end_of(report)}", report.worker))
         if report.exit_code is not None and report.exit_code < 0 and report.note is not None:
             stuck = [s for s in cluster_state.stuck if s.worker == report.worker and s.replaced]
             if not any(s.device for s in stuck):  # `hang_detector` counts those
                 deaths.append(Death(report.worker, report.note.step, report.note.shard, bool(stuck)))
-    relevant = _relevant(cluster_state)
     return amended(
-        cluster_state,
+        cluster_state.with_events(events),
+        finished=finished,
         dead=tuple(w for w in dead if w in relevant),
         deaths=tuple(deaths[-DEATHS_KEPT:]),
         ended=tuple(ended),
     )
 
 
-def _members(cluster_state: ClusterState) -> set[WorkerId]:
-    return set() if cluster_state.view is None else {*cluster_state.view.workers}
+def _members(cluster_state: ClusterState) -> frozenset[WorkerId]:
+    return frozenset() if cluster_state.view is None else cluster_state.view.worker_set
 
 
 def _may_know_forgotten_view(report: ProcessReport, cluster_state: ClusterState) -> bool:
@@ -141,9 +150,8 @@ def _may_know_forgotten_view(report: ProcessReport, cluster_state: ClusterState)
 def was_sent_away(worker: WorkerId, cluster_state: ClusterState) -> bool:
     """Return whether the worker was asked to leave before becoming a member, so that its exit is not a failure."""
     waits = (IncarnationState.STARTING, IncarnationState.READY)
-    return cluster_state.sends_away(worker) and any(
-        p.worker == worker and p.state in waits for p in cluster_state.places
-    )
+    slot = cluster_state.slot_of.get(worker)
+    return slot is not None and slot.state in waits and cluster_state.sends_away(worker)
 
 
 def _poison(cluster_state: ClusterState, observed: Observed) -> Iterable[Failure]:
@@ -185,7 +193,8 @@ def stop(cluster_state: ClusterState, how: str, wall: float) -> ClusterState:
 def _recoveries(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     known = {r.view for r in cluster_state.recoveries}
     recoveries = list(cluster_state.recoveries)
-    for worker in sorted(observed.workers, key=worker_order):
+    news = [w for w, heard in observed.workers.items() if (r := heard.status.recovery) and r.view not in known]
+    for worker in sorted(news, key=worker_order):
         recovery = observed.workers[worker].status.recovery
         if recovery is not None and recovery.view not in known and recovery.cause.is_failure:
             known.add(recovery.view)
@@ -194,8 +203,7 @@ def _recoveries(cluster_state: ClusterState, observed: Observed) -> ClusterState
 
 
 def updated_slots(cluster_state: ClusterState, observed: Observed) -> tuple[Slot, ...]:
-    view = cluster_state.view
-    members = view.workers if view else ()
+    members = _members(cluster_state)
     return tuple(
         _updated_slot(p, cluster_state, members, observed.status(p.worker), observed) for p in cluster_state.places
     )
@@ -204,7 +212,7 @@ def updated_slots(cluster_state: ClusterState, observed: Observed) -> tuple[Slot
 def _updated_slot(
     slot: Slot,
     cluster_state: ClusterState,
-    members: tuple[WorkerId, ...],
+    members: frozenset[WorkerId],
     status: WorkerStatus | None,
     observed: Observed,
 ) -> Slot:
@@ -215,7 +223,7 @@ def _updated_slot(
     pid = status.pid if status else found[0].pid if found else slot.pid
     if slot.state is IncarnationState.GONE:
         return slot
-    if slot.worker in cluster_state.dead:
+    if slot.worker in cluster_state.dead_set:
         why, ended = death_of(slot.worker, observed), Ending.DIED
         if was_sent_away(slot.worker, cluster_state):
             why, ended = HAS_LEFT, Ending.LEFT
@@ -237,4 +245,6 @@ def _updated_slot(
         state = IncarnationState.READY
     else:
         state = IncarnationState.STARTING
-    return amended(slot, state=state, host=host, pid=pid, address=address)
+    if (state, host, pid, address) == (slot.state, slot.host, slot.pid, slot.address):
+        return slot  # the usual case, in which even `amended` costs too much
+    return Slot(slot.id, slot.worker, state, host, pid, address, slot.why, slot.ended)

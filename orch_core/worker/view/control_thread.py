@@ -25,6 +25,7 @@ from orch_core.contracts.address import split
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Recovery, View, ViewMember
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import ViewNumber, WorkerId, worker_order
+from orch_core.contracts.job import LARGE_JOB
 from orch_core.contracts.status import Progress, WorkerStatus
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.local.last_position_crash_note import write_view
@@ -584,7 +585,8 @@ class ControlThread:
         news = (told.doing, told.done, told.stops, told.saved, told.is_saving, told.unsaved, told.warnings, last, stays)
         where = (position.applied, position.computing, reading.begun, reading.exchanges)
         progress = (where, told.means, told.evaluated)
-        patience_s = PROGRESS_S if progress != self._sent_progress else HEARTBEAT_S
+        is_large = self._view is not None and len(self._view.members) > LARGE_JOB
+        patience_s = PROGRESS_S if progress != self._sent_progress and not is_large else HEARTBEAT_S
         if self._stream is None or not (
             self._status_due or news != self._sent_news or now - self._sent_at >= patience_s
         ):

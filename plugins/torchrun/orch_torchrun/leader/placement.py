@@ -10,7 +10,7 @@ may have used it, so only the reports of agents that have seen the newest genera
 from collections.abc import Sequence
 
 from orch_core.contracts.address import joined
-from orch_core.contracts.cluster_state import VIEWS_KEPT, Assignment, Cause, Failure, View, ViewMember
+from orch_core.contracts.cluster_state import Assignment, Cause, Failure, View, ViewMember
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobStatus
 from orch_torchrun.leader.decision_draft import Draft, Presence
@@ -128,10 +128,9 @@ def _show_as_view(draft: Draft, cause: Cause, reason: str) -> None:
     number, step = ViewNumber(generation.number), GlobalStep(cluster.reached)
     view = View(number, members, cause, reason, step, round(draft.wall - cluster.started_at, 3))
     assignments = [Assignment(SlotId(f"w{rank}"), member.agent, number) for rank, member in ranks]
+    draft.cluster = cluster.with_view(view)
     draft.change_cluster(
         status=JobStatus.RUNNING,
-        views=(*cluster.views, view)[-VIEWS_KEPT:],
-        views_total=cluster.views_total + 1,
         formed=number,
         formed_members=view.workers,
         restarts=cluster.restarts + (cause is not Cause.START),
