@@ -19,8 +19,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 from scale_decide import PER_HOST, decide_timings, status_of
@@ -90,7 +91,7 @@ class StandIn:
 class Worker(StandIn):
     view: View | None = None  # the newest one of which it is a member
     known: ClusterState | None = None
-    broken: int | None = None
+    broken: Mapping[str, Any] = MappingProxyType({})  # the fields that report its last broken link
 
     def status(self) -> Status:
         me, view = WorkerId(self.name), self.view
@@ -99,7 +100,7 @@ class Worker(StandIn):
             return status_of(me, Phase.READY, sequence=self.sequence, reached=reached)
         step, within = divmod(time.time() - self.crowd.job.started_at, 1.0)
         position = {"applied": int(step) - 1, "entered": int(step), "computing": 0 if within < 0.7 else None}
-        rest = {"view": view.number, "opened": view.number, "broken": self.broken, "means": {"loss": within}}
+        rest = {"view": view.number, "opened": view.number, **self.broken, "means": {"loss": within}}
         return status_of(me, Phase.TRAINING, sequence=self.sequence, steps_per_s=1.0, **position, **rest)
 
     def see(self, state: ClusterState) -> None:
@@ -168,7 +169,7 @@ class Crowd:
         agent.send()
         others, began = [*self.workers.values()], time.monotonic()
         for worker in others:  # their links break
-            worker.broken = None if worker.view is None else worker.view.number
+            worker.broken = {"broken": worker.view and worker.view.number, "broken_peers": (report.worker,)}
             worker.send()
         await self.until("a new view", lambda: all(w.view and report.worker not in w.view.worker_set for w in others))
         return round(time.monotonic() - began, 3)
@@ -225,6 +226,7 @@ async def _measure(
             "stand_ins_busy_percent": round(100 * (time.process_time() - own_s) / took_s),
         }
         if kill_leader:
+            print(json.dumps(found), file=sys.stderr)  # in case the failover times out
             leader.kill()
             clients = [*crowd.agents, *crowd.workers.values()]
             found_s = await crowd.until(

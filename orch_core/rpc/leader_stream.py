@@ -9,8 +9,8 @@ replica is gone, so the others are asked at once. A replica that does not answer
 nothing: after a short delay the next one is asked in parallel.
 
 Slowness is not absence. A leader that a thousand clients call at once answers late, and calling again would make that
-worse. So the stream keeps waiting for a replica that the others name as the leader, and asks them ever less often. It
-also does not blame the leader for a silence during which this process itself was kept from running.
+worse. So the stream keeps waiting for a replica whose connection is alive, and asks the others ever less often. It also
+does not blame the leader for a silence during which this process itself was kept from running.
 
 Coordinators may move. The leader sends their current addresses with each cluster state. If the stream has missed that,
 and none of the known ones leads, it looks the addresses up again.
@@ -41,10 +41,10 @@ from orch_core.rpc.wire import Redirect, Update
 
 FIRST_WAIT_S, LONGEST_WAIT_S = 0.02, 0.5
 STAGGER_S = 0.1  # after this long without an answer, the next replica is asked in parallel
-ANSWER_S = 3.0  # after this long without an answer, a replica is given up
-AGAIN_S = 0.25  # while one replica does not answer, those that have answered are asked again this often
+ANSWER_S = 3.0  # after this long without an answer, the addresses are looked up again
+AGAIN_S = 0.25  # while one replica does not answer, those that have answered are asked again this often at first
 SILENCE_S = 1.5  # a leader sends a message at least every 500 ms
-BUSY_S = 30.0  # the longest wait for a replica that the others name as the leader
+BUSY_S = 30.0  # ... and after this long it is given up; gRPC notices much sooner if it is stopped or unreachable
 LATE_S = 0.05  # a timer that is later than this shows that this process lacks CPU time
 SILENCE_LIMIT_S = 10.0  # the longest silence that is put down to that
 STEADY_S = 0.1  # a stream that ends earlier than this counts as a failed attempt
@@ -222,11 +222,10 @@ class LeaderStream:
 
     async def _search(self, order: Sequence[str]) -> _Connection:
         """Ask the coordinators in order, overlapping slow ones, and return a stream to the leader. Raises NoLeader."""
-        todo, asked, again_s = deque(order), set[str](), AGAIN_S
+        todo, asked = deque(order), set[str]()
         tasks: dict[asyncio.Task[_Connection | Redirect], str] = {}
-        timeouts: dict[str, asyncio.Timeout] = {}  # of the calls that are open
         loop = asyncio.get_running_loop()
-        began, until = loop.time(), loop.time() + ANSWER_S
+        began = loop.time()
         try:
             while todo or tasks:
                 if todo:
@@ -234,7 +233,8 @@ class LeaderStream:
                     if address in asked:
                         continue
                     asked.add(address)
-                    tasks[asyncio.create_task(self._ask(address, timeouts), name=f"ask {address}")] = address
+                    tasks[asyncio.create_task(self._ask(address), name=f"ask {address}")] = address
+                again_s = min(max(AGAIN_S, (loop.time() - began) / 2), ANSWER_S)
                 done, _ = await asyncio.wait(
                     tasks, timeout=STAGGER_S if todo else again_s, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -245,35 +245,28 @@ class LeaderStream:
                     await spare.close.aclose()
                 if lines:
                     return lines[0]
-                for leader in (answer.leader for answer in found if isinstance(answer, Redirect) and answer.leader):
-                    if leader not in timeouts or timeouts[leader].expired():
-                        todo.appendleft(leader)
-                    elif loop.time() < began + BUSY_S:
-                        until = loop.time() + ANSWER_S
-                        timeouts[leader].reschedule(until)
-                        again_s = min(max(AGAIN_S, (loop.time() - began) / 2), ANSWER_S / 3)
-                        todo.clear()
-                if not (done or todo) and loop.time() < until:  # an election may be over by now
+                todo.extendleft(answer.leader for answer in found if isinstance(answer, Redirect) and answer.leader)
+                if not (done or todo):  # an election may be over by now
+                    if self._look is not None and loop.time() > began + ANSWER_S:
+                        await self._look_up(self._look)
                     asked = {*tasks.values()}
-                    todo.extend(order)
+                    todo.extend(self._order)
         finally:
             await _cancel({*tasks})
         raise NoLeader("no coordinator leads")
 
-    async def _ask(self, address: str, timeouts: dict[str, asyncio.Timeout]) -> _Connection | Redirect:
+    async def _ask(self, address: str) -> _Connection | Redirect:
         async with AsyncExitStack() as stack:
             channel = aio_channel(address, self._tls_token)
             stack.push_async_callback(channel.close, None)
             stub = control_pb2_grpc.CoordinatorStub(channel)
             try:
-                async with asyncio.timeout(ANSWER_S) as timeouts[address]:
+                async with asyncio.timeout(BUSY_S):
                     call = stub.Report(metadata=self._metadata)
                     answer = await _read(call)
             except (grpc.RpcError, MalformedMessage, TimeoutError) as error:
                 logger.debug("event=coordinator-failed who=%s address=%s error=%r", self._who, address, _cause(error))
                 return Redirect("")
-            finally:
-                timeouts.pop(address, None)
             if isinstance(answer, Redirect):
                 return answer
             return _Connection(address, call, answer, stack.pop_all())

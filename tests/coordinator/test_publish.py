@@ -1,13 +1,15 @@
 """Tests that each stream gets only the newest published values, without a queue."""
 
 import asyncio
+from dataclasses import replace
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.ids import JobName, Step, Term
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import Progress
-from orch_core.coordinator.publish import Audience, Board, for_workers
+from orch_core.contracts.status import Progress, WorkerProgress
+from orch_core.coordinator.publish import MINOR_EVERY, Audience, Board, for_workers
+from orch_core.rpc.wire import Update
 
 
 def cluster_state(revision: int) -> ClusterState:
@@ -87,3 +89,38 @@ def test_each_document_is_encoded_once_for_all_streams() -> None:
 def test_workers_need_no_history() -> None:
     short = for_workers(cluster_state(3))
     assert (short.events, short.revision) == ((), 3)
+
+
+def test_a_large_job_sends_no_row_for_each_worker_to_all_while_nothing_happens() -> None:
+    state = replace(cluster_state(1), wanted=1024)
+    rows = tuple(WorkerProgress(f"w{index}.1", 1, "host", "member", (), None) for index in range(1024))
+
+    async def scenario() -> None:
+        board = Board()
+        board.open(Term(1), state)
+        streams = {audience: board.read(audience) for audience in Audience}
+
+        async def heartbeat() -> dict[Audience, Update]:
+            board.show(Progress(step=Step(5), workers=rows))
+            return {audience: await anext(stream) for audience, stream in streams.items()}
+
+        assert {codec.decode(ClusterState, u.cluster_state).revision for u in (await heartbeat()).values()} == {1}
+        board.put(replace(state, revision=2, reached=Step(5), reached_at=1.0))
+        updates = await heartbeat()
+        assert not any(update.cluster_state for update in updates.values())
+        shown = {audience: codec.decode(Progress, update.progress) for audience, update in updates.items()}
+        assert {a: (p.step, len(p.workers)) for a, p in shown.items()} == {
+            Audience.WORKER: (5, 0),
+            Audience.HOST: (5, 0),
+            Audience.USER: (5, 1024),
+        }
+        board.put(replace(state, revision=3).told(0.0, "note", "a minor change"))
+        beats = [await heartbeat() for _ in range(MINOR_EVERY)]
+        assert [updates[Audience.HOST].revision for updates in beats] == [3, 0, 0, 0]
+        assert [updates[Audience.WORKER].revision for updates in beats] == [0, 3, 0, 0]
+        board.put(replace(state, revision=4, stop="stopped"))
+        assert (await anext(streams[Audience.WORKER])).revision == 4
+        for stream in streams.values():
+            await stream.aclose()
+
+    asyncio.run(scenario())

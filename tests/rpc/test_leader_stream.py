@@ -246,6 +246,27 @@ def test_a_replica_that_never_answers_holds_nobody_up() -> None:
     asyncio.run(scenario())
 
 
+def test_a_busy_leader_is_waited_for_and_not_called_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stream_module, "ANSWER_S", 0.2)
+    leader_address = ""
+
+    async def names_the_leader(requests: Any) -> AsyncIterator[str]:
+        yield leader_address
+
+    async def busy(requests: Any) -> AsyncIterator[wire.Update]:
+        await asyncio.sleep(0.6)  # each call, so a client that gives up after ANSWER_S is never answered
+        yield wire.Update(b"at last", None, Term(1), 1)
+        await asyncio.Event().wait()
+
+    async def scenario() -> None:
+        nonlocal leader_address
+        async with serving(Scripted(busy)) as leader_address, serving(Scripted(names_the_leader)) as follower:
+            async with LeaderStream([follower, leader_address], TOKEN, "w0.1") as stream:
+                assert (await first(stream, has_document)).cluster_state == b"at last"
+
+    asyncio.run(scenario())
+
+
 def test_a_leader_that_says_nothing_any_more_is_left_for_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream_module, "SILENCE_S", 0.3)
 
