@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.local.resource_limits import raise_file_limit
 
 if TYPE_CHECKING:
     from orch_core.agent.agent import Agent, Outcome, Part
@@ -103,6 +104,7 @@ def supervise(
 
     exporter = plugins.make_exporter(job.spec, name, "agent")
     sys.setswitchinterval(SWITCH_S)
+    raise_file_limit()
     agent = make_agent()
     with plugins.exporting(exporter, FLUSH_S):
         if (outcome := run(agent.run())) is None:

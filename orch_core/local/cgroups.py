@@ -25,6 +25,12 @@ def memory_limit(root: Path = ROOT) -> int:
     return int(min([host, *(limit for limit in limits if limit is not None)]))
 
 
+def free_tasks(root: Path = ROOT) -> int | None:
+    """Return how many more processes and threads this container may create, or None if it has no such limit."""
+    limits = ((_number(group / "pids.max"), _number(group / "pids.current")) for group in _groups("pids", root))
+    return min((int(limit - (used or 0)) for limit, used in limits if limit is not None), default=None)
+
+
 def memory_used(root: Path = ROOT) -> int | None:
     """Return the bytes that this container uses, excluding inactive file cache, or None if it has no limit."""
     for group in _groups("memory", root):

@@ -41,6 +41,11 @@ def threads(pid: int) -> Iterator[int]:
             yield from threads(int(child))
 
 
+def wants_cpu(pid: int) -> bool:
+    """Return whether a thread of a process, or of a descendant, is running or waiting for a CPU or a disk."""
+    return any(state(thread) in ("R", "D") for thread in threads(pid))
+
+
 def is_ours() -> bool:
     """Return whether /proc is mounted and belongs to this process's PID namespace, so that its process ids are valid
     here.

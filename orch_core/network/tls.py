@@ -26,7 +26,7 @@ from typing import Any, Self, cast
 from orch_core.network.certificate_authority import NAME, Identity, identity
 from orch_core.network.hosts import stays_here
 
-HANDSHAKE_S = 2.0  # many concurrent handshakes may share a CPU
+HANDSHAKE_S = 15.0  # the peer may be overloaded; TCP's keepalives detect one that is gone much sooner
 RECORD = 16 * 1024  # bytes: the most that TLS encrypts at once
 TURN = 64 * RECORD  # bytes after which a call returns, so that the caller can serve its other links
 _HANDSHAKE = b"\x16"  # a record's first byte (RFC 8446, 5.1)

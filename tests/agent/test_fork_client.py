@@ -335,6 +335,29 @@ class Adopter:
         return worker, pid
 
 
+def test_a_fork_server_that_waits_for_a_cpu_is_waited_for(bench):
+    async def run():
+        await bench.decided()
+        server, looks = bench.fork_server._child.pid, []
+
+        def wants_cpu(pid):
+            looks.append(pid)
+            if len(looks) == 5:
+                os.kill(server, signal.SIGCONT)
+            return True
+
+        os.kill(server, signal.SIGSTOP)
+        with (
+            mock.patch.object(fork_client, "SLOW_S", 0.01),
+            mock.patch.object(fork_client.proc, "wants_cpu", wants_cpu),
+        ):
+            child, _ = await bench.begin("w0.1", True, "print('forked')")
+        assert child is not None
+        assert await bench.end(child) == 0
+
+    bench.runner.run(run())
+
+
 def test_a_frozen_fork_server_costs_half_a_second_and_leaves_no_process(bench):
     async def run():
         await bench.decided()

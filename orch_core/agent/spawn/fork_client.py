@@ -3,9 +3,10 @@
 The fork server is only an optimization. Workers wait while it imports modules, because each of them would otherwise
 import the same ones: on two cores, three workers finish their first step after 3.5 s instead of 7 s.
 
-If the server is dead, refuses, or does not respond within half a second, workers are started as ordinary programs, and
-the log gives the reason (`event=cold-start`). One cause is an import that starts a thread, as numpy's libraries do with
-two threads per worker.
+If the server is dead, refuses, or has been idle for half a second without responding, workers are started as ordinary
+programs, and the log gives the reason (`event=cold-start`). One cause is an import that starts a thread, as numpy's
+libraries do with two threads per worker. A server that only lacks CPU time is waited for, because ordinary programs
+would need much more of it.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ import contextlib
 import json
 import logging
 import os
+import select
 import signal
 import socket
 import time
@@ -22,14 +24,16 @@ from pathlib import Path
 from orch_core.agent.spawn.log_capture import LogPump
 from orch_core.agent.spawn.process import Child, Spawner
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.local import proc
 from orch_core.local.shared_memory import memory_file
 
 NAME = "nursery"  # the fork server's name in logs and log file names
-WARMING_S = 30.0  # workers stop waiting if the server's imports take longer than this
+WARMING_S = 30.0  # workers stop waiting if the server's imports make no progress for this long
+BUSY_S = 300.0  # the longest wait for a server that keeps working
 STEADY_S = 5.0  # a server that exits sooner than this after becoming ready counts as a failed start
 FAILED_STARTS = 3  # consecutive failed starts after which the server is not restarted
 FIRST_DELAY_S = 0.5
-SLOW_S = 0.5  # a fork takes 50 ms on a busy machine
+SLOW_S = 0.5  # without progress; a fork takes 50 ms on a busy machine
 UNFIT = 3  # exit code for "cannot fork here", which a retry cannot fix
 MESSAGE_SIZE = 4096
 
@@ -63,6 +67,8 @@ class ForkServer:
         self._child: Child | None = None
         self._control: socket.socket | None = None
         self._ready_at: float | None = None
+        self._worked_at = 0.0  # when the server was last seen to be importing
+        self._forked_at = float("-inf")  # when a fork has last succeeded
         self._failed_starts = 0
         self._due_at = float("-inf")
         self._given_up = False
@@ -73,7 +79,7 @@ class ForkServer:
         child = self._child
         if child is None or not child.alive or self._ready_at is not None or self._failed_starts > 0:
             return False
-        return now - child.started_at < self._patience * WARMING_S
+        return now - self._worked_at < self._patience * WARMING_S
 
     def reconcile(self, now: float) -> float | None:
         """Start the server if it is due, and return the monotonic time at which to call this again, if any."""
@@ -85,7 +91,9 @@ class ForkServer:
             self._start()
         if self.is_warming(now):
             assert self._child is not None
-            return self._child.started_at + self._patience * WARMING_S
+            if now < self._child.started_at + BUSY_S and proc.wants_cpu(self._child.pid):
+                self._worked_at = now
+            return self._worked_at + self._patience * WARMING_S
         return None
 
     def fork(
@@ -112,7 +120,17 @@ class ForkServer:
             ours.close()
             self._warn(f"the fork server cannot be asked: {error.strerror}")
             return None
-        return PendingFork(worker, ours, self._spawner, on_forked, self._warn, self._patience * SLOW_S)
+        slow_s, until = self._patience * SLOW_S, time.monotonic() + BUSY_S
+
+        def forked(child: Child | None) -> None:
+            self._forked_at = self._forked_at if child is None else time.monotonic()
+            on_forked(child)
+
+        def is_busy(fork: int | None) -> bool:
+            now, pids = time.monotonic(), (fork, None if self._child is None else self._child.pid)
+            return now < until and (now < self._forked_at + slow_s or any(pid and proc.wants_cpu(pid) for pid in pids))
+
+        return PendingFork(worker, ours, self._spawner, forked, self._warn, slow_s, is_busy)
 
     def close(self) -> None:
         """Kill the fork server and do not restart it. Idempotent."""
@@ -139,6 +157,7 @@ class ForkServer:
         finally:
             os.close(output)
         self._child, self._control, self._ready_at = child, ours, None
+        self._worked_at = child.started_at
         asyncio.get_running_loop().add_reader(ours, self._receive)
         child.watch(self._ended)
         logger.info("event=nursery-started pid=%d", child.pid)
@@ -216,19 +235,28 @@ class PendingFork:
         on_forked: OnForked,
         warn: Callable[[str], None],
         slow_s: float,
+        is_busy: Callable[[int | None], bool] = lambda _: False,
     ) -> None:
+        """Wait for `slow_s`, and again as long as `is_busy`, which receives the new process's pid if it is known."""
+        self._slow_s, self._is_busy = slow_s, is_busy
         self._worker, self._channel, self._spawner = worker, channel, spawner
         self._on_forked, self._warn = on_forked, warn
         self._pid: int | None = None
         self._over = False
         loop = asyncio.get_running_loop()
         loop.add_reader(channel, self._receive)
-        self._timer = loop.call_later(slow_s, self._fail, "the fork server is slow")
+        self._timer = loop.call_later(slow_s, self._check_progress)
 
     def cancel(self) -> None:
         """Abort the request without calling `on_forked`."""
         self._on_forked = _ignore
         self._fail("")
+
+    def _check_progress(self) -> None:
+        if self._is_busy(self._pid) or _is_readable(self._channel):
+            self._timer = asyncio.get_running_loop().call_later(self._slow_s, self._check_progress)
+        else:
+            self._fail("the fork server is slow")
 
     def _receive(self) -> None:
         try:
@@ -287,6 +315,12 @@ class PendingFork:
         self._timer.cancel()
         asyncio.get_running_loop().remove_reader(self._channel)
         _close_read(self._channel)
+
+
+def _is_readable(channel: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(channel, select.POLLIN)
+    return bool(poll.poll(0))
 
 
 def _close_read(channel: socket.socket) -> None:

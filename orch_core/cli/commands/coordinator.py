@@ -132,8 +132,10 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
     from orch_core.coordinator.status_document import unheard
     from orch_core.local.atomic import write_atomically
     from orch_core.local.priority import raise_priority
+    from orch_core.local.resource_limits import prepare_host
     from orch_core.protocol.job_summary import INTERRUPTED, exit_code, summarize
 
+    prepare_host(0, job.spec.workers + job.spec.servers, coordinators=1)
     folder = home() / f"{job.job}@{me}"
     with held(folder):
         try:

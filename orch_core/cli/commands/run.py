@@ -33,8 +33,11 @@ def execute(options: RunOptions) -> int:
     from orch_core.cli import old_checkpoint_cleanup
     from orch_core.cli.options import flags_after_script
     from orch_core.cli.output import resume_command
+    from orch_core.local import resource_limits
 
     visible_processes()
+    workers = options.asked.workers + options.asked.servers
+    resource_limits.prepare_host(workers, workers, options.coordinators)
     messages = [
         *old_checkpoint_cleanup.startup_messages(options),
         *_check_location(options),

@@ -52,10 +52,8 @@ def limits() -> Iterator[Finding]:
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     text, facts = f"{soft} per process, at most {hard}", {"soft": soft, "hard": hard}
-    if 0 <= soft < LEAST_FILES:
-        remedy = f"ulimit -n {LEAST_FILES}" + (
-            ", after root has raised the hard limit" if 0 <= hard < LEAST_FILES else ""
-        )
+    if 0 <= hard < LEAST_FILES:  # a job raises its soft limit by itself
+        remedy = f"ulimit -n {LEAST_FILES}, after root has raised the hard limit"
         yield Finding("open files", f"{text}; too few for large jobs", Level.WARNING, remedy, facts)
     else:
         yield Finding("open files", text, facts=facts)

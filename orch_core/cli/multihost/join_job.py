@@ -18,6 +18,7 @@ from orch_core.contracts.address import joined, listed, split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId, SlotId
 from orch_core.contracts.status import AgentStatus, Offer
+from orch_core.local.resource_limits import prepare_host
 from orch_core.network.hosts import own_address, read_list
 
 if TYPE_CHECKING:
@@ -162,6 +163,8 @@ def run(wanted: Joining) -> int:
     with asyncio.Runner() as runner:  # a single loop, because gRPC may call back into one that is closed
         spec = runner.run(_job(wanted)) if shared is None else shared.job.spec
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")
+        workers = spec.workers + spec.servers
+        prepare_host(min(wanted.offer.room, workers), workers, coordinators=int(spec.coordinators_move))
         with closing(folder.claim_part(folder.home(), spec.name, wanted.name)) as claimed:
             agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have the same name
             ports = claimed.reserve_ports(wanted.host) if spec.coordinators_move else None

@@ -23,6 +23,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.launch import Launcher
+from orch_core.local.resource_limits import prepare_host
 from orch_core.network.hosts import own_address
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ def execute(options: RunOptions, on: On) -> int:
         click.echo(f"orch: {continues}", err=True)
         return attached_terminal.attach(root / name, owns=True, detaches=on.detach)
     spec, host = _plan(options, on, root / name)
+    prepare_host(0, spec.workers + spec.servers, coordinators=1)
     claimed = folder.reclaim(root / name) if folder.is_unfinished(root / name) else folder.claim(root, name)
     try:
         if claimed.is_reattached:

@@ -19,12 +19,12 @@ from urllib.parse import urlsplit
 import click
 
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
-from orch_core.contracts.job import read_interval
+from orch_core.contracts.job import WORKERS_LIMIT, read_interval
 from orch_core.contracts.keep_best_metric import Metric
 from orch_core.local import cgroups, proc
 
 MOST_WORKERS_BY_DEFAULT = 4
-MOST_WORKERS = 1024
+MOST_WORKERS = WORKERS_LIMIT
 MOST_SHARDS = 4096
 SEED_LIMIT = 2**63
 JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")

@@ -27,7 +27,9 @@ def declared() -> list[click.Parameter]:
     return [
         _option("--workers", "N", "Number of workers. Default: one per GPU, or min(4, cores) without GPUs.", type=int),
         _option("--min-workers", "N", "Pause training while there are fewer workers than this.  [1]", type=int),
-        _option("--max-workers", "N", "Upper limit for `orch scale`. Default: no limit.", type=int),
+        _option(
+            "--max-workers", "N", "Upper limit for `orch scale`. Default: 1024, the most that orch supports.", type=int
+        ),
         _option(
             "--shards",
             "V",

@@ -4,7 +4,9 @@ A member is removed from the view for one of three reasons:
 
 * *dead*: its agent has reaped it, or a later incarnation of its slot has reported.
 * *silent*: it has sent no status for SILENCE_S. While its agent reports the process as running, a C call may just be
-  holding the GIL, so the limit is STALL_S. A new leader first waits a full period.
+  holding the GIL, or its host may be overloaded, so the limit is STALL_S. The agent's report counts as long as any
+  process of that agent is heard, because the agent of an overloaded host is late too. A new leader first waits a full
+  period.
 * *unreachable*: a pair of members failed to exchange hellos, or their link has been quiet for seconds. A quiet link
   counts at once, without another hello, so a network partition costs one view change instead of two. For the same
   reason, a worker asks the kernel which links are quiet before it closes them.
@@ -122,6 +124,18 @@ class Observed:
     def report(self, worker: WorkerId) -> tuple[ProcessReport, Heard[AgentStatus]] | None:
         return self._reports.get(worker)
 
+    def host_heard_at(self, agent: Heard[AgentStatus]) -> float:
+        """Return when an agent, or a worker that it reports as running, has last sent a status."""
+        return self._hosts_heard_at[agent.status.agent]
+
+    @cached_property
+    def _hosts_heard_at(self) -> Mapping[AgentId, float]:
+        def running(agent: AgentStatus) -> Iterator[float]:
+            workers = (report.worker for report in agent.processes if report.state is ProcessState.RUNNING)
+            return (self.workers[worker].at for worker in workers if worker in self.workers)
+
+        return {one.status.agent: max([one.at, *running(one.status)]) for one in self.agents.values()}
+
     def broken_links(self, view: ViewNumber) -> BrokenLinks:
         """Return the links of which one end reports, in `view`, that it cannot reach the other."""
         return self._broken_links.get(view, {})
@@ -149,9 +163,9 @@ def silent_at(worker: WorkerId, observed: Observed) -> float:
     found = observed.report(worker)
     if found is not None:
         report, agent = found
-        # The agent's report ages, too: it counts as long as the agent is not silent itself.
+        # The agent's report ages, too: it counts as long as its host is not silent.
         if report.state is ProcessState.RUNNING:
-            return min(last + STALL_S, max(last, agent.at) + SILENCE_S)
+            return min(last + STALL_S, max(last, observed.host_heard_at(agent)) + SILENCE_S)
     return last + SILENCE_S
 
 

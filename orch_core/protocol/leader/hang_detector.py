@@ -2,8 +2,9 @@
 
 Such a worker's process runs and its control thread responds, so it is neither dead nor silent. It is detected because
 *others wait for it*: they have finished their passes of the open step, while it makes no progress in a pass or between
-two steps. User code may be slow on all members, so a member's timer starts only when the first other member begins to
-wait. By default the timeout is the longest of
+two steps. User code may be slow on all members, so a member's timer starts only when another member begins to wait. By
+default it starts again with each further one, because an overloaded job still makes progress, and the timeout is the
+longest of
 
 * 10 s,
 * 20 typical steps of the job, and
@@ -117,8 +118,9 @@ def _waited_for(
             continue
         if (step := Step(status.applied + 1)) not in by_step:
             others = [other for other in idle if _has_entered(other.status, view, step)]
-            first_at = min((other.moved_at for other in others), default=0.0)
-            by_step[step] = bool(others), first_at, _patience_s(cluster_state, others)
+            began = [other.moved_at for other in others] or [0.0]
+            since = min(began) if cluster_state.job.step_timeout_s else max(began)
+            by_step[step] = bool(others), since, _patience_s(cluster_state, others)
         waiting, waiting_since, patience_s = by_step[step]
         if waiting and (is_in_script or stalled_s(status) >= patience_s):
             since = max(heard.moved_at, waiting_since)

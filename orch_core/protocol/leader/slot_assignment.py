@@ -265,7 +265,7 @@ def _is_free(
         offer = offers.get(current.agent)
         return lost or (offer is not None and load[current.agent] >= offer.room)
     waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
-    return lost and waits and now > _last_status_at(newest.worker, observed) + LOST_S
+    return lost and waits and now > _last_sign_at(newest.worker, current.agent, observed) + LOST_S
 
 
 def _lost_at(agent: AgentId, observed: Observed) -> float:
@@ -303,9 +303,14 @@ def _offers(observed: Observed, now: float) -> Mapping[AgentId, Offer]:
     return {agent: heard.status.offer for agent, heard in found.items() if heard.status.offer is not None}
 
 
-def _last_status_at(worker: WorkerId, observed: Observed) -> float:
-    heard = observed.workers.get(worker)
-    return max(heard.at if heard else observed.leading_since, observed.leading_since)
+def _last_sign_at(worker: WorkerId, agent: AgentId, observed: Observed) -> float:
+    """Return when a starting worker was last known to be alive.
+
+    It may not report yet. If other workers of its host do, its agent is given STALL_S, because it may only be slow.
+    """
+    heard, its_agent = observed.workers.get(worker), observed.agents.get(agent)
+    signs = [observed.leading_since, *([heard.at] if heard else [])]
+    return max([*signs, *([min(observed.host_heard_at(its_agent), its_agent.at + STALL_S)] if its_agent else [])])
 
 
 def _next_loss(observed: Observed, now: float) -> float | None:

@@ -78,7 +78,7 @@ from orch_core.protocol.leader.failure_detector import (
 from orch_core.protocol.leader.slot_assignment import without_device
 from orch_core.protocol.sharding.optimizer_state_holders import lost
 
-START_PATIENCE_S = 10.0  # view 1 begins without the rest, this long after the last worker became ready
+START_PATIENCE_S = 10.0  # view 1 begins without the rest, this long after the last worker reported or became ready
 # additional wait if a missing worker's host, which may be booting, could have a newer checkpoint
 NEWEST_PATIENCE_S = 60.0
 HAND_OVER_S = 30.0  # for a drained worker, whose strategy state may have to wait for a slow step
@@ -219,7 +219,7 @@ def _start(
             failure = _nothing_to_resume(ready[0].worker, unread, wall)
             return replace(cluster_state, failure=failure, status=JobStatus.FAILED), None
     if len(ready) < expected:
-        patience = max(observed.workers[m.worker].phase_since for m in ready) + START_PATIENCE_S
+        patience = _last_arrival_at(ready, cluster_state, observed) + START_PATIENCE_S
         statuses = [observed.workers[m.worker].status for m in ready]
         if cluster_state.checkpoints and all(s.applied is None or s.read_older for s in statuses):
             patience += NEWEST_PATIENCE_S
@@ -230,6 +230,14 @@ def _start(
     members = tuple(ready[: len(cluster_state.seats)])
     found = any(observed.workers[m.worker].status.applied is not None for m in members)
     return install(cluster_state, members, cause, reason, observed, wall, fresh=True, rereads=found), None
+
+
+def _last_arrival_at(ready: list[ViewMember], cluster_state: ClusterState, observed: Observed) -> float:
+    """Return when a worker last became ready or, at the job's start, when a slot's first worker began to report."""
+    workers = [member.worker for member in ready]
+    if cluster_state.view is None:
+        workers += [worker for worker in observed.workers if slot_and_incarnation(worker)[1] == 1]
+    return max(observed.workers[worker].phase_since for worker in workers)
 
 
 def _waiting_for_all(cluster_state: ClusterState, wall: float) -> ClusterState:
