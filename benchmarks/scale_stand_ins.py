@@ -41,7 +41,7 @@ __all__ = ["decide_timings", "serve_stand_ins"]
 
 PATIENCE_S = 90.0  # for each thing that must happen
 LOOK_S = 0.02
-CALM_S = 3.0
+CALM_S = 4.0
 CONNECTING = 64  # stand-ins at a time: they share one process, whereas real ones start on many hosts
 
 

@@ -41,6 +41,7 @@ from orch_core.protocol.leader.pluggable_rules import Rules
 
 PROGRESS_S = 0.1  # progress is published at most this often
 HEARTBEAT_INTERVAL_S = 0.5  # ... and this often if nothing has changed, or the job is large
+LARGE_JOB_HEARTBEAT_S = 2.0  # to the workers of a large job
 MEASURED_S = 1.0  # metrics are exported this often, so that a missing leader shows up quickly
 REST_S = 200e-6  # between two rounds of the loop, for each worker: about ten times what a round costs
 RESTS_FROM = 9  # workers
@@ -247,7 +248,8 @@ class _LeaderTerm:
         """Return whether the job is training but no status has arrived for `patience_s`."""
         assert self._judge.cluster_state is not None
         trains = self._judge.cluster_state.view is not None and self._judge.cluster_state.finished is None
-        return trains and not self.resigned and self._judge.now - self._judge.heard_at > self.patience_s
+        since = max(self._judge.heard_at, self._judge.observed.leading_since)
+        return trains and not self.resigned and self._judge.now - since > self.patience_s
 
     async def _wait(self) -> None:
         """Wait until there is something to decide.
@@ -349,7 +351,8 @@ class _LeaderTerm:
         if since < (PROGRESS_S if self._news and not self._judge.cluster_state.is_large else HEARTBEAT_INTERVAL_S):
             return
         self._showed_at, self._news = now, False
-        to_workers = now - self._showed_workers_at >= HEARTBEAT_INTERVAL_S
+        interval_s = LARGE_JOB_HEARTBEAT_S if self._judge.cluster_state.is_large else HEARTBEAT_INTERVAL_S
+        to_workers = now - self._showed_workers_at >= interval_s
         if to_workers:
             self._showed_workers_at = now
         progress = self.rules.progress(self._judge.cluster_state, self._judge.observed, self._judge.now)

@@ -7,7 +7,7 @@ Whatever has a row for each worker, and goes to each worker or host, costs the s
 job (`ClusterState.is_large`) nothing of that kind is sent while nothing happens, and the rest is compressed:
 
 * A commit that only records how far training has come goes to no open stream.
-* One that only concerns slots or events reaches the workers with every fourth heartbeat. At the start there is such a
+* One that only concerns slots or events reaches the workers with their next heartbeat. At the start there is such a
   commit for each worker.
 * The agents of the workers' hosts get the progress without the workers' rows.
 """
@@ -24,7 +24,6 @@ from orch_core.contracts.status import Progress
 from orch_core.coordinator.turnstile import Turnstile
 from orch_core.rpc.wire import Update
 
-MINOR_EVERY = 4  # heartbeats
 _ADVANCES = ("revision", "reached", "reached_evaluations", "reached_at")
 _MINOR = (*_ADVANCES, "places", "assignments", "restarts", "partitions", "recoveries", "events", "events_total")
 
@@ -75,7 +74,7 @@ class Board:
         """Publish new progress to agents, and to workers if `to_workers` is set. Workers use it only as a heartbeat."""
         self.progress, self._progress_bytes = progress, {}
         self._announce(self._progress_numbers, Audience.HOST, Audience.USER, *[Audience.WORKER] * to_workers)
-        if to_workers and self._workers_lag and self._progress_numbers[Audience.WORKER] % MINOR_EVERY == 0:
+        if to_workers and self._workers_lag:
             self._workers_lag = False
             self._announce(self._state_numbers, Audience.WORKER)
 
@@ -110,11 +109,11 @@ class Board:
             self._progress_bytes[audience] = _encode(progress, compress=state.is_large)
         shown = self._progress_bytes.get(audience, b"") if has_progress else None
         if not has_state:
-            return Update(None, shown, term)
+            return Update(None, shown, term, large=state.is_large)
         if short not in self._state_bytes:
             self._state_bytes[short] = _encode(for_workers(state) if short else state, compress=state.is_large)
         addresses = tuple(replica.address for replica in state.coordinators)
-        return Update(self._state_bytes[short], shown, term, state.revision, state.lineage, addresses)
+        return Update(self._state_bytes[short], shown, term, state.revision, state.lineage, addresses, state.is_large)
 
     def _announce(self, numbers: dict[Audience, int], *audiences: Audience) -> None:
         for audience in audiences:

@@ -44,9 +44,10 @@ STAGGER_S = 0.1  # after this long without an answer, the next replica is asked 
 ANSWER_S = 3.0  # after this long without an answer, the addresses are looked up again
 AGAIN_S = 0.25  # while one replica does not answer, those that have answered are asked again this often at first
 SILENCE_S = 1.5  # a leader sends a message at least every 500 ms
+LARGE_JOB_SILENCE_S = 15.0  # its leader may be overloaded; gRPC's keepalives find one that is gone within 4 s
 BUSY_S = 30.0  # ... and after this long it is given up; gRPC notices much sooner if it is stopped or unreachable
 LATE_S = 0.05  # a timer that is later than this shows that this process lacks CPU time
-SILENCE_LIMIT_S = 10.0  # the longest silence that is put down to that
+LATE_LIMIT_S = 10.0  # by how much that can extend a silence
 STEADY_S = 0.1  # a stream that ends earlier than this counts as a failed attempt
 
 Whereabouts: TypeAlias = str | Callable[[], Sequence[str]]
@@ -79,21 +80,24 @@ class _Connection:
 
 
 class _Silence:
-    """A timer that ends `timeout` SILENCE_S after `heard_at`, or later while this process lacks CPU time."""
+    """A timer that ends `timeout` if the leader is silent, or later while this process lacks CPU time."""
 
-    def __init__(self, timeout: asyncio.Timeout) -> None:
+    def __init__(self, timeout: asyncio.Timeout, first: Update) -> None:
         self._timeout, self._loop = timeout, asyncio.get_running_loop()
-        self.heard_at = self._loop.time()
-        self._timer = self._loop.call_later(SILENCE_S, self._check)
+        self.hear(first)
+        self._timer = self._loop.call_at(self._due_at, self._check)
+
+    def hear(self, update: Update) -> None:
+        self._due_at = self._loop.time() + (LARGE_JOB_SILENCE_S if update.large else SILENCE_S)
 
     def close(self) -> None:
         self._timer.cancel()
 
     def _check(self) -> None:
         now = self._loop.time()
-        if now < self.heard_at + SILENCE_S:
-            self._timer = self._loop.call_at(self.heard_at + SILENCE_S, self._check)
-        elif now - self._timer.when() > LATE_S and now < self.heard_at + SILENCE_LIMIT_S:
+        if now < self._due_at:
+            self._timer = self._loop.call_at(self._due_at, self._check)
+        elif now - self._timer.when() > LATE_S and now < self._due_at + LATE_LIMIT_S:
             self._timer = self._loop.call_later(AGAIN_S, self._check)
         else:
             self._timeout.reschedule(now)
@@ -286,10 +290,10 @@ class LeaderStream:
         try:
             self._take(line.first)
             async with asyncio.timeout(None) as timeout:
-                with closing(_Silence(timeout)) as silence:
+                with closing(_Silence(timeout, line.first)) as silence:
                     while isinstance(answer := await _read(line.call), Update):
                         self._take(answer)
-                        silence.heard_at = loop.time()
+                        silence.hear(answer)
             successor = answer.leader
             cause = f"it leads no more; its successor: {successor or 'unknown'}"
         except (grpc.RpcError, MalformedMessage, TimeoutError) as error:

@@ -29,6 +29,7 @@ class Update:
     revision: int = 0  # of `cluster_state`
     lineage: tuple[tuple[str, int], ...] = ()  # of `cluster_state`
     coordinators: tuple[str, ...] = ()  # their addresses according to `cluster_state`, if they move
+    large: bool = False  # see `ClusterState.is_large`
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +83,7 @@ def pack_update(update: Update) -> pb.Update:
         term=update.term,
         lineage=[pb.Start(name=name, revision=revision) for name, revision in update.lineage],
         coordinators=update.coordinators,
+        large=update.large,
     )
 
 
@@ -101,6 +103,7 @@ def unpack_update(message: pb.Update) -> Update | Redirect:
         message.revision,
         tuple((start.name, start.revision) for start in message.lineage),
         tuple(message.coordinators),
+        message.large,
     )
 
 

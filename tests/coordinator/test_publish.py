@@ -8,7 +8,7 @@ from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.ids import JobName, Step, Term
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Progress, WorkerProgress
-from orch_core.coordinator.publish import MINOR_EVERY, Audience, Board, for_workers
+from orch_core.coordinator.publish import Audience, Board, for_workers
 from orch_core.rpc.wire import Update
 
 
@@ -115,9 +115,12 @@ def test_a_large_job_sends_no_row_for_each_worker_to_all_while_nothing_happens()
             Audience.USER: (5, 1024),
         }
         board.put(replace(state, revision=3).told(0.0, "note", "a minor change"))
-        beats = [await heartbeat() for _ in range(MINOR_EVERY)]
-        assert [updates[Audience.HOST].revision for updates in beats] == [3, 0, 0, 0]
-        assert [updates[Audience.WORKER].revision for updates in beats] == [0, 3, 0, 0]
+        assert (await anext(streams[Audience.HOST])).revision == 3
+        waits = asyncio.ensure_future(anext(streams[Audience.WORKER]))
+        await asyncio.sleep(0)
+        assert not waits.done()
+        board.show(Progress())
+        assert (await waits).revision == 3
         board.put(replace(state, revision=4, stop="stopped"))
         assert (await anext(streams[Audience.WORKER])).revision == 4
         for stream in streams.values():

@@ -12,7 +12,7 @@ The judge's clock
 
 A new leader
     A thousand processes need several seconds to connect to a new leader. So its first period of silence does not end
-    while members keep arriving: `Observed.leading_since` moves along with them.
+    while members keep arriving: `Observed.leading_since` moves along with them. In a large job it also begins later.
 """
 
 from collections.abc import Callable, Collection
@@ -32,6 +32,7 @@ JUDGE_LIMIT_S = 0.1  # the judge's clock advances by no more than this per wake-
 PENDING_S = 0.05  # the driver wakes up this often while `decide` waits for something
 IDLE_S = 0.1
 SHORTEST_S = 0.001
+LARGE_JOB_GRACE_S = 5.0  # its clients leave a leader that is gone only when gRPC's keepalives time out
 HEARD_LIMIT = 4 * WORKERS_LIMIT  # processes: each worker may have its own agent, and a predecessor that still reports
 
 Clock: TypeAlias = Callable[[], float]
@@ -147,6 +148,8 @@ class Judge:
 
     def committed(self, cluster_state: ClusterState) -> None:
         """Adopt a committed cluster state, and drop the statuses of processes that are gone for good."""
+        if self.cluster_state is None and cluster_state.is_large:
+            self._leading_since = LARGE_JOB_GRACE_S
         self.cluster_state = cluster_state
         view = cluster_state.view
         present = {p.worker for p in cluster_state.places} | {

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eorch_core/rpc/v1/control.proto\x12\x10orch_core.rpc.v1\"\\\n\x08StatusUp\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x10\n\x06worker\x18\x02 \x01(\x0cH\x00\x12\x0f\n\x05\x61gent\x18\x03 \x01(\x0cH\x00\x12\x12\n\x08\x64ocument\x18\x04 \x01(\x0cH\x00\x42\x08\n\x06status\"\xbf\x01\n\x06Update\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x10\n\x08\x64ocument\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x10\n\x08progress\x18\x04 \x01(\x0c\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x10\n\x08redirect\x18\x06 \x01(\x08\x12\x0e\n\x06leader\x18\x07 \x01(\t\x12(\n\x07lineage\x18\x08 \x03(\x0b\x32\x17.orch_core.rpc.v1.Start\x12\x14\n\x0c\x63oordinators\x18\t \x03(\t\"\'\n\x05Start\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\"!\n\x0eInspectRequest\x12\x0f\n\x07version\x18\x01 \x01(\r\"/\n\x0cInspectReply\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x0e\n\x06status\x18\x02 \x01(\x0c\"=\n\x0e\x43ommandRequest\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04\x61rgs\x18\x03 \x01(\x0c\"b\n\x0c\x43ommandReply\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x10\n\x08redirect\x18\x02 \x01(\x08\x12\x0e\n\x06leader\x18\x03 \x01(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x10\n\x08revision\x18\x05 \x01(\x04\" \n\rFolderRequest\x12\x0f\n\x07version\x18\x01 \x01(\r\"\x1b\n\x0b\x46olderChunk\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32\xbc\x02\n\x0b\x43oordinator\x12\x42\n\x06Report\x12\x1a.orch_core.rpc.v1.StatusUp\x1a\x18.orch_core.rpc.v1.Update(\x01\x30\x01\x12K\n\x07Inspect\x12 .orch_core.rpc.v1.InspectRequest\x1a\x1e.orch_core.rpc.v1.InspectReply\x12K\n\x07\x43ommand\x12 .orch_core.rpc.v1.CommandRequest\x1a\x1e.orch_core.rpc.v1.CommandReply\x12O\n\x0b\x46\x65tchFolder\x12\x1f.orch_core.rpc.v1.FolderRequest\x1a\x1d.orch_core.rpc.v1.FolderChunk0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eorch_core/rpc/v1/control.proto\x12\x10orch_core.rpc.v1\"\\\n\x08StatusUp\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x10\n\x06worker\x18\x02 \x01(\x0cH\x00\x12\x0f\n\x05\x61gent\x18\x03 \x01(\x0cH\x00\x12\x12\n\x08\x64ocument\x18\x04 \x01(\x0cH\x00\x42\x08\n\x06status\"\xce\x01\n\x06Update\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x10\n\x08\x64ocument\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x10\n\x08progress\x18\x04 \x01(\x0c\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x10\n\x08redirect\x18\x06 \x01(\x08\x12\x0e\n\x06leader\x18\x07 \x01(\t\x12(\n\x07lineage\x18\x08 \x03(\x0b\x32\x17.orch_core.rpc.v1.Start\x12\x14\n\x0c\x63oordinators\x18\t \x03(\t\x12\r\n\x05large\x18\n \x01(\x08\"\'\n\x05Start\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\"!\n\x0eInspectRequest\x12\x0f\n\x07version\x18\x01 \x01(\r\"/\n\x0cInspectReply\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x0e\n\x06status\x18\x02 \x01(\x0c\"=\n\x0e\x43ommandRequest\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0c\n\x04\x61rgs\x18\x03 \x01(\x0c\"b\n\x0c\x43ommandReply\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x10\n\x08redirect\x18\x02 \x01(\x08\x12\x0e\n\x06leader\x18\x03 \x01(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x10\n\x08revision\x18\x05 \x01(\x04\" \n\rFolderRequest\x12\x0f\n\x07version\x18\x01 \x01(\r\"\x1b\n\x0b\x46olderChunk\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32\xbc\x02\n\x0b\x43oordinator\x12\x42\n\x06Report\x12\x1a.orch_core.rpc.v1.StatusUp\x1a\x18.orch_core.rpc.v1.Update(\x01\x30\x01\x12K\n\x07Inspect\x12 .orch_core.rpc.v1.InspectRequest\x1a\x1e.orch_core.rpc.v1.InspectReply\x12K\n\x07\x43ommand\x12 .orch_core.rpc.v1.CommandRequest\x1a\x1e.orch_core.rpc.v1.CommandReply\x12O\n\x0b\x46\x65tchFolder\x12\x1f.orch_core.rpc.v1.FolderRequest\x1a\x1d.orch_core.rpc.v1.FolderChunk0\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,21 +34,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STATUSUP']._serialized_start=52
   _globals['_STATUSUP']._serialized_end=144
   _globals['_UPDATE']._serialized_start=147
-  _globals['_UPDATE']._serialized_end=338
-  _globals['_START']._serialized_start=340
-  _globals['_START']._serialized_end=379
-  _globals['_INSPECTREQUEST']._serialized_start=381
-  _globals['_INSPECTREQUEST']._serialized_end=414
-  _globals['_INSPECTREPLY']._serialized_start=416
-  _globals['_INSPECTREPLY']._serialized_end=463
-  _globals['_COMMANDREQUEST']._serialized_start=465
-  _globals['_COMMANDREQUEST']._serialized_end=526
-  _globals['_COMMANDREPLY']._serialized_start=528
-  _globals['_COMMANDREPLY']._serialized_end=626
-  _globals['_FOLDERREQUEST']._serialized_start=628
-  _globals['_FOLDERREQUEST']._serialized_end=660
-  _globals['_FOLDERCHUNK']._serialized_start=662
-  _globals['_FOLDERCHUNK']._serialized_end=689
-  _globals['_COORDINATOR']._serialized_start=692
-  _globals['_COORDINATOR']._serialized_end=1008
+  _globals['_UPDATE']._serialized_end=353
+  _globals['_START']._serialized_start=355
+  _globals['_START']._serialized_end=394
+  _globals['_INSPECTREQUEST']._serialized_start=396
+  _globals['_INSPECTREQUEST']._serialized_end=429
+  _globals['_INSPECTREPLY']._serialized_start=431
+  _globals['_INSPECTREPLY']._serialized_end=478
+  _globals['_COMMANDREQUEST']._serialized_start=480
+  _globals['_COMMANDREQUEST']._serialized_end=541
+  _globals['_COMMANDREPLY']._serialized_start=543
+  _globals['_COMMANDREPLY']._serialized_end=641
+  _globals['_FOLDERREQUEST']._serialized_start=643
+  _globals['_FOLDERREQUEST']._serialized_end=675
+  _globals['_FOLDERCHUNK']._serialized_start=677
+  _globals['_FOLDERCHUNK']._serialized_end=704
+  _globals['_COORDINATOR']._serialized_start=707
+  _globals['_COORDINATOR']._serialized_end=1023
 # @@protoc_insertion_point(module_scope)

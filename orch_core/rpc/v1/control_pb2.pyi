@@ -18,7 +18,7 @@ class StatusUp(_message.Message):
     def __init__(self, version: _Optional[int] = ..., worker: _Optional[bytes] = ..., agent: _Optional[bytes] = ..., document: _Optional[bytes] = ...) -> None: ...
 
 class Update(_message.Message):
-    __slots__ = ("version", "document", "revision", "progress", "term", "redirect", "leader", "lineage", "coordinators")
+    __slots__ = ("version", "document", "revision", "progress", "term", "redirect", "leader", "lineage", "coordinators", "large")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     DOCUMENT_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -28,6 +28,7 @@ class Update(_message.Message):
     LEADER_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     COORDINATORS_FIELD_NUMBER: _ClassVar[int]
+    LARGE_FIELD_NUMBER: _ClassVar[int]
     version: int
     document: bytes
     revision: int
@@ -37,7 +38,8 @@ class Update(_message.Message):
     leader: str
     lineage: _containers.RepeatedCompositeFieldContainer[Start]
     coordinators: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, version: _Optional[int] = ..., document: _Optional[bytes] = ..., revision: _Optional[int] = ..., progress: _Optional[bytes] = ..., term: _Optional[int] = ..., redirect: bool = ..., leader: _Optional[str] = ..., lineage: _Optional[_Iterable[_Union[Start, _Mapping]]] = ..., coordinators: _Optional[_Iterable[str]] = ...) -> None: ...
+    large: bool
+    def __init__(self, version: _Optional[int] = ..., document: _Optional[bytes] = ..., revision: _Optional[int] = ..., progress: _Optional[bytes] = ..., term: _Optional[int] = ..., redirect: bool = ..., leader: _Optional[str] = ..., lineage: _Optional[_Iterable[_Union[Start, _Mapping]]] = ..., coordinators: _Optional[_Iterable[str]] = ..., large: bool = ...) -> None: ...
 
 class Start(_message.Message):
     __slots__ = ("name", "revision")
