@@ -24,7 +24,7 @@ POINTS: Mapping[str, str] = {
     "barrier-sent": "a worker has sent its part of the step's barrier and has not seen the others'",
     "applied": "a worker has left the inner loop of the step and has not begun the post-backward code",
     "outer-body": "a worker has ended the post-backward code of the step",
-    "hello-sent": "a worker has sent the first of its hellos for a view",
+    "hello-sent": "a worker has established its first link to a neighbour in a view",
     "state-half-sent": "a member has sent about half of its share of State(s) to a joiner",
     "state-half-received": "a joiner has received a share of State(s)",
     "followed": "a joiner has all of State(s), and its script has not seen it",

@@ -1,9 +1,13 @@
+from dataclasses import replace
+
 import pytest
 
-from orch_core.contracts.cluster_state import Cause, ClusterState, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.ids import SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.protocol.leader.admission import FLAPS_FORGOTTEN_S, LONGEST_HOLD_S, hold_s, recent_removals
+from orch_core.protocol.worker.probe_targets import ProbeTargets
+from orch_core.protocol.worker.view_plan import ViewTree
 
 PLACE = SlotId("w1")
 BOTH, ALONE = (WorkerId("w0.1"), WorkerId("w1.1")), (WorkerId("w0.1"),)
@@ -42,3 +46,16 @@ def test_who_stayed_is_not_held_up():
 def test_what_was_long_ago_is_forgotten():
     cluster_state, wall = history(*[Cause.UNREACHABLE] * 3)
     assert hold_s(PLACE, cluster_state, wall + FLAPS_FORGOTTEN_S + 1) == 0.0
+
+
+@pytest.mark.parametrize("host", ["h0", "h5", "new"])
+def test_a_joiner_probes_its_future_neighbours_and_few_others(host):
+    members = tuple(ViewMember(WorkerId(f"w{i}.1"), f"h{i // 7}:{i}") for i in range(56))
+    waiting = tuple(Slot(f"w{i}", WorkerId(f"w{i}.1"), IncarnationState.READY, address=f"x:{i}") for i in range(56, 99))
+    view, joiner = (
+        View(ViewNumber(1), members, Cause.START, "", Step(0), 0.0),
+        ViewMember(WorkerId("w99.1"), f"{host}:1"),
+    )
+    targets = ProbeTargets(ClusterState(JobSpec("job"), 0.0, views=(view,), places=waiting)).of(joiner)
+    neighbours = ViewTree(replace(view, members=(*members, joiner))).neighbours(joiner.worker)
+    assert targets.keys() == {*neighbours, *(slot.worker for slot in waiting[:4])}

@@ -19,6 +19,7 @@ SILENT_S = 2.0  # the leader's threshold for a silent worker
 FRESH_S = 5.0  # older metric points are ignored
 ADOPTED_S = 3.0  # time for a new view to appear in the metrics of every worker that received it
 PARTITIONS_LIMIT = 50
+ALL_PROBED = 4  # in a view of more members, a waiting worker probes only its future neighbours
 
 Link: TypeAlias = tuple[str, str]  # (receiver, sender)
 
@@ -137,7 +138,7 @@ class _Links:
         """Record the links of a worker that is not a member.
 
         A peer that has answered the worker is reachable both ways. Other links are unknown, because members probe only
-        each other. But if the worker is ready and a member has not answered, the link from that member is broken.
+        each other. But if the worker is ready and a probed member has not answered, the link from that one is broken.
         """
         others = [other for other in self.workers if other != worker]
         answered = set(row.get("reached") or ())
@@ -145,7 +146,7 @@ class _Links:
             if other in answered:
                 continue
             self.unknown |= {(worker, other), (other, worker)}
-            if row.get("state") == "ready" and other in self._members:
+            if row.get("state") == "ready" and other in self._members and len(self.view["members"]) <= ALL_PROBED:
                 self.cut[worker, other] = "it waits to join, and has received no answer"
 
     def _pairs(self) -> Iterator[Link]:

@@ -15,6 +15,7 @@ from tests.simulator.scenarios import (
     leaderless,
     leaving,
     owning,
+    relaying,
     saving,
 )
 
@@ -29,5 +30,6 @@ __all__ = [
     "leaderless",
     "leaving",
     "owning",
+    "relaying",
     "saving",
 ]

@@ -34,6 +34,13 @@ def members_finish_without_a_leader(play: Play) -> None:
     play.expect("the job finishes", lambda: _outcomes(play) == {JobStatus.FINISHED} and play.checks.rested == 2)
 
 
+@_job(workers=7, radix=2)
+def votes_are_relayed_without_a_leader(play: Play) -> None:
+    """Most members are not neighbours, and still all learn that all have finished."""
+    play.when(play.applies("w0.1", 2), _lose_coordinator(play), play.reached)
+    play.expect("the job finishes", lambda: _outcomes(play) == {JobStatus.FINISHED} and play.checks.rested == 7)
+
+
 @_job(stop_at=4, stop_outside=True)
 def members_stop_early_without_a_leader(play: Play) -> None:
     """All members call run.stop() after the same step, and training ends with that step."""
