@@ -1,7 +1,7 @@
 """The rules for which workers may join the next view.
 
 Unlike a death, a join can wait, because no member is blocked by it. So a worker is admitted only if it is ready, has
-reported recently, and has reached every other member of the new view. Otherwise that view might break at once.
+reported recently, and has reached the members of the new view that it probes. Otherwise that view might break at once.
 
 A slot that was removed from views repeatedly because of its links rejoins only after they have been stable for a time
 that doubles with each removal. This keeps a flapping link from making views flap.
@@ -12,6 +12,7 @@ from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import Phase
 from orch_core.protocol.leader.device_faults import may_join
 from orch_core.protocol.leader.failure_detector import Observed, is_stale, leaves, steady_since
+from orch_core.protocol.worker.probe_targets import ProbeTargets
 
 FLAPS_FORGOTTEN_S = 300.0
 FIRST_HOLD_S = 0.5  # after a slot's second removal; doubles with each further one
@@ -51,15 +52,17 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
 def joiners(
     cluster_state: ClusterState, observed: Observed, stay: list[ViewMember], room: int, now: float, wall: float
 ) -> list[ViewMember]:
-    """Select up to `room` ready workers to join the members in `stay`, requiring stable links to all of them."""
+    """Select up to `room` ready workers to join the members in `stay`, requiring stable links to them."""
     taken: list[ViewMember] = []
-    others = {member.worker for member in stay}
-    for candidate in ready(cluster_state, observed):
+    if not room or not (candidates := ready(cluster_state, observed)):
+        return taken
+    targets, members = ProbeTargets(cluster_state), {member.worker for member in stay}
+    for candidate in candidates:
         if len(taken) >= room:
             break
         if is_stale(candidate.worker, observed, now):
             continue
-        if not _in_reach(candidate.worker, others, observed):
+        if not _in_reach(candidate.worker, members.intersection(targets.of(candidate)), observed):
             continue
         until = steady_since(candidate.worker, observed) + hold_s(
             slot_and_incarnation(candidate.worker)[0], cluster_state, wall
@@ -68,7 +71,7 @@ def joiners(
             observed.workers[candidate.worker].at >= until
         ):  # compare with the time of its status, because `reached` is soon out of date
             taken.append(candidate)
-            others.add(candidate.worker)
+            members.add(candidate.worker)
     return taken
 
 
