@@ -62,9 +62,14 @@ BENCHMARKS = (
     Benchmark(
         "orch-torchrun",
         "torchrun_restarts.py",
-        "--kills 3 --patience 15 --pairs 20",
+        "--only orch tuned --kills 20 --kills-per-job 10 --pairs 0",
         "--only orch tuned --kills 2 --pairs 0",
     ),
+    Benchmark(
+        "orch-torchrun-shipped", "torchrun_restarts.py", "--only orch shipped --kills 2 --patience 15 --pairs 0", None
+    ),
+    Benchmark("orch-torchrun-speed", "torchrun_restarts.py", "--kills 0", None),
+    Benchmark("orch-torchrun-hosts", "torchrun_host_loss.py", "", None),
     Benchmark("torchft-best", "peers/torchft.py", "--best --kills 6 --kills-per-job 3", "--best --kills 2"),
     Benchmark(
         "throughput",
@@ -77,6 +82,7 @@ BENCHMARKS = (
     Benchmark("frameworks", "frameworks.py", "--pairs 1", None),
     Benchmark("dataplane", "dataplane.py", "", "--members 2 --seconds 0.2"),
     Benchmark("hosts", "dataplane.py", "--hosts 2 --members 2 4 16 --sizes 1MiB 4MiB 25MiB", None),
+    Benchmark("member_costs", "scale_member_costs.py", "", None),
     Benchmark("engines", "engines.py", "--only ssh slurm", None),
     Benchmark("fluid", "slow_worker_balancing.py", "--rounds 2", "--rounds 1"),
     Benchmark("allocator", "allocator.py", "--rounds 1", "--rounds 1 --steps 10"),
@@ -90,11 +96,13 @@ BENCHMARKS = (
     Benchmark("checkpoint", "checkpoint.py", "--short --seconds 20", None),
     Benchmark("raft_commit", "raft_commit.py", "--deaths 10", "--deaths 3"),
     Benchmark("telemetry", "telemetry.py", "--rounds 4", "--rounds 1 --seconds 5 --limit 5"),
+    Benchmark("dashboard_overhead", "telemetry.py", "--dashboard --workers 2 --rounds 4", None),
     Benchmark("dashboard_ingest", "dashboard_ingest.py", "", "--seconds 1"),
     Benchmark("dashboard_page", "dashboard_page.py", "", "--visits 2 --watch 5"),
     Benchmark("recording", "curve_recording_overhead.py", "", None),
-    Benchmark("runs_page", "runs_page.py", "--visits 10", None),
+    Benchmark("runs_page", "runs_page.py", "", None),
     Benchmark("dashboard_hour", "dashboard_hour.py", "--live 10", None),
+    Benchmark("scale_displays", "scale_displays.py", "", None),
 )
 
 

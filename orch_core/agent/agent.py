@@ -54,6 +54,7 @@ from orch_core.protocol.job_summary import exit_code, summarize
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_core.rpc.leader_stream import LeaderStream
 from orch_core.rpc.tls_mismatch import check_tls_mode
+from orch_core.rpc.wire import MAIN_AGENT
 
 FIT_S = 5.0  # while there is no leader, how often to check for a configuration mismatch
 COORDINATORS_S = 2.0  # from SIGTERM to SIGKILL
@@ -138,6 +139,8 @@ class Agent:
         self._leader_connection = LeaderConnection(
             self._reporter, leaders, None if part is None else part.cluster_state
         )
+        sends = display.offer if cluster is not None and cluster.prints_records else None
+        self._curves = CurveKeeper(run_folder(folder.path, job.started_at), sends)
         self._workers: LocalWorkers
         if job.spec.mode and not self._submits:
             address = HOST if part is None else part.address
@@ -153,6 +156,7 @@ class Agent:
                 self._pump,
                 self._fork_server,
                 self._reporter,
+                self._curves,
                 self,
                 () if part is None else inherited(part.cluster_state, self._reporter.agent, time.monotonic()),
             )
@@ -160,8 +164,6 @@ class Agent:
         events = EventLog(folder.path / "events.jsonl", display.announce)
         is_watched = (part is not None and part.is_watched) or (cluster is not None and cluster.is_watched)
         self._event_reporter = EventReporter(job, events, self._id, self._submits if is_watched else None)
-        sends = display.offer if cluster is not None and cluster.prints_records else None
-        self._curves = CurveKeeper(run_folder(folder.path, job.started_at), sends)
         self._duties = None if cluster is None else ClusterDuties(folder, job, cluster, self._coordinators, self)
         self._retires_until: float | None = None  # the submitting host leaves the job, at the latest at this time
         self._was_led = False  # when the loop ended
@@ -193,7 +195,7 @@ class Agent:
             logger.info("event=started job=%s pid=%d priority=%s", self._job.job, os.getpid(), priority)
             self._event_reporter.call_hooks("orch_run_started", job=self._job.spec, folder=self._folder.path)
             addresses = [c.address for c in self._job.coordinators]
-            who = "agent" if self._part is None else str(self._part.agent)
+            who = MAIN_AGENT if self._part is None else str(self._part.agent)
             job = self._job
             look = job.whereabouts or (self._duties.addresses if self._duties is not None else "")
             async with self._connect(addresses, job.token, who, job.tls_token, look) as line:
@@ -262,7 +264,7 @@ class Agent:
         """Handle a new cluster state or progress report from the leader."""
         if cluster_state is not None:
             self._event_reporter.on_update(cluster_state, self._workers.processes)
-            self._curves.on_checkpoints(cluster_state.checkpoints)
+            self._curves.wake()  # a host that joins now lacks the earlier steps, and may outlive this one
         if progress is not None:
             self._event_reporter.measure(self._leader_connection.cluster_state, progress)
         if self._duties is not None:

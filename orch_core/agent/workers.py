@@ -14,6 +14,7 @@ from typing import Any, assert_never
 
 from orch_core.agent.device_reports import DeviceReports, check_timeout_s
 from orch_core.agent.folder import JobFolder
+from orch_core.agent.report.curve_keeper import CurveKeeper
 from orch_core.agent.report.status_and_summary import ExitRecord, Reporter, read_failure
 from orch_core.agent.report.step_telemetry_export import Journals
 from orch_core.agent.spawn import orphan_guardian
@@ -32,6 +33,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Stacks
+from orch_core.curves.shared_buffer import VARIABLE as CURVES
 from orch_core.local.exit_report import VARIABLE as EXIT_REPORT
 from orch_core.local.exit_report import ExitReport
 from orch_core.local.last_position_crash_note import read_note, read_view
@@ -69,13 +71,14 @@ class Workers:
         pump: LogPump,
         fork_server: ForkServer | None,
         reporter: Reporter,
+        curves: CurveKeeper,
         supervisor: Supervisor,
         processes: tuple[Process, ...] = (),
     ) -> None:
         self.processes = processes
         self._folder, self._job, self._program, self._environment = folder, job, program, environment
         self._spawner, self._pump, self._fork_server = spawner, pump, fork_server
-        self._reporter, self._supervisor = reporter, supervisor
+        self._reporter, self._curves, self._supervisor = reporter, curves, supervisor
         self._groups: dict[WorkerId, WorkerGroup] = {}  # alive or being forked
         self._exit_reports: dict[WorkerId, ExitReport] = {}
         self._devices, self._device_reports = reporter.devices, DeviceReports()
@@ -206,7 +209,7 @@ class Workers:
             return
         spec = self._job.spec
         program, env = self._program(spec), worker_environment(self._environment, spec, worker)
-        reports: dict[str, str] = {}  # only local rank 0 writes these
+        reports = {CURVES: self._curves.open(worker)}  # only local rank 0 writes these
         env["ORCH_SLOT"] = str(index)
         joins = cluster_state is not None and bool(cluster_state.living_members)
         env[DEVICE_BRIEF] = codec.encode(self._devices.brief(self._device_reports.open(worker), joins=joins)).decode()
@@ -305,6 +308,7 @@ class Workers:
 
     def _close_reports(self, worker: WorkerId) -> None:
         self._device_reports.close(worker)
+        self._curves.ended(worker)
         if (report := self._exit_reports.pop(worker, None)) is not None:
             report.close()
 

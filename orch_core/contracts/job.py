@@ -11,6 +11,8 @@ from orch_core.contracts.cursor import Reshardings
 from orch_core.contracts.ids import CoordinatorId, JobName
 
 DEFAULT_SHARDS = 12  # the default of `JobSpec.shards`
+WORKERS_LIMIT = 1024  # the supported size of a job
+LARGE_JOB = 64  # with more slots than this, the control plane sends less, and less often
 DEFAULT_BUCKET_BYTES = 25 * 1024 * 1024
 DEFAULT_CHECK_EVERY = 100
 DEFAULT_KEEP_OLDER = 4
@@ -67,6 +69,7 @@ class ClusterSpec:
     directory: str = ""  # the agents' working directory
     python: str = ""  # the agents' interpreter
     code: str = ""  # the SHA-256 of the archive of the script's folder, if that is sent to the hosts
+    follows: float = 0.0  # the start time of a job at the same endpoint whose end the first host has seen
 
     def __str__(self) -> str:
         return f"{self.backend}:{self.target}" if self.target else self.backend

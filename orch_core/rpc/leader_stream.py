@@ -8,6 +8,10 @@ The stream finds the leader by asking. A follower answers with the leader's addr
 replica is gone, so the others are asked at once. A replica that does not answer (stopped, or starved of CPU) blocks
 nothing: after a short delay the next one is asked in parallel.
 
+Slowness is not absence. A leader that a thousand clients call at once answers late, and calling again would make that
+worse. So the stream keeps waiting for a replica whose connection is alive, and asks the others ever less often. It also
+does not blame the leader for a silence during which this process itself was kept from running.
+
 Coordinators may move. The leader sends their current addresses with each cluster state. If the stream has missed that,
 and none of the known ones leads, it looks the addresses up again.
 """
@@ -16,7 +20,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from types import TracebackType
@@ -37,9 +41,13 @@ from orch_core.rpc.wire import Redirect, Update
 
 FIRST_WAIT_S, LONGEST_WAIT_S = 0.02, 0.5
 STAGGER_S = 0.1  # after this long without an answer, the next replica is asked in parallel
-ANSWER_S = 3.0  # after this long without an answer, a replica is given up
-AGAIN_S = 0.25  # while one replica does not answer, those that have answered are asked again this often
+ANSWER_S = 3.0  # after this long without an answer, the addresses are looked up again
+AGAIN_S = 0.25  # while one replica does not answer, those that have answered are asked again this often at first
 SILENCE_S = 1.5  # a leader sends a message at least every 500 ms
+LARGE_JOB_SILENCE_S = 15.0  # its leader may be overloaded; gRPC's keepalives find one that is gone within 4 s
+BUSY_S = 30.0  # ... and after this long it is given up; gRPC notices much sooner if it is stopped or unreachable
+LATE_S = 0.05  # a timer that is later than this shows that this process lacks CPU time
+LATE_LIMIT_S = 10.0  # by how much that can extend a silence
 STEADY_S = 0.1  # a stream that ends earlier than this counts as a failed attempt
 
 Whereabouts: TypeAlias = str | Callable[[], Sequence[str]]
@@ -69,6 +77,30 @@ class _Connection:
     call: Any  # grpc.aio.StreamStreamCall of untyped stubs
     first: Update
     close: AsyncExitStack
+
+
+class _Silence:
+    """A timer that ends `timeout` if the leader is silent, or later while this process lacks CPU time."""
+
+    def __init__(self, timeout: asyncio.Timeout, first: Update) -> None:
+        self._timeout, self._loop = timeout, asyncio.get_running_loop()
+        self.hear(first)
+        self._timer = self._loop.call_at(self._due_at, self._check)
+
+    def hear(self, update: Update) -> None:
+        self._due_at = self._loop.time() + (LARGE_JOB_SILENCE_S if update.large else SILENCE_S)
+
+    def close(self) -> None:
+        self._timer.cancel()
+
+    def _check(self) -> None:
+        now = self._loop.time()
+        if now < self._due_at:
+            self._timer = self._loop.call_at(self._due_at, self._check)
+        elif now - self._timer.when() > LATE_S and now < self._due_at + LATE_LIMIT_S:
+            self._timer = self._loop.call_later(AGAIN_S, self._check)
+        else:
+            self._timeout.reschedule(now)
 
 
 class LeaderStream:
@@ -196,7 +228,8 @@ class LeaderStream:
         """Ask the coordinators in order, overlapping slow ones, and return a stream to the leader. Raises NoLeader."""
         todo, asked = deque(order), set[str]()
         tasks: dict[asyncio.Task[_Connection | Redirect], str] = {}
-        until = asyncio.get_running_loop().time() + ANSWER_S
+        loop = asyncio.get_running_loop()
+        began = loop.time()
         try:
             while todo or tasks:
                 if todo:
@@ -205,8 +238,9 @@ class LeaderStream:
                         continue
                     asked.add(address)
                     tasks[asyncio.create_task(self._ask(address), name=f"ask {address}")] = address
+                again_s = min(max(AGAIN_S, (loop.time() - began) / 2), ANSWER_S)
                 done, _ = await asyncio.wait(
-                    tasks, timeout=STAGGER_S if todo else AGAIN_S, return_when=asyncio.FIRST_COMPLETED
+                    tasks, timeout=STAGGER_S if todo else again_s, return_when=asyncio.FIRST_COMPLETED
                 )
                 tasks = {task: address for task, address in tasks.items() if task not in done}
                 found = [task.result() for task in done]
@@ -216,9 +250,11 @@ class LeaderStream:
                 if lines:
                     return lines[0]
                 todo.extendleft(answer.leader for answer in found if isinstance(answer, Redirect) and answer.leader)
-                if not (done or todo) and asyncio.get_running_loop().time() < until:  # an election may be over by now
+                if not (done or todo):  # an election may be over by now
+                    if self._look is not None and loop.time() > began + ANSWER_S:
+                        await self._look_up(self._look)
                     asked = {*tasks.values()}
-                    todo.extend(order)
+                    todo.extend(self._order)
         finally:
             await _cancel({*tasks})
         raise NoLeader("no coordinator leads")
@@ -229,7 +265,7 @@ class LeaderStream:
             stack.push_async_callback(channel.close, None)
             stub = control_pb2_grpc.CoordinatorStub(channel)
             try:
-                async with asyncio.timeout(ANSWER_S):
+                async with asyncio.timeout(BUSY_S):
                     call = stub.Report(metadata=self._metadata)
                     answer = await _read(call)
             except (grpc.RpcError, MalformedMessage, TimeoutError) as error:
@@ -253,10 +289,11 @@ class LeaderStream:
         writer = asyncio.create_task(self._write(line.call), name="leader-stream-writer")
         try:
             self._take(line.first)
-            async with asyncio.timeout(SILENCE_S) as silence:
-                while isinstance(answer := await _read(line.call), Update):
-                    self._take(answer)
-                    silence.reschedule(loop.time() + SILENCE_S)
+            async with asyncio.timeout(None) as timeout:
+                with closing(_Silence(timeout, line.first)) as silence:
+                    while isinstance(answer := await _read(line.call), Update):
+                        self._take(answer)
+                        silence.hear(answer)
             successor = answer.leader
             cause = f"it leads no more; its successor: {successor or 'unknown'}"
         except (grpc.RpcError, MalformedMessage, TimeoutError) as error:

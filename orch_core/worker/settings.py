@@ -13,6 +13,7 @@ from orch_core.contracts.device_messages import DeviceBrief
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, slot_and_incarnation, worker_id
 from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
+from orch_core.curves import shared_buffer
 from orch_core.local import exit_report, local_ranks
 from orch_core.plugins import checkpoint_location
 
@@ -38,6 +39,7 @@ class WorkerSettings:
     devices: DeviceBrief = field(default_factory=DeviceBrief)
     local_rank: int = 0  # among the processes of this worker
     local_address: str = ""  # where they meet
+    curves: str = ""  # the address of the buffer through which the agent receives logged values
 
     @property
     def alone(self) -> bool:
@@ -95,6 +97,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         devices=brief,
         local_rank=_integer(environment, local_ranks.RANK_VARIABLE, 0),
         local_address=environment.get(local_ranks.ADDRESS_VARIABLE, ""),
+        curves=environment.get(shared_buffer.VARIABLE, ""),
     )
 
 

@@ -230,7 +230,6 @@ def test_nothing_that_the_fork_server_or_the_agent_has_open_is_inherited(bench):
         own = open_files(child.pid) - {os.readlink(f"/proc/{child.pid}/fd/1")}  # the agent reads that
         assert own & (open_files(bench.fork_server._child.pid) | open_files(os.getpid())) == {"/dev/null"}
         files = {"/dev/null", f"{bench.folder}/notes/w2.5", f"{bench.folder}/stacks/w2.5"}
-        files |= {*map(str, bench.folder.glob("curves/*/written"))}
         assert {name for name in own if name.startswith("/")} == files
         child.kill()
         await bench.end(child)
@@ -334,6 +333,29 @@ def test_a_forked_worker_gets_its_go_although_the_fork_server_speaks_after_it():
 class Adopter:
     def adopt(self, worker, pid):
         return worker, pid
+
+
+def test_a_fork_server_that_waits_for_a_cpu_is_waited_for(bench):
+    async def run():
+        await bench.decided()
+        server, looks = bench.fork_server._child.pid, []
+
+        def wants_cpu(pid):
+            looks.append(pid)
+            if len(looks) == 5:
+                os.kill(server, signal.SIGCONT)
+            return True
+
+        os.kill(server, signal.SIGSTOP)
+        with (
+            mock.patch.object(fork_client, "SLOW_S", 0.01),
+            mock.patch.object(fork_client.proc, "wants_cpu", wants_cpu),
+        ):
+            child, _ = await bench.begin("w0.1", True, "print('forked')")
+        assert child is not None
+        assert await bench.end(child) == 0
+
+    bench.runner.run(run())
 
 
 def test_a_frozen_fork_server_costs_half_a_second_and_leaves_no_process(bench):

@@ -19,12 +19,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from orch_core import recovery_spans, telemetry
+from orch_core import recovery_spans, telemetry, telemetry_sampling
 from orch_core.contracts import codec
 from orch_core.contracts.address import split
 from orch_core.contracts.cluster_state import ClusterState, Failure, Recovery, View, ViewMember
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import ViewNumber, WorkerId, worker_order
+from orch_core.contracts.job import LARGE_JOB
 from orch_core.contracts.status import Progress, WorkerStatus
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.local.last_position_crash_note import write_view
@@ -231,7 +232,7 @@ class ControlThread:
         job = self._setting
         leads = self._view is not None and self._view.workers[:1] == (job.worker,)
         end_ns = time.time_ns() - int((time.monotonic() - self._clock.done_at) * 1e9)
-        recovery_spans.export(recovery, job.spec.name, job.started_at, end_ns, leads=leads)
+        recovery_spans.export(recovery, job.spec.name, job.started_at, end_ns, leads=leads, worker=job.worker)
 
     def _wait_s(self) -> float:
         due = [POLL_S]
@@ -437,6 +438,7 @@ class ControlThread:
         assert self._peers is not None
         group = self._peers.open_group(plan) if len(plan.view.members) > 1 else None
         self._group = (plan, group)
+        telemetry_sampling.note_size(len(plan.view.members))
         telemetry.STEPS_TOLD.enter_view(plan.view.number, len(plan.view.members))
         logger.info("event=view-open view=%d step=%d members=%d", plan.view.number, plan.step, len(plan.view.members))
         self._bridge.offer(plan, group)
@@ -576,7 +578,8 @@ class ControlThread:
         news = (told.doing, told.done, told.stops, told.saved, told.is_saving, told.unsaved, told.warnings, last, stays)
         where = (position.applied, position.computing, reading.begun, reading.exchanges)
         progress = (where, told.means, told.evaluated)
-        patience_s = PROGRESS_S if progress != self._sent_progress else HEARTBEAT_S
+        is_large = self._view is not None and len(self._view.members) > LARGE_JOB
+        patience_s = PROGRESS_S if progress != self._sent_progress and not is_large else HEARTBEAT_S
         if self._stream is None or not (
             self._status_due or news != self._sent_news or now - self._sent_at >= patience_s
         ):
