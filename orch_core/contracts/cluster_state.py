@@ -190,6 +190,7 @@ class Failure:
     samples: tuple[int, ...] = ()
     exit_code: int = 1  # of `orch run`
     at: float = 0.0  # time.time() when it was raised
+    local_rank: int | None = None  # the process that has failed, in a worker that has several
 
 
 @dataclass(frozen=True, slots=True)

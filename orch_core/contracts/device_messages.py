@@ -26,6 +26,7 @@ class DeviceBrief:
     troubled: bool = False  # a device of this host has failed, so indices may have shifted and devices may hang
     trains_on_cpu: bool = False  # an earlier worker had a working device, and kept its model on the CPU
     joins: bool = False  # other workers hold the training state
+    siblings: tuple[int, ...] = ()  # the local indices of the worker's other processes
 
 
 class DeviceState(StrEnum):
@@ -70,3 +71,12 @@ class Rejection:
 
     worker: WorkerId
     why: str
+
+
+def too_few_devices(processes: int, devices: int) -> str:
+    """Return the message for a host that has accelerators, but not one for each process of a worker."""
+    return (
+        f"--procs-per-worker {processes} needs {processes} GPUs on each host, but there "
+        f"{'is only 1' if devices == 1 else f'are only {devices}'}: use fewer processes, or `orch torchrun` to shard a "
+        "model over several hosts"
+    )

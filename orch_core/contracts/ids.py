@@ -49,6 +49,17 @@ def slot_and_incarnation(worker: WorkerId) -> tuple[SlotId, int]:
     return SlotId(found[1]), int(found[2])
 
 
+def process_name(worker: WorkerId, local_rank: int | None) -> str:
+    """Return the name of a worker's process in logs and files: ``w2.3`` for local rank 0, ``w2.3:1`` for the next."""
+    return f"{worker}:{local_rank}" if local_rank else worker
+
+
+def worker_and_local_rank(name: str) -> tuple[WorkerId, int]:
+    """Split the result of :func:`process_name`. Raises ValueError if the local rank is not a number."""
+    worker, _, local_rank = name.partition(":")
+    return WorkerId(worker), int(local_rank or 0)
+
+
 def is_server(name: SlotId | WorkerId) -> bool:
     """Return whether a slot id or worker id belongs to a dedicated server."""
     return name.startswith("s")

@@ -23,7 +23,8 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts import codec
-from orch_core.contracts.device_messages import Device, DeviceBrief, DeviceReport, DeviceState
+from orch_core.contracts.device_messages import Device, DeviceBrief, DeviceReport, DeviceState, too_few_devices
+from orch_core.contracts.errors import ConfigurationError
 from orch_core.worker import accelerator, device_check, device_errors, device_selection, script_errors
 
 CPU = torch.device("cpu")
@@ -45,6 +46,11 @@ class DeviceGuard:
         self._is_unproven = brief.joins  # a lack of memory is blamed on the device
         self._steps: set[int] = set()  # the first ones that this worker has computed
 
+    @property
+    def device(self) -> torch.device:
+        """This process's device, whether or not it has passed its check."""
+        return accelerator.own(0 if self._is_hidden else self._slot)
+
     def select(self, *, forks: bool = True) -> None:
         """Select this worker's device and hide the others, if the backend is known by now.
 
@@ -58,18 +64,26 @@ class DeviceGuard:
             self._tell(devices=devices)
             if len(devices) > 1:
                 mine, troubled = devices[self._slot % len(devices)], self._brief.troubled
-                self._is_hidden = device_selection.show_only(kind, mine, self._environment, by_uuid=troubled)
+                siblings = [devices[index % len(devices)] for index in self._brief.siblings]
+                self._is_hidden = device_selection.show_only(
+                    kind, mine, self._environment, by_uuid=troubled, siblings=siblings
+                )
             if (
                 forks and devices and self._brief.troubled
             ):  # the script may use a hung device before it calls orch.init()
                 device_selection.in_child(lambda: self._examine().encode())
-            accelerator.own(self._slot)
+            accelerator.own(0 if self._is_hidden else self._slot)
 
     def check(self) -> None:
-        """Check the device once. Exit if it is missing, unless the job is known to train on the CPU."""
+        """Check the device once. Exit if it is missing, unless the job is known to train on the CPU.
+
+        Raises ConfigurationError if the host has fewer devices than the worker has processes.
+        """
         self.select(forks=False)  # the script has imported its backend by now
         if self._is_checked or not self._report.devices:
             return
+        if (count := len(self._report.devices)) <= len(self._brief.siblings):
+            raise ConfigurationError(too_few_devices(len(self._brief.siblings) + 1, count))
         self._is_checked = True
         self._fault = self._ask()
         if self._fault == MISSING and not self._brief.trains_on_cpu:  # the script may have fallen back to the CPU
@@ -81,13 +95,13 @@ class DeviceGuard:
         self._is_claimed = True
         if self._fault:
             self._exit(DeviceState.UNFIT, self._fault)
-        return accelerator.own(self._slot)
+        return self.device
 
     def for_batches(self, parameters: Sequence[Tensor]) -> torch.device:
         """Return the device to which batches are moved: the CPU only if the script does not need the failed device."""
         self.check()
         if not self._fault:
-            return accelerator.own(self._slot)
+            return self.device
         if all(one.is_cpu for one in parameters) and (parameters or self._brief.trains_on_cpu):
             return CPU
         return self.claim()
@@ -136,7 +150,7 @@ class DeviceGuard:
 
     def _examine(self) -> str:
         """Return what is wrong with this worker's device, or an empty string."""
-        devices, device = self._report.devices, accelerator.own(self._slot)
+        devices, device = self._report.devices, self.device
         if not devices:
             return ""
         index = self._slot % len(devices)

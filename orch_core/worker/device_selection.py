@@ -1,14 +1,15 @@
 """Listing a host's accelerators, and hiding all but one from a worker.
 
 With CUDA and ROCm each worker sees only one GPU, so that ``.cuda()`` and libraries that take the first GPU use the
-right one. Indices shift when a GPU disappears, so a GPU is recognized by its UUID.
+right one. Indices shift when a GPU disappears, so a GPU is recognized by its UUID. In a worker with several
+processes, each sees its own GPU first and then those of the others, which NCCL needs for direct transfers.
 
 An out-of-tree backend whose devices can be hidden names the variable in its module's attribute `VISIBLE_DEVICES`.
 """
 
 import contextlib
 import os
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 
@@ -33,11 +34,17 @@ def list_devices(kind: str, environment: Mapping[str, str]) -> tuple[Device, ...
     return tuple(Device(names[index], uuid(kind, index), kind) for index in range(count))
 
 
-def show_only(kind: str, device: Device, environment: MutableMapping[str, str], *, by_uuid: bool) -> bool:
-    """Hide all other devices from this process, and return whether the backend can do that."""
+def show_only(
+    kind: str, device: Device, environment: MutableMapping[str, str], *, by_uuid: bool, siblings: Sequence[Device] = ()
+) -> bool:
+    """Make `device` the first one, hide all others but `siblings`, and return whether the backend can do that."""
+
+    def entry(one: Device) -> str:
+        is_index = one.name.isdigit() and torch.version.hip is None  # HIP's variable takes only indices
+        return f"GPU-{one.uuid}" if by_uuid and one.uuid and is_index else one.name
+
     if variable := _variable(kind, environment):
-        is_index = device.name.isdigit() and torch.version.hip is None  # HIP's variable takes only indices
-        environment[variable] = f"GPU-{device.uuid}" if by_uuid and device.uuid and is_index else device.name
+        environment[variable] = ",".join(dict.fromkeys(map(entry, (device, *siblings))))
     return bool(variable)
 
 

@@ -11,6 +11,8 @@ from orch_core import torchrun_hint
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun, StrategyError
+from orch_core.contracts.ids import process_name
+from orch_core.local import local_ranks
 from orch_core.local.atomic import write_atomically
 
 if TYPE_CHECKING:
@@ -93,15 +95,16 @@ def report(error: BaseException, session: "Session | None", worker: str, at: flo
         samples=samples,
         exit_code=2 if isinstance(error, ConfigurationError) else 1,
         at=at,
+        local_rank=ranks.rank if (ranks := local_ranks.current()).size > 1 else None,
     )
 
 
 def write_failure(folder: Path, failure: Failure) -> None:
-    """Write the report to ``failures/<worker>.json`` in the job folder, unless that file already exists.
+    """Write the report to ``failures/<process>.json`` in the job folder, unless that file already exists.
 
     An error, such as a full disk, is only logged, because the worker must still exit with its own message.
     """
-    path = folder / "failures" / f"{failure.worker}.json"
+    path = folder / "failures" / f"{process_name(failure.worker, local_ranks.current().rank)}.json"
     try:
         path.parent.mkdir(exist_ok=True)
         if not path.exists():

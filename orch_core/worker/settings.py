@@ -11,7 +11,7 @@ from orch_core.contracts import codec, device_messages
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
 from orch_core.contracts.device_messages import DeviceBrief
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, slot_and_incarnation, worker_id
+from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, process_name, slot_and_incarnation, worker_id
 from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
 from orch_core.curves import shared_buffer
 from orch_core.local import exit_report, local_ranks
@@ -32,7 +32,7 @@ class WorkerSettings:
     token: str = ""
     host: str = LOOPBACK  # the address at which other workers reach this one
     tls_token: str = ""  # the token if connections to other hosts are encrypted, else empty
-    slot: int = 0  # the local index among the workers of this host
+    slot: int = 0  # the local index of this process on its host, which selects its device
     summary: Path | None = None  # where to write the summary under plain Python
     started_at: float = field(default_factory=time.time)
     exit_report: str = ""  # the path of the file for a last report to the agent
@@ -44,6 +44,11 @@ class WorkerSettings:
     @property
     def alone(self) -> bool:
         return self.folder is None
+
+    @property
+    def process(self) -> str:
+        """The name of this process's files in the job folder."""
+        return process_name(self.worker, self.local_rank)
 
     @property
     def insecure(self) -> bool:
