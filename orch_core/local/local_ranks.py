@@ -3,9 +3,9 @@
 The process with local rank 0 is the member: only it talks to the leader and takes part in barriers. The others run the
 same script and follow its decisions. Their script threads meet at the same places in the same order, in three ways::
 
-    ranks.decided(place, act)       rank 0 calls `act`, and all get its result
-    ranks.gather(place, value)      all get everybody's value
-    with ranks.together(place):     all use their own links; if the view ends for one of them, it ends for all
+    ranks.decided(place, act)               rank 0 calls `act`, and all get its result; rank 0 does not wait
+    ranks.gather(place, value)              all get everybody's value
+    ranks.combined(place, value, combine)   rank 0 calls `combine` with everybody's value, and all get its result
 
 Every meeting is named, and ranks that arrive at different places fail with a LoopError instead of hanging. Never meet
 while holding a lock that a control thread needs. In a worker with one process, meetings cost nothing.
@@ -19,14 +19,13 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
 from typing import Any, NoReturn, TypeVar
 
 import tenacity
 
-from orch_core.contracts.errors import LoopError, ViewBroken
+from orch_core.contracts.errors import LoopError
 from orch_core.local import proc
 
 RANK_VARIABLE = "ORCH_LOCAL_RANK"
@@ -39,6 +38,7 @@ _CREDENTIALS = struct.Struct("iII")  # the kernel's struct ucred: process, user 
 _GREETING = struct.Struct("<II")  # the caller's rank, and which of its channels this is
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 
 class LocalRanks:
@@ -53,46 +53,35 @@ class LocalRanks:
         self.rank, self.size = rank, size
         self.controls = tuple(controls)  # only one thread may read each of them; send with `post`
         self.pids: Sequence[int] = ()  # by rank
-        self.on_broken: Callable[[], None] = lambda: None  # makes the other ranks stop waiting for their links
         self._scripts = tuple(scripts)
         self._posting = threading.Lock()
 
     def decided(self, place: str, act: Callable[[], T]) -> T:
-        """Call `act` on rank 0 only, and return its result on all ranks. If it raises ViewBroken, all ranks do."""
-        if self.size == 1:
-            return act()
+        """Call `act` on rank 0 only, and return its result on all ranks."""
         if self.rank:
-            broken, value = self._receive(0, place)
-            if broken is not None:
-                raise ViewBroken(broken)
-            return value  # type: ignore[no-any-return]
-        try:
-            value = act()
-        except ViewBroken as error:
-            self._send(place, (str(error), None))
-            raise
-        self._send(place, (None, value))
+            return self._receive(0, place)  # type: ignore[no-any-return]
+        value = act()
+        if self.size > 1:
+            self._send(place, value)
         return value
 
     def gather(self, place: str, value: T) -> list[T]:
         """Return the `value` of every rank, in order, on all ranks."""
+        return self.combined(place, value, list)
+
+    def combined(self, place: str, value: T, combine: Callable[[list[T]], R]) -> R:
+        """Call `combine` on rank 0 with the `value` of every rank, in order, and return its result on all ranks."""
         if self.size == 1:
-            return [value]
+            return combine([value])
         if self.rank:
             self._send(place, value)
-        return self.decided(place, lambda: [value, *(self._receive(at, place) for at in range(self.size - 1))])
+        others = range(self.size - 1)
+        return self.decided(place, lambda: combine([value, *(self._receive(at, place) for at in others)]))
 
-    @contextmanager
-    def together(self, place: str) -> Iterator[None]:
-        """Raise ViewBroken on all ranks if the block raises it on any. All ranks wait for each other at its end."""
-        try:
-            yield
-        except ViewBroken as error:
-            self.on_broken()
-            self.gather(place, str(error) or "the view has ended")
-            raise
-        if why := next(filter(None, self.gather(place, "")), ""):
-            raise ViewBroken(why)
+    def have_arrived(self, within_s: float) -> bool:
+        """On rank 0, return whether all other ranks reach their next `gather` or `combined` in time; elsewhere True."""
+        until = time.monotonic() + within_s
+        return bool(self.rank) or all(channel.poll(max(0.0, until - time.monotonic())) for channel in self._scripts)
 
     def post(self, message: object) -> None:
         """Send `message` from any thread to the control threads of the other ranks, or from those to that of rank 0."""

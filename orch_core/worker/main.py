@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 
 from orch_core import failpoints, plugins, telemetry
 from orch_core.contracts.cluster_state import Failure
@@ -27,19 +28,22 @@ from orch_core.local import (
 )
 from orch_core.local.shared_memory import attach
 from orch_core.protocol.worker.member import is_failure
-from orch_core.worker import accelerator, missing_init, script_errors
+from orch_core.worker import missing_init, script_errors
 from orch_core.worker.device_lifecycle import DeviceGuard
 from orch_core.worker.internals import import_hooks
 from orch_core.worker.run import attach as attach_run
 from orch_core.worker.script_loader import program
 from orch_core.worker.session import Session
 from orch_core.worker.settings import WorkerSettings, read_settings
-from orch_core.worker.view.control_thread import ControlThread, ignore_signal
+from orch_core.worker.view.control_thread import ControlThread, ExitProcess, ignore_signal
+from orch_core.worker.view.local_rank_thread import LocalRankThread
+from orch_core.worker.view.lockstep_bridges import FirstRankBridge, OtherRankBridge
 from orch_core.worker.view.shared_thread_state import ControlBridge
 
 LINGER_S = 5.0  # for threads and exporters that still run when the script has ended
 FLUSH_S = 0.2
 
+Control = ControlThread | LocalRankThread
 
 logger = logging.getLogger(__name__)
 
@@ -63,21 +67,43 @@ def main(argv: Sequence[str]) -> int:
     _show_stacks_on_signal(setting)
     setenv_race_workaround.make_safe()
     ranks = local_ranks.connect(setting.local_rank, setting.spec.procs_per_worker, setting.local_address)
-    with plugins.exporting_if_possible(setting.spec, setting.worker, "worker") as flush:
-        bridge = ControlBridge.of(setting.spec)
-        control = ControlThread(setting, bridge, lambda code, reason: leave(setting, code, reason, flush))
-        control.start(_signals())
+    with _exporting(setting) as flush:
+        bridge, control = _start_control(setting, ranks, lambda code, reason: leave(setting, code, reason, flush))
         session = Session(setting, bridge, guard)
-        _set_rank_variables(setting)
+        _set_rank_variables(setting, guard)
         attach_run(session)
         if setting.spec.integrations:
             import_hooks.watch(session.seed_all)
         code = _execute(setting, control, session, argv)
-        control.update_exit_report()
+        if isinstance(control, ControlThread):
+            control.update_exit_report()
         if not code:
             ranks.await_exits()
         _end_soon(code)
     return code
+
+
+def _exporting(setting: WorkerSettings) -> AbstractContextManager[Callable[[], None]]:
+    """Return the context in which telemetry is exported. Only local rank 0 exports, under the worker's name."""
+    if setting.local_rank:
+        return plugins.exporting(None)
+    return plugins.exporting_if_possible(setting.spec, setting.worker, "worker")
+
+
+def _start_control(
+    setting: WorkerSettings, ranks: local_ranks.LocalRanks, exit_process: ExitProcess
+) -> tuple[ControlBridge, Control]:
+    """Start the control thread that this process needs as its worker's only process, as rank 0 or as another rank."""
+    if ranks.rank:
+        replica = OtherRankBridge(setting.spec, ranks)
+        thread = LocalRankThread(setting, replica, ranks, exit_process)
+        thread.start(_signals())
+        ranks.gather("listening", thread.port)
+        return replica, thread
+    bridge = ControlBridge.of(setting.spec) if ranks.size == 1 else FirstRankBridge(setting.spec, ranks)
+    control = ControlThread(setting, bridge, exit_process, tuple(ranks.gather("listening", 0)[1:]))
+    control.start(_signals())
+    return bridge, control
 
 
 def _configure_logging() -> None:
@@ -94,13 +120,14 @@ def _configure_logging() -> None:
         ours.setLevel(level)
 
 
-def _set_rank_variables(setting: WorkerSettings) -> None:
+def _set_rank_variables(setting: WorkerSettings, guard: DeviceGuard) -> None:
     """Set RANK and LOCAL_RANK, by which some scripts decide which process writes files and which device to use.
     WORLD_SIZE is not set, because the script does not split any work, and libraries that find it would look for a
     process group."""
-    os.environ["RANK"] = str(setting.place)
-    device = accelerator.own(setting.slot)
-    os.environ["LOCAL_RANK"] = str(setting.place if device.type == "cpu" else device.index)
+    rank = setting.place * setting.spec.procs_per_worker + setting.local_rank
+    os.environ["RANK"] = str(rank)
+    device = guard.device
+    os.environ["LOCAL_RANK"] = str(rank if device.type == "cpu" else device.index)
 
 
 def _hold_lifeline() -> None:
@@ -132,7 +159,7 @@ def _show_stacks_on_signal(setting: WorkerSettings) -> None:
     if setting.folder is None:
         return
     try:
-        stack_dump_signal.write_on_signal(stack_dump_signal.path_of(setting.folder, setting.worker))
+        stack_dump_signal.write_on_signal(stack_dump_signal.path_of(setting.folder, setting.process))
     except OSError as error:
         logger.warning("event=no-stacks why=%r", str(error))  # the agent sees that there is no handler
 
@@ -152,7 +179,7 @@ def leave(setting: WorkerSettings, code: int, reason: str, flush: Callable[[], N
     os._exit(code)
 
 
-def _execute(setting: WorkerSettings, control: ControlThread, session: Session, argv: Sequence[str]) -> int:
+def _execute(setting: WorkerSettings, control: Control, session: Session, argv: Sequence[str]) -> int:
     try:
         run = program(argv)
         with missing_init.refused(session):
@@ -172,7 +199,7 @@ def _execute(setting: WorkerSettings, control: ControlThread, session: Session, 
     return 0
 
 
-def _fail(setting: WorkerSettings, control: ControlThread, session: Session, error: BaseException) -> int:
+def _fail(setting: WorkerSettings, control: Control, session: Session, error: BaseException) -> int:
     if local_ranks.current().has_lost_one():  # which a collective reports as an exception
         time.sleep(local_ranks.KILLED_WITHIN_S)
     if session.guard is not None:

@@ -232,7 +232,7 @@ class Session:
 
     def joins(self) -> bool:
         """Return whether this worker is joining a running job. If so, announce the worker so that it can catch up."""
-        if not self._bridge.job_runs():
+        if not local_ranks.current().decided("joining", self._bridge.job_runs):
             return False
         self._announce(None)
         return True
@@ -282,6 +282,7 @@ class Session:
         parameters = zip(self.prepared.names, map(local_shards.local, self.prepared.parameters), strict=True)
         layout = Layout.of(parameters, spec.bucket_bytes, aligned=strategy.is_mean)
         buffers = BufferLayout.of((buffer.name, buffer.tensor) for buffer in self.prepared.buffers)
+        transport = "links" if spec.procs_per_worker > 1 else spec.transport
         overlap = "off" if self.prepared.is_sharded or spec.procs_per_worker > 1 else spec.overlap
         return GradientReducer(
             strategy,
@@ -291,7 +292,7 @@ class Session:
             seed=spec.seed,
             shards=spec.shards,
             carries=bool(self.carried.names),
-            options=TransportOptions(spec.transport, overlap, self.setting.insecure, str(self.setting.folder)),
+            options=TransportOptions(transport, overlap, self.setting.insecure, str(self.setting.folder)),
         )
 
     # ---------------------------------------------------------------- the end of the process

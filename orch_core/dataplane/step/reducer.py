@@ -46,6 +46,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import replace
 from functools import partial
 from itertools import chain
+from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -74,6 +75,11 @@ from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group
 from orch_core.dataplane.wire.tcp_framing import Kind, UnexpectedFrame
 from orch_core.dataplane.wire.tree_exchange import tell_all
 from orch_core.protocol.sharding.summation_tree import maximal
+
+#: Takes the functions that run a step's rounds and its barrier, and returns the barrier's parts.
+Lockstep: TypeAlias = Callable[
+    [Callable[[], BarrierPart], Callable[[BarrierPart], tuple[BarrierPart, ...]]], tuple[BarrierPart, ...]
+]
 
 
 class GradientReducer:
@@ -266,6 +272,7 @@ class GradientReducer:
         ended_in: int = 0,
         summed: Callable[[], None] = lambda: None,
         keep: bool = False,
+        lockstep: Lockstep | None = None,
     ) -> Decision:
         """Run all rounds of the open step, and then its barrier.
 
@@ -277,6 +284,7 @@ class GradientReducer:
             ended_in: The view number to record in the decision.
             summed: Called between the rounds and the barrier. If it raises, this member sends no barrier part.
             keep: Whether the sums are needed even if there is only one shard.
+            lockstep: In a worker with several processes, runs the rounds on all of them and the barrier on one.
 
         Returns:
             The step's Results, or only its Decision if the only shard's gradients and buffers already are the results.
@@ -296,32 +304,46 @@ class GradientReducer:
         if group is not self.transport.group:
             self.enter_view(group)
         self._open.keep(deal[me])
-        try:
+
+        def run_rounds() -> BarrierPart:
             if self._waiting is None:
-                context = self._context(deal, me, report.cursor)
-                self._open.stand_in(self._reduces(None, {}))
-                is_timed = len(context.hosts) > 1 and self._open.means
-                began = (time.perf_counter(), time.thread_time()) if is_timed else None
-                self._open.run_rounds(context, self.transport)
-                if began is not None:
-                    self.overlap.measured(time.perf_counter() - began[0], time.thread_time() - began[1])
-            summed()
-            part = self._open.part(
-                me, self.state_shards, report, forms=self.transport.say(), misled=self.overlap.has_misled
-            )
-            parts = self._run_barrier(part, group)
-            self.transport.hear([one.forms for one in parts])
-            if any(one.misled for one in parts):
-                self.overlap.give_up()
-        except UnexpectedFrame as error:
-            if not {Kind.EVALUATION, Kind.UPDATE}.isdisjoint((error.got.kind, *(key.kind for key in error.expected))):
-                raise CursorMismatch(error.peer) from error
-            raise StrategyError(
-                f"strategy {self.name}: members do not issue the same rounds in step {self._open.made}: {error}; every "
-                f"shard must issue the same rounds with the same shapes"
-            ) from error
+                self._run_rounds(self._context(deal, me, report.cursor))
+            forms = self.transport.say()
+            return self._open.part(me, self.state_shards, report, forms=forms, misled=self.overlap.has_misled)
+
+        def run_barrier(part: BarrierPart) -> tuple[BarrierPart, ...]:
+            try:
+                summed()
+                return self._run_barrier(part, group)
+            except UnexpectedFrame as error:
+                raise self._explain(error) from error
+
+        parts = run_barrier(run_rounds()) if lockstep is None else lockstep(run_rounds, run_barrier)
+        self.transport.hear([one.forms for one in parts])
+        if any(one.misled for one in parts):
+            self.overlap.give_up()
         decision = Decision(self.step, self.shards, parts, ended_in)
         return decision if self._waiting is not None else self._with_sums(decision)
+
+    def _run_rounds(self, context: RoundContext) -> None:
+        self._open.stand_in(self._reduces(None, {}))
+        is_timed = len(context.hosts) > 1 and self._open.means
+        began = (time.perf_counter(), time.thread_time()) if is_timed else None
+        try:
+            self._open.run_rounds(context, self.transport)
+        except UnexpectedFrame as error:
+            raise self._explain(error) from error
+        if began is not None:
+            self.overlap.measured(time.perf_counter() - began[0], time.thread_time() - began[1])
+
+    def _explain(self, error: UnexpectedFrame) -> CursorMismatch | StrategyError:
+        """Return the error that names the cause of an unexpected frame."""
+        if not {Kind.EVALUATION, Kind.UPDATE}.isdisjoint((error.got.kind, *(key.kind for key in error.expected))):
+            return CursorMismatch(error.peer)
+        return StrategyError(
+            f"strategy {self.name}: members do not issue the same rounds in step {self._open.made}: {error}; every "
+            f"shard must issue the same rounds with the same shapes"
+        )
 
     def _context(self, deal: ShardAssignment, me: int, cursor: Cursor | None) -> RoundContext:
         transport, mark = self.transport, 0 if cursor is None else cursor.mark

@@ -96,7 +96,8 @@ class Group:
     """The links to the other members of a view, with the I/O loop that drives them.
 
     Without a `tree`, all members are on one host and `links` has a link to each. Otherwise it needs only those to the
-    neighbours in `tree`, and `dial(peer)` must have any other one added to :attr:`ends`.
+    neighbours in `tree`, and `dial(peer)` must have any other one added to :attr:`ends`. Without `may_spin` the
+    group never waits busily, even if all members are on this host and it has a core for each.
     """
 
     def __init__(
@@ -105,6 +106,8 @@ class Group:
         links: Mapping[int, Link],
         tree: MemberTree | None = None,
         dial: Callable[[int], None] | None = None,
+        *,
+        may_spin: bool = True,
     ) -> None:
         self.me = me
         self.tree = tree or member_tree((tuple(range(len(links) + 1)),))
@@ -116,7 +119,7 @@ class Group:
         self._at_abort: list[Callable[[], None]] = []
         self._waits: list[tuple[int, int]] = []
         is_here = all(link.neighbour for link in links.values())
-        self._spinning = Spinning() if is_here and has_cores_for(self.members) else None
+        self._spinning = Spinning() if may_spin and is_here and has_cores_for(self.members) else None
 
     @property
     def members(self) -> int:

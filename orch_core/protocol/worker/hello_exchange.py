@@ -40,13 +40,14 @@ class Hello:
     short_position: Position  # without the shards that `first_shards` stands for
     store: int = 1  # identifies its checkpoint store; equal numbers mean a shared store, 0 means none
     first_shards: int = 0  # if not 0, `shard_state` is the shards below this number, as without per-shard state
+    ports: tuple[int, ...] = ()  # on which its local ranks 1, 2, ... listen
 
     @classmethod
-    def of(cls, sender: WorkerId, position: Position, store: int = 1) -> "Hello":
+    def of(cls, sender: WorkerId, position: Position, store: int = 1, ports: tuple[int, ...] = ()) -> "Hello":
         count = len(position.shard_state)
         if position.shard_state != _first(count):
-            return cls(sender, position, store)
-        return cls(sender, replace(position, shard_state=()), store, count)
+            return cls(sender, position, store, ports=ports)
+        return cls(sender, replace(position, shard_state=()), store, count, ports)
 
     @property
     def position(self) -> Position:

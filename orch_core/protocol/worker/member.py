@@ -90,6 +90,7 @@ class Member:
     model: tuple[str, ...] = ()
     store: int = 1
     radix: int = RADIX
+    ports: tuple[int, ...] = ()  # see Hello
 
     view: View | None = None  # the newest one adopted
     hello: Hello | None = None  # the newest one that it has given
@@ -297,7 +298,7 @@ class Member:
             position = replace(
                 position, applied=BEFORE_FIRST_STEP
             )  # a member of view 1 holds State(0) if it skipped that
-        self._state, self.hello = "greeting", Hello.of(self.me, position, self.store)
+        self._state, self.hello = "greeting", Hello.of(self.me, position, self.store, self.ports)
         self._hellos.give(self.hello)
         return self._dial_neighbours(now) + self._relay() + self._open_if_complete()
 
@@ -423,7 +424,8 @@ class Member:
         if plan is None:
             return []  # no member holds state, so only another view can help
         plan = replace(plan, returns=self.returns or (self.has_caught_up and view.fresh))
-        plan = replace(plan, stores=tuple(hellos[w].store for w in view.workers))
+        ordered = [hellos[worker] for worker in view.workers]
+        plan = replace(plan, stores=tuple(one.store for one in ordered), ports=tuple(one.ports for one in ordered))
         self._state, self._begins = "open", plan.step
         self._links = LinkDeadlines(ON_DEMAND_DEADLINE_S)
         return [OpenGroup(plan)]

@@ -487,6 +487,25 @@ class Stepper:
             return Restore(self.restore)
         return Wait()
 
+    def adopt(self, task: Task) -> Task:
+        """Do what :meth:`next` did on local rank 0 when it returned `task`, and return the task for this process.
+
+        This is for the steppers of a worker's other processes, on which :meth:`next` and :meth:`close` are never
+        called. They compute the shard assignments themselves, so a :class:`Reduce` need not carry one.
+        """
+        match task:
+            case EnterView(plan, links):
+                self.offer(plan, links)
+                return self._enter_view()
+            case Reduce(step, _, index):
+                assert self._deals is not None
+                return Reduce(step, self._deals.dealt(step), index)
+            case TakeBeside(step):
+                self._received = Step(step - 1)
+            case Over():
+                self.over = self.over or "stop"
+        return task
+
     @property
     def _may_be_saved(self) -> bool:
         """Whether the state can be checkpointed now.

@@ -72,6 +72,7 @@ class Plan:
     returns: bool = False  # members that continued without this one may have saved a newer state
     informers: tuple[WorkerId, ...] = ()  # of each member in `behind`
     radix: int = RADIX
+    ports: tuple[tuple[int, ...], ...] = ()  # each member's, from its hello
 
     @cached_property
     def tree(self) -> ViewTree:

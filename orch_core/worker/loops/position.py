@@ -54,7 +54,7 @@ class LoopPosition:
 
     def continues(self) -> bool:
         """Return whether training may continue. After ``run.stop()`` this waits for the other workers' answer."""
-        return not (self.is_over or (self._steps.stop_wanted and self._steps.stops_here()))
+        return not (self.is_over or self._steps.is_stopping())
 
     def resume_cursor(self) -> Cursor:
         """Return the cursor at which a resumed job would continue if training ended now."""

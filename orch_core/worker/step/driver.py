@@ -15,6 +15,7 @@
 `member_connections.py` (connections to the members) and `step_end.py` (a step's results).
 """
 
+import hashlib
 import logging
 import time
 import zlib
@@ -29,12 +30,13 @@ from torch import Tensor
 from orch_core import failpoints
 from orch_core.contracts.cluster_state import Finished, Training
 from orch_core.contracts.cursor import Cursor, ExchangeKind
-from orch_core.contracts.errors import ViewBroken
+from orch_core.contracts.errors import ConfigurationError, ViewBroken
 from orch_core.contracts.ids import GlobalStep, Shard, Step, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
 from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.wire.peer_links_poll_loop import WAIT_NS, WAITS_LIMIT
+from orch_core.local import local_ranks
 from orch_core.protocol.checkpoint.part_writers import alone
 from orch_core.protocol.worker.stepper import (
     ApplyBeside,
@@ -105,6 +107,8 @@ class StepDriver:
             self._stepper: Stepper = stepper  # read without the lock: only this thread advances it
         self._state = HeldState(spec, bridge, stepper, prepared, checkpoints, carried, curves)
         self._links = Links(bridge, stepper)
+        self._ranks = local_ranks.current()
+        self._lockstep = self._links.agreement.finish_step if self._ranks.size > 1 else None
         self.carried, self.curves = carried, curves
         self.exactness, self.epoch = self._state.exactness, self._state.epoch
         self.work = Work()
@@ -185,6 +189,11 @@ class StepDriver:
         self.carried.cut(reducer.shards)
         self.gradients = Gradients(prepared, remember_error)
         state.owners = Owners(reducer.strategy, reducer.name, prepared, bridge, self.update)
+        if self._ranks.size > 1 and (not reducer.strategy.is_mean or state.owners.names):
+            raise ConfigurationError(
+                f"--sync {reducer.name} does not work with --procs-per-worker yet: use the default strategy, or run a "
+                f"script with its own gradient exchange under `orch torchrun`"
+            )
         self._end = StepEnd(
             self._spec, bridge, self._stepper, prepared, self.gradients, state, self._links, self._checkpoints
         )
@@ -232,17 +241,17 @@ class StepDriver:
         if self.cursor.is_epoch_start or self.cursor.epoch:
             self._state.arrival.show(self._prepared, is_epoch_start=self.cursor.is_epoch_start)
 
-    def stops_here(self) -> bool:
-        """Return whether training ends with the last applied step, after the script has called ``run.stop()``.
+    def is_stopping(self) -> bool:
+        """Return whether training ends with the last applied step, because the script has called ``run.stop()``.
 
-        This waits for the other members. If one of them is already in the next step, training ends with that step.
+        A call in any process of this worker counts. After one, this waits for the other members. If one of them is
+        already in the next step, training ends with that step.
         """
-        if (
-            self.applied is None
-            or self.applied < 0
-            or self._stepper.end_at is not None
-            or self.epoch.is_fast_forwarding
-        ):
+        if self._ranks.size > 1:
+            self.stop_wanted = self._ranks.combined("the end of a batch", self.stop_wanted, any)
+        if not self.stop_wanted or self.applied is None or self.applied < 0 or self.epoch.is_fast_forwarding:
+            return False
+        if self._ranks.decided("run.stop()", lambda: self._stepper.end_at is not None):
             return False
         self._bridge.tell_now(stops=self.applied)
         with self._bridge as stepper:
@@ -330,11 +339,15 @@ class StepDriver:
 
         If a member dies now, another one must write that member's part of the checkpoint, too.
         """
-        if self._checkpoints.needs_state():
+
+        def needs_state() -> bool:
+            return self._ranks.combined("the last checkpoint", self._checkpoints.needs_state(), any)
+
+        if needs_state():
             self._bridge.tell_now(doing="writing the last checkpoint")
             with self._bridge as stepper:
                 stepper.serve()
-            while self._checkpoints.needs_state():
+            while needs_state():
                 if (task := self._bridge.next_within(POLL_S)) is not None:
                     self._try_in_view(partial(self._do, task))
             self._bridge.clear_doing()
@@ -397,6 +410,7 @@ class StepDriver:
             self._state.begin_exchange(task.step)
         self.work.before = before
         self._bridge.clear_doing()
+        self._await_local_ranks()
         with self._bridge as stepper:
             stepper.enter(learns=False)
 
@@ -439,8 +453,18 @@ class StepDriver:
         if self.work.members_cursor not in (None, self.cursor):
             self.give_way(f"it is at {self.cursor}, the members at {self.work.members_cursor}")
         self.gradients.begin_step()
+        if self._ranks.size > 1 and (self.cursor.size < self.cursor.shards or not self.shards_wanted(self.next_step)):
+            self._await_local_ranks()  # otherwise they meet in a pass
         with self._bridge as stepper:
             stepper.enter()
+
+    def _await_local_ranks(self) -> None:
+        """Wait for this worker's other processes before a step is entered.
+
+        To the leader, a member that is in a step but in no pass waits for others. If one of its own scripts hung, it
+        would then not be suspected.
+        """
+        self._ranks.gather("entering a step", None)
 
     def run_step(self, is_empty: Callable[[Shard], bool] = lambda shard: False) -> Iterator[Shard]:
         """Run the step that was entered: yield each shard to compute, then reduce, pass the barrier and apply.
@@ -470,7 +494,14 @@ class StepDriver:
                         sent_before = 0 if group is None else group.bytes_sent
                         # 2. Reduce the gradients with all members. 3. Exchange the reports in the barrier.
                         results = reducer.finish(
-                            assignment, me, group, report, ended_in=end.view, summed=end.before_barrier, keep=keep
+                            assignment,
+                            me,
+                            group,
+                            report,
+                            ended_in=end.view,
+                            summed=end.before_barrier,
+                            keep=keep,
+                            lockstep=self._lockstep,
                         )
                         work.count_traffic(group, sent_before)
                         # 4. Apply: write the mean gradient to `.grad`, and advance the cursor.
@@ -583,9 +614,9 @@ class StepDriver:
                 state.reducer.enter_view(group, [member.address for member in plan.view.members])
                 state.enter_view(plan, lost)
             case Give():
-                state.give(task, links.to_others)
+                state.give(task, links)
             case Take():
-                if state.take(task, links.to_others) and not state.is_joinable:
+                if state.take(task, links) and not state.is_joinable:
                     why = "only workers that have begun the epoch can continue from its state of"
                     self.give_way(f"{why} {self.cursor}")  # a job does not pause here, so it joined otherwise
             case TakeBeside(_, snapshot):
@@ -595,12 +626,13 @@ class StepDriver:
             case SaveAlone():
                 self._save_alone()
             case LookBack():
-                if name := self._checkpoints.newer_than(self.made, self._stepper.ended_in):
+                look = partial(self._checkpoints.newer_than, self.made, self._stepper.ended_in)
+                if name := self._ranks.decided("looking for a newer checkpoint", look):
                     self.give_way(f"other workers have continued without it, and have saved {name}")
                 with self._bridge as stepper:
                     stepper.looked_back()
             case MoveState():
-                state.move(task, links.to_others)
+                state.move(task, links)
             case ApplyBeside(_, results):
                 self._end.apply_received(results, self.work)
             case _:
@@ -618,7 +650,8 @@ class StepDriver:
             return
         self._bridge.tell_now(doing="saving its state, because it has to exit")
         snapshot = partial(self._state.snapshot, self._final_cursor)
-        if name := self._checkpoints.save_alone(alone(plan.me, plan.view.number), snapshot):
+        name = self._checkpoints.save_alone(alone(plan.me, plan.view.number), snapshot)
+        if self._ranks.decided("saving before the exit", lambda: bool(name)):
             self._bridge.end_with(name)
         self._bridge.clear_doing()
 
@@ -627,8 +660,10 @@ class StepDriver:
 
         The state from the start of the step is still available, because whatever passes change in it can be restored.
         Nothing is written if an optimizer has stepped in this batch, optimizer state is sharded, or no worker could
-        resume from this position.
+        resume from this position. Nor is it with several processes, because the others may be inside a collective.
         """
+        if self._ranks.size > 1:
+            return
         plan, applied = self._stepper.plan, self.applied
         if self._stepper.entered is None or plan is None or applied is None or applied < 0 or self.gradients.stepped:
             return
@@ -662,9 +697,10 @@ class StepDriver:
         inexact = self.exactness.why or ("" if self._state.reducer.strategy.deterministic else NOT_DETERMINISTIC)
         if not inexact and not accelerator.is_exact(self._prepared.parameters):
             inexact = KERNELS_VARY
+        digests = self._ranks.gather("the end of training", self._state.capture().sha256())
         return Finished(
             steps=self.made,
-            digest=self._state.capture().sha256(),
+            digest=digests[0] if len(digests) == 1 else hashlib.sha256("".join(digests).encode()).hexdigest(),
             weights_sha256=weights_sha256(self._prepared.models),
             final=history.means | history.outer,
             training=history.training,

@@ -8,9 +8,11 @@ from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.wire.peer_links_poll_loop import Group, LinkLost
+from orch_core.local import local_ranks
 from orch_core.protocol.worker.stepper import Stepper
 from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.diagnostics.divergence_messages import StatesDiffer, describe_peer_position
+from orch_core.worker.step.local_agreement import LocalAgreement
 from orch_core.worker.view.shared_thread_state import ControlBridge
 
 MISMATCH_LIMIT = 3  # cursor mismatches with one member before the job fails; by then the leader knows of them
@@ -22,12 +24,16 @@ class Links:
     def __init__(self, bridge: ControlBridge, stepper: Stepper) -> None:
         self._bridge, self._stepper = bridge, stepper
         self.group: Group | None = None  # None: there is no view, or no other member
+        self._ranks = local_ranks.current()
+        self.agreement = LocalAgreement(self._ranks, self._report)
         # the member whose cursor differed in the open step, and how often
         self._mismatch: tuple[WorkerId, int] | None = None
 
     @property
     def is_first(self) -> bool | None:
         """Whether this worker is the view's lowest member, which prints messages for all; None before a view."""
+        if self._ranks.rank:
+            return False
         if self._stepper.plan is None:
             return False if self._stepper.follows else None
         return self._stepper.plan.index == 0
@@ -53,16 +59,20 @@ class Links:
 
         Returns the intervals in which this worker has waited for members, for `Work.waits`.
         """
-        plan, group, self.group = self._stepper.plan, self.group, None
-        if plan is not None:
-            peer, silent = (error.peer, error.silent) if isinstance(error, LinkLost) else (None, False)
-            quiet = group.quiet() if group is not None else frozenset[int]()
-            self._bridge.lose(plan.view.number, peer, silent=silent, quiet=quiet)
+        if not self._ranks.rank:  # another rank reports only errors of its own, and does so before the ranks meet
+            self._report(error)
+        group, self.group = self.group, None
         if group is None:
             return []
         waits = group.take_waits()
         group.close()  # only now: until here the control thread may inspect the sockets for silent members
         return waits
+
+    def _report(self, error: ViewBroken) -> None:
+        if (plan := self._stepper.plan) is not None:
+            peer, silent = (error.peer, error.silent) if isinstance(error, LinkLost) else (None, False)
+            quiet = self.group.quiet() if self.group is not None else frozenset[int]()
+            self._bridge.lose(plan.view.number, peer, silent=silent, quiet=quiet)
 
     def report_mismatch(self, error: CursorMismatch, step: GlobalStep, here: Cursor) -> None:
         """Report to the leader that another member's script is at a different position.

@@ -8,6 +8,7 @@ import logging
 import sys
 import time
 from dataclasses import replace
+from functools import partial
 
 from orch_core import failpoints, telemetry
 from orch_core.contracts.cursor import ExchangeKind, Resharding
@@ -16,6 +17,7 @@ from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobSpec
 from orch_core.dataplane.step.barrier import MemberReport, means_of
 from orch_core.dataplane.step.step_results import Decision, Results
+from orch_core.local import local_ranks
 from orch_core.protocol.worker.stepper import Fetch, Stepper
 from orch_core.worker.checkpoint.writer import Checkpoints
 from orch_core.worker.diagnostics.divergence_messages import StatesDiffer, describe_mismatch, what_differs
@@ -115,7 +117,8 @@ class StepEnd:
     def apply_fetched(self, task: Fetch, work: Work) -> None:
         """Receive the step's results from a member that has already applied it, and apply them. Raises ViewBroken."""
         links, reducer = self._links.to_others, self._state.reducer
-        blob = state_transfers.fetch(links, task)
+        together = self._links.agreement.together
+        blob = together("fetching a step's results", partial(state_transfers.fetch, links, task))
         keep = self._state.wants_results
         if task.whole:
             results = reducer.finish_from(Results.decode(blob))
@@ -124,12 +127,13 @@ class StepEnd:
             if (keep or task.on_to) and self._state.cursor.kind is ExchangeKind.UPDATE:
                 results = self._with_values(results)
             if task.on_to:
-                state_transfers.pass_on(links, task.step, results, task.on_to)
+                pass_on = partial(state_transfers.pass_on, links, task.step, results, task.on_to)
+                together("forwarding a step's results", pass_on)
         self._apply(results, work, keep=keep)
 
     def apply_received(self, results: Results, work: Work) -> None:
         """Apply the results that a member has sent to this joiner outside the view."""
-        if work.rehearsed:
+        if work.rehearsed and not local_ranks.current().rank:  # a barrier carries only rank 0's checksums
             self._compare_rehearsal(results, work)
         keep = self._state.wants_results
         self._apply(self._state.reducer.finish_from(results), work, keep=keep, beside=True)
@@ -164,14 +168,15 @@ class StepEnd:
         if results.strays and plan is not None:
             raise StatesDiffer(describe_mismatch(results, plan.view.workers, made))
         shards, cut = reducer.state_shards_when_applied, self._next_resharding(results)
-        with self._bridge as stepper:
-            if beside:
-                now = time.monotonic()
-                stepper.apply_beside(step, results.costs, stop=results.stop, now=now, cut=cut, ended_in=ended_in)
-            elif not stepper.apply(
-                step, shards, results.costs, stop=results.stop, cut=cut, ended_in=ended_in, keeps=keep
-            ):
-                return
+        costs, stop = results.costs, results.stop
+        if beside:
+            with self._bridge as stepper:
+                stepper.apply_beside(step, costs, stop=stop, now=time.monotonic(), cut=cut, ended_in=ended_in)
+        elif not self._bridge.agreed(
+            "applying a step",
+            lambda stepper: stepper.apply(step, shards, costs, stop=stop, cut=cut, ended_in=ended_in, keeps=keep),
+        ):
+            return
         self._links.agree()
         evaluated, work.gathered = None, [part.said for part in results.parts]
         if state.cursor.kind is ExchangeKind.EVALUATION:

@@ -8,6 +8,7 @@ cannot disturb it.
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from orch_core.checkpoints import manifests
 from orch_core.contracts.cursor import Cursor
@@ -15,7 +16,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, Shard, Step
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
 from orch_core.dataplane.step.reducer import GradientReducer
-from orch_core.dataplane.wire.peer_links_poll_loop import Group
+from orch_core.local import local_ranks
 from orch_core.protocol.worker.stepper import Give, MoveState, Stepper, Take
 from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.checkpoint.writer import Checkpoints
@@ -32,6 +33,7 @@ from orch_core.worker.step import state_transfers
 from orch_core.worker.step.curve_recorder import CurveRecorder
 from orch_core.worker.step.epoch_logged_values import EpochLog
 from orch_core.worker.step.incoming_state import IncomingState
+from orch_core.worker.step.member_connections import Links
 from orch_core.worker.view.shared_thread_state import ControlBridge
 
 logger = logging.getLogger(__name__)
@@ -218,30 +220,37 @@ class HeldState:
             self._checkpoints.origins,
         )
 
-    def give(self, task: Give, links: Group) -> None:
+    def give(self, task: Give, links: Links) -> None:
         """Send the state, or only the previous step's results, to the members that lack them. Raises ViewBroken."""
-        state_transfers.give(links, task, self.reducer, self.snapshot)
+        give = partial(state_transfers.give, links.to_others, task, self.reducer, self.snapshot)
+        links.agreement.together("sending a state", give)
         with self._bridge as stepper:
             stepper.given()
 
-    def move(self, task: MoveState, links: Group) -> None:
+    def move(self, task: MoveState, links: Links) -> None:
         """Send and receive the strategy state of shards that are reassigned to other members. Raises ViewBroken."""
         plan = self._stepper.plan
         assert plan is not None
-        state_transfers.exchange(links, task, self.reducer, plan.me, plan.view.workers)
+        exchange = partial(state_transfers.exchange, links.to_others, task, self.reducer, plan.me, plan.view.workers)
+        links.agreement.together("moving strategy state", exchange)
         with self._bridge as stepper:
             stepper.exchanged(task.step, self.reducer.state_shards)
 
     # ---------------------------------------------------------------- replacing the state
 
-    def take(self, task: Take, links: Group) -> bool:
+    def take(self, task: Take, links: Links) -> bool:
         """Receive the state from a member of the view.
 
         Return False if the view has ended meanwhile. Raises ViewBroken.
         """
-        new = state_transfers.take(links, task.step, task.donor)
-        with self._bridge as stepper:
-            taken = stepper.take(new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
+        receive = partial(state_transfers.take, links.to_others, task.step, task.donor)
+        new = links.agreement.together("receiving a state", receive)
+        taken = self._bridge.agreed(
+            "adopting a state",
+            lambda stepper: stepper.take(
+                new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in
+            ),
+        )
         if taken:
             self._read(new)
         return taken
@@ -259,6 +268,8 @@ class HeldState:
         """
         self._bridge.tell(doing="reading a checkpoint")
         stored = self._checkpoints.read(names, self._prepared.model)
+        if len({*local_ranks.current().gather("reading a checkpoint", stored and stored.name)}) > 1:
+            self._bridge.give_way("the processes of this worker have read different checkpoints")
         if stored is None:
             with self._bridge as stepper:
                 nobody_trains, stepper.restore = bool(stepper.restore), ()
@@ -276,11 +287,13 @@ class HeldState:
         expected = names[-1] not in (NEWEST, UNHEARD)
         read_older = expected and manifests.age_of(stored.name) < manifests.age_of(names[-1])
         self._bridge.tell(read_older=read_older, cursor=snapshot.history.cursor)
-        with self._bridge as stepper:
-            stateful, shards = snapshot.stateful, tuple(sorted(stored.shards))
-            owned, cut = self.owners.all, snapshot.cut
-            if not stepper.restored(snapshot.step, stateful=stateful, cut=cut, shard_state=shards, owned=owned):
-                return
+        step, stateful, shards = snapshot.step, snapshot.stateful, tuple(sorted(stored.shards))
+        owned, cut = self.owners.all, snapshot.cut
+        if not self._bridge.agreed(
+            "adopting a checkpoint",
+            lambda stepper: stepper.restored(step, stateful=stateful, cut=cut, shard_state=shards, owned=owned),
+        ):
+            return
         self._read(snapshot, whole=True)
         for state in stored.shards.values():
             self.reducer.import_shard(state)

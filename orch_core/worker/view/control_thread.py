@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Sequence, Set
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, assert_never
 
 from orch_core import recovery_spans, telemetry, telemetry_sampling
 from orch_core.contracts import codec
@@ -28,6 +28,7 @@ from orch_core.contracts.ids import ViewNumber, WorkerId, worker_order
 from orch_core.contracts.job import LARGE_JOB
 from orch_core.contracts.status import Progress, WorkerStatus
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
+from orch_core.local import local_ranks
 from orch_core.local.last_position_crash_note import write_view
 from orch_core.local.priority import raise_priority
 from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
@@ -67,6 +68,14 @@ from orch_core.rpc.leader_stream import LeaderStream
 from orch_core.worker import close_on_fork
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.device_watch import DeviceWatch
+from orch_core.worker.view.local_rank_messages import (
+    FeedEnded,
+    Received,
+    Report,
+    StatusFields,
+    Terminated,
+    read_messages,
+)
 from orch_core.worker.view.peers import Listener, Peers
 from orch_core.worker.view.recovery_clock import RecoveryClock
 from orch_core.worker.view.shared_thread_state import ControlBridge, Lost, Reading, Told
@@ -86,13 +95,16 @@ class ControlThread:
     """The background thread that handles a worker's membership and reports its status to the leader.
 
     Call ``start()`` from the main thread. `leave(code, reason)` must end the process at once, wherever the script is.
+    In a worker with several processes it runs on local rank 0, and `ports` are those on which the others listen.
     """
 
-    def __init__(self, setting: WorkerSettings, bridge: ControlBridge, leave: ExitProcess) -> None:
+    def __init__(
+        self, setting: WorkerSettings, bridge: ControlBridge, leave: ExitProcess, ports: tuple[int, ...] = ()
+    ) -> None:
         self._setting = setting
         self._bridge = bridge
         self._leave_process = leave
-        self._member = Member(setting.worker, setting.spec.shards, min_workers=setting.spec.min_workers)
+        self._member = Member(setting.worker, setting.spec.shards, min_workers=setting.spec.min_workers, ports=ports)
         self._thread = threading.Thread(target=self._run, name="orch-keeper", daemon=True)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._hint = asyncio.Event()
@@ -148,7 +160,8 @@ class ControlThread:
 
     def fail(self, failure: Failure) -> None:
         """Report the script's exception to the leader. The agent finds the same report in a file."""
-        self._failure = failure
+        if self._failure is None or failure.at < self._failure.at:  # of several local ranks, the first one counts
+            self._failure = failure
         self._status_due = True
         self.wake()
 
@@ -197,12 +210,14 @@ class ControlThread:
         loop.set_exception_handler(self._unhandled)
         self._loop, self._hint = loop, asyncio.Event()
         listener = Listener(self._happened, self._broken, self._reached, self._failed, self._voted)
-        peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token)
+        peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token, self._member.ports)
         self._peers = peers
         peers.start()
         close_on_fork.watch_ports(split(address)[1] for address in setting.coordinators)
         if self._signals is not None:
             loop.add_reader(self._signals.fileno(), self._signalled)
+        for channel in local_ranks.current().controls:
+            read_messages(channel, self._handle_report)
         self._started.set()
         given = (setting.coordinators, setting.token, setting.worker, setting.tls_token, setting.whereabouts)
         async with LeaderStream(*given) as stream:
@@ -493,6 +508,24 @@ class ControlThread:
             quiet = {present.workers[index] for index in lost.quiet if index < len(present.workers)}
             self._end_links(lost.view, named or others[0], lost.silent, quiet)
 
+    def _handle_report(self, report: Report) -> None:
+        """Handle a message from the control thread or the script of another local rank."""
+        match report:
+            case Lost():
+                if self._group is not None:  # otherwise that link broke because this worker closed its own
+                    self._lost(report)
+            case Received() | FeedEnded():
+                assert self._receiver is not None
+                self._receiver.hear(report)
+            case StatusFields(fields):
+                self._bridge.tell_now(**fields)
+            case Terminated():
+                self._begin_shutdown()
+            case Failure():
+                self.fail(report)
+            case _:
+                assert_never(report)
+
     def _last_heard(self, peer: WorkerId) -> float | None:
         if self._group is None or self._group[1] is None:
             return None
@@ -553,10 +586,13 @@ class ControlThread:
         except BlockingIOError:
             return
         if signal.SIGTERM in numbers:
-            self._last_hours.told_at = self._last_hours.told_at or time.monotonic()
-            own = signal.getsignal(signal.SIGTERM) is not ignore_signal
-            self._leave_due = time.monotonic() + (OWN_HANDLER_S if own else 0.0)
-            self._hint.set()
+            self._begin_shutdown()
+
+    def _begin_shutdown(self) -> None:
+        self._last_hours.told_at = self._last_hours.told_at or time.monotonic()
+        own = signal.getsignal(signal.SIGTERM) is not ignore_signal
+        self._leave_due = time.monotonic() + (OWN_HANDLER_S if own else 0.0)
+        self._hint.set()
 
     def _leave(self) -> None:
         if not self._member.leaving:

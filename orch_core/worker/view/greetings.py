@@ -14,6 +14,7 @@ from orch_core.protocol.worker.hello_exchange import Introduction
 from orch_core.protocol.worker.leaderless_timeouts import Vote
 
 LENGTH = struct.Struct("<I")
+PORT = struct.Struct("<H")
 READS_MEMORY, READS_SOCKET = b"\x01", b"\x00"  # the answers to a link that is dialled on demand
 
 V = TypeVar("V")
@@ -34,6 +35,12 @@ class Greeting:
     vote: Vote | None = None  # it is answered like a probe
     link: tuple[ViewNumber, WorkerId] | None = None  # the view and the sender of a link that is dialled on demand
     version: Literal[2] = 2
+    attempt: int = 0  # equal for the connections that a joiner's local ranks make to one member at one time
+
+
+def pack_ports(ports: tuple[int, ...]) -> bytes:
+    """Encode the ports of a member's other local ranks, which are its first answer to a joiner."""
+    return b"".join(map(PORT.pack, ports))
 
 
 def framed(body: bytes) -> bytes:

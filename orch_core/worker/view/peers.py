@@ -43,7 +43,15 @@ from orch_core.protocol.worker.member_events import (
     LinkWanted,
 )
 from orch_core.protocol.worker.view_plan import Plan
-from orch_core.worker.view.greetings import READS_MEMORY, READS_SOCKET, Greeting, exactly, framed, read_frame
+from orch_core.worker.view.greetings import (
+    READS_MEMORY,
+    READS_SOCKET,
+    Greeting,
+    exactly,
+    framed,
+    pack_ports,
+    read_frame,
+)
 from orch_core.worker.view.link_watch import LinkWatch
 from orch_core.worker.view.reachability_probe import ANSWER, Probe
 from orch_core.worker.view.state_sender import Feeds
@@ -83,8 +91,14 @@ class Peers:
     all hellos have arrived, and :meth:`drop` when the view is over.
     """
 
-    def __init__(self, host: str, token: str, listener: Listener, feeds: Feeds, tls_token: str = "") -> None:
-        """Start listening. `host` is the name by which other workers reach this one; for `tls_token`, see `JobFile`."""
+    def __init__(
+        self, host: str, token: str, listener: Listener, feeds: Feeds, tls_token: str = "", ports: tuple[int, ...] = ()
+    ) -> None:
+        """Start listening. `host` is the name by which other workers reach this one; for `tls_token`, see `JobFile`.
+
+        On local rank 0, `ports` are those on which the worker's other processes listen.
+        """
+        self._ports = ports
         self._token = token
         self._tls_token = tls_token
         self._feeds = feeds
@@ -131,10 +145,14 @@ class Peers:
         for peer in peers:
             self._views[view].waves[peer].put_nowait((frame, wave.last))
 
-    def open_group(self, plan: Plan) -> Group:
-        """Return the group for a view whose hellos are complete. It must close the sockets, which stay watched."""
+    def open_group(self, plan: Plan, *, is_greeted: bool = True) -> Group:
+        """Return the group for a view whose hellos are complete. It must close the sockets, which stay watched.
+
+        Local ranks above 0 have not greeted anybody, so they dial all of their links on demand.
+        """
         number, index_of, loop = plan.view.number, plan.tree.index_of, asyncio.get_running_loop()
-        ours, neighbours = self._views[number], plan.tree.neighbours(plan.me)
+        ours = self._views.setdefault(number, _ViewLinks())
+        neighbours = plan.tree.neighbours(plan.me) if is_greeted else ()
 
         def want(peer: int) -> None:
             try:
@@ -143,7 +161,8 @@ class Peers:
                 group.abort()  # the control thread has ended
 
         first = {index_of[peer]: Link(ours.dialled[peer], *ours.arrived[peer]) for peer in neighbours}
-        group = Group(plan.index, first, plan.tree.indices, want if len(first) + 1 < len(index_of) else None)
+        dial = want if len(first) + 1 < len(index_of) else None
+        group = Group(plan.index, first, plan.tree.indices, dial, may_spin=is_greeted and not self._ports)
         ours.group = plan, group
         for peer in ours.arrived.keys() - neighbours:
             self._hand_over(ours, peer)
@@ -193,7 +212,9 @@ class Peers:
             self._accept_link(*link, sock, greeting)
         elif joiner is not None:
             logger.info("event=followed follower=%s had=%s", joiner, greeting.had)
-            self._feeds.accept(joiner, sock, greeting.had)
+            if self._ports:
+                _answer(sock, pack_ports(self._ports))
+            self._feeds.accept(joiner, sock, greeting.had, greeting.attempt)
         else:
             with sock:
                 _answer(sock, ANSWER)

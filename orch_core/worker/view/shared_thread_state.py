@@ -139,6 +139,7 @@ class ControlBridge:
         self._job_runs: bool | None = None  # the job has a view or a checkpoint; None: no cluster state yet
         self.news = News()  # for the checkpoint writer; replaced, never changed
         self._sizes: dict[Step, int] = {}  # of results that wait for the script, in bytes
+        self._arrived_limit = ARRIVED_BYTES
         self._news: tuple[ViewNumber | None, bool, bool] = (None, False, True)
 
     @classmethod
@@ -194,6 +195,14 @@ class ControlBridge:
                     case ApplyBeside(step):
                         self._sizes.pop(step, None)
                 return task
+
+    def agreed(self, place: str, change: Callable[[Stepper], bool]) -> bool:
+        """Make a change that the stepper refuses if the view has ended, and return whether it was accepted.
+
+        All processes of a worker get the same answer. `place` names their meeting.
+        """
+        with self as stepper:
+            return change(stepper)
 
     def _report_paused(self) -> None:
         plan = self._stepper.plan
@@ -279,7 +288,7 @@ class ControlBridge:
         The script's first pass may take a minute if it compiles the model.
         """
         with self._changed:
-            while sum(self._sizes.values()) > ARRIVED_BYTES and self._stepper.takes_more:
+            while sum(self._sizes.values()) > self._arrived_limit and self._stepper.takes_more:
                 self._wait()
 
     def arrive_state(self, state: Snapshot) -> bool:

@@ -8,6 +8,7 @@
     stop()                      the worker is a member now, or the process ends
 
 :class:`orch_core.protocol.worker.catch_up.Joiner` decides which member to ask, and what to do if that member is gone.
+In a worker with several processes this runs on local rank 0, which directs :mod:`.local_rank_receiver` on the others.
 """
 
 import logging
@@ -17,17 +18,20 @@ from collections.abc import Callable, Collection, Sequence
 
 from orch_core import failpoints
 from orch_core.contracts import codec
+from orch_core.contracts.address import host_of
 from orch_core.contracts.cluster_state import ViewMember
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Step, WorkerId
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.wire.peer_links_poll_loop import BLOB_LIMIT, JSON_LIMIT, Blob, read_specs
 from orch_core.dataplane.wire.tcp_framing import HEADER_BYTES, Header, Kind, bytes_of
+from orch_core.local import local_ranks
 from orch_core.local.priority import carry_data
 from orch_core.network.links import dial_and_wait
 from orch_core.protocol.worker.catch_up import Joiner
 from orch_core.worker.state.snapshot import Snapshot
-from orch_core.worker.view.greetings import Greeting, framed
+from orch_core.worker.view.greetings import PORT, Greeting, framed
+from orch_core.worker.view.local_rank_messages import FeedEnded, Follow, Received, Unfollow
 from orch_core.worker.view.shared_thread_state import ControlBridge
 
 CONNECT_S = 1.0
@@ -62,6 +66,10 @@ class Following:
         self._changed = threading.Condition()
         self._sock: socket.socket | None = None
         self._stopped = False
+        self._ranks = local_ranks.current()
+        self._attempt = 0  # counts the connections
+        self._is_connected = False  # this attempt may still bring data on all local ranks
+        self._others_had: dict[int, Step] = {}  # by local rank: what it has received in this attempt
         self._thread = threading.Thread(target=self._run, name="orch-follows", daemon=True)
 
     def start(self) -> None:
@@ -82,6 +90,25 @@ class Following:
         with self._changed:
             if self.follower.feeder not in workers:
                 self._disconnect()
+
+    def hear(self, report: Received | FeedEnded) -> None:
+        """Record the progress of another local rank, or disconnect because its connection has ended."""
+        with self._changed:
+            if report.attempt != self._attempt:
+                return
+            if isinstance(report, Received):
+                self._others_had[report.rank] = report.had
+                self._changed.notify_all()
+            elif report.outpaced:
+                self._give_up()
+            else:
+                self._disconnect()
+
+    def _give_up(self) -> None:
+        logger.warning("event=outpaced worker=%s why='the members are faster than it can follow'", self._me)
+        self.follower.outpaced = True
+        self.stop()
+        self._wake()
 
     # ---------------------------------------------------------------- the thread
 
@@ -111,16 +138,35 @@ class Following:
             with self._changed:
                 if self._stopped:
                     return
-                self._sock = sock
+                self._sock, self._is_connected, self._others_had = sock, True, {}
+                self._attempt += 1
+            had, others = self.follower.had, self._ranks.size - 1
             try:
-                sock.sendall(framed(codec.encode(Greeting(self._token, follower=self._me, had=self.follower.had))))
+                greeting = Greeting(self._token, follower=self._me, had=had, attempt=self._attempt)
+                sock.sendall(framed(codec.encode(greeting)))
+                ports = tuple(port for (port,) in PORT.iter_unpack(_exactly(sock, others * PORT.size)))
+                self._ranks.post(Follow(self._attempt, host_of(member.address), ports, had))
                 while self._take(sock):
                     pass
             finally:
+                self._ranks.post(Unfollow())
                 with self._changed:
                     self._sock = None
 
+    def _await_other_ranks(self, had: Step) -> None:
+        """Wait until every local rank has received everything up to step `had`. Raises EOFError if one will not."""
+
+        def all_have_it() -> bool:
+            return sum(theirs >= had for theirs in self._others_had.values()) == self._ranks.size - 1
+
+        with self._changed:
+            self._changed.wait_for(lambda: all_have_it() or not self._is_connected)
+            if not all_have_it():
+                raise EOFError("another process of this worker has lost its connection")
+
     def _disconnect(self) -> None:
+        self._is_connected = False
+        self._changed.notify_all()
         if self._sock is not None:
             try:
                 self._sock.shutdown(socket.SHUT_RDWR)
@@ -129,23 +175,19 @@ class Following:
 
     def _take(self, sock: socket.socket) -> bool:
         """Receive and handle one message. Return False if no more messages are needed."""
-        header = Header.unpack(_exactly(sock, HEADER_BYTES))
+        header = read_header(sock)
         match header.kind:
             case Kind.OUTPACED:
-                logger.warning("event=outpaced worker=%s why='the members are faster than it can follow'", self._me)
-                self.follower.outpaced = True
-                self.stop()
-                self._wake()
+                self._give_up()
                 return False
             case Kind.FOLLOWED_STATE:
                 return self._take_state(sock, header)
-            case Kind.FOLLOWED_RESULTS:
-                return self._take_results(sock, header)
-        raise MalformedMessage(f"{header.key} came where a state or results were expected")
+        return self._take_results(sock, header)
 
     def _take_state(self, sock: socket.socket, header: Header) -> bool:
-        step, blob = Step(header.step), _blob(sock, header, seldom=True)
+        step, blob = Step(header.step), read_blob(sock, header, seldom=True)
         failpoints.reach("followed", step)
+        self._await_other_ranks(Step(step - 1))
         if not self._bridge.arrive_state(Snapshot.unpack(blob, step)):
             return False
         self.follower.had = Step(step - 1)
@@ -158,9 +200,10 @@ class Following:
         with self._bridge as stepper:
             stepper.expect(Step(header.step + header.behind))
         self._bridge.await_room()
-        blob = _blob(sock, header, seldom=False)
+        blob = read_blob(sock, header, seldom=False)
         if self.follower.had is not None and header.step <= self.follower.had:
             return True  # already received from the previous member
+        self._await_other_ranks(Step(header.step))
         if not self._bridge.arrive_results(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors)):
             return False
         self.follower.had = Step(header.step)
@@ -168,7 +211,16 @@ class Following:
         return True
 
 
-def _blob(sock: socket.socket, header: Header, *, seldom: bool) -> Blob:
+def read_header(sock: socket.socket) -> Header:
+    """Read the header of a member's next message to a joiner. Raises OSError, EOFError and MalformedMessage."""
+    header = Header.unpack(_exactly(sock, HEADER_BYTES))
+    if header.kind not in (Kind.OUTPACED, Kind.FOLLOWED_STATE, Kind.FOLLOWED_RESULTS):
+        raise MalformedMessage(f"{header.key} came where a state or results were expected")
+    return header
+
+
+def read_blob(sock: socket.socket, header: Header, *, seldom: bool) -> Blob:
+    """Read the message that `header` announces. `seldom` is true for a state, whose memory is not pooled."""
     if header.length > JSON_LIMIT:
         raise MalformedMessage(f"{header.key} has a header of {header.length} bytes, more than {JSON_LIMIT}")
     value, tensors = read_specs(_exactly(sock, header.length), BLOB_LIMIT, str(header.key), seldom=seldom)

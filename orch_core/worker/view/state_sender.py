@@ -3,6 +3,9 @@
 The rules are in :mod:`orch_core.protocol.worker.catch_up`. The script's thread copies the state once, and then passes
 on references to results, which never change. Each joiner has its own sending thread. So a joiner costs the sending
 member one copy of the state, plus memory for the results that are not sent yet. The other members do nothing.
+
+If workers have several processes, each local rank serves the same rank of the joiner. All must send parts of one state,
+so they begin in the same step: the first in which every rank has its connection and the memory for its copy.
 """
 
 import logging
@@ -24,6 +27,7 @@ from orch_core.dataplane.tensors.buffer_pool import empty, empty_once, room_for
 from orch_core.dataplane.tensors.side_stream import HostCopy
 from orch_core.dataplane.wire.peer_links_poll_loop import LOOK_AFTER_MS, Blob, pack_blob
 from orch_core.dataplane.wire.tcp_framing import Header, Kind, Sender, unreachable
+from orch_core.local import local_ranks
 from orch_core.local.priority import carry_data
 from orch_core.protocol.worker.catch_up import Backlog, Drops, Item, Need, need
 
@@ -42,14 +46,16 @@ class Feeds:
         self._lock = threading.Lock()
         self._feeds: dict[WorkerId, _Feed] = {}
         self._drops = Drops()
+        self._ranks = local_ranks.current()
+        self.in_use = False  # with several processes: whether rank 0 had a joiner when it gave out the newest task
 
     # ---------------------------------------------------------------- the control thread
 
-    def accept(self, joiner: WorkerId, sock: socket.socket, had: Step | None) -> None:
+    def accept(self, joiner: WorkerId, sock: socket.socket, had: Step | None, attempt: int = 0) -> None:
         """Start serving a joiner that has received everything up to step `had`. Takes ownership of the socket."""
         with self._lock:
             before = self._feeds.get(joiner)
-            self._feeds[joiner] = _Feed(joiner, sock, had, outpaced=self._drops.outpaced(joiner))
+            self._feeds[joiner] = _Feed(joiner, sock, had, attempt, outpaced=self._drops.outpaced(joiner))
         if before is not None:
             before.close()
 
@@ -62,14 +68,30 @@ class Feeds:
     # ---------------------------------------------------------------- the script's thread
 
     @property
-    def wants_results(self) -> bool:
+    def has_joiners(self) -> bool:
         return bool(self._living())
+
+    @property
+    def wants_results(self) -> bool:
+        """Whether the open step's results must be kept. If that is so on rank 0, whose hello says so, it is on all."""
+        if self._ranks.size == 1:
+            return bool(self._living())
+        return self.in_use or any(feed.has_begun for feed in self._living())
 
     def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
         """Give each waiting joiner the snapshot or the results that it needs to catch up from `step`."""
-        for feed in self._living():
-            if feed.waits:
-                feed.begin(step, snapshot, results)
+        waiting = [feed for feed in self._living() if feed.waits]
+        for feed in waiting if self._ranks.size == 1 else self._ready_on_all_ranks(waiting, snapshot):
+            feed.begin(step, snapshot, results)
+
+    def _ready_on_all_ranks(self, waiting: "list[_Feed]", snapshot: "Callable[[], Snapshot] | None") -> "list[_Feed]":
+        for feed in waiting:
+            feed.close_if_abandoned()  # it may never begin, so no failed send would show that
+        if not self.in_use:
+            return []
+        ready = {(feed.joiner_id, feed.attempt): feed for feed in waiting if feed.prepare(snapshot)}
+        common = self._ranks.combined("serving joiners", {*ready}, lambda sets: set.intersection(*sets))
+        return [ready[key] for key in common]
 
     def push(self, results: Results) -> None:
         """Queue an applied step's results for every joiner, and drop joiners that are too far behind."""
@@ -100,8 +122,10 @@ class _Feed:
     If `outpaced` is set, the joiner only gets the message that it cannot keep up.
     """
 
-    def __init__(self, joiner: WorkerId, sock: socket.socket, had: Step | None, *, outpaced: bool) -> None:
-        self.joiner_id = joiner
+    def __init__(
+        self, joiner: WorkerId, sock: socket.socket, had: Step | None, attempt: int = 0, *, outpaced: bool
+    ) -> None:
+        self.joiner_id, self.attempt = joiner, attempt
         self.closed = False
         self._outpaced = outpaced
         self._sender = Sender(0, sock)
@@ -115,6 +139,25 @@ class _Feed:
     def waits(self) -> bool:
         """Whether the joiner needs its first item when the next batch begins."""
         return self._backlog.waits and not self._outpaced and not self._wanted
+
+    @property
+    def has_begun(self) -> bool:
+        return not self._backlog.waits
+
+    def close_if_abandoned(self) -> None:
+        """Close the connection if the joiner has closed its end."""
+        poll = select.poll()
+        with self._changed:  # the sending thread closes the socket only after `closed` is set
+            if not self.closed:
+                poll.register(self._sender.sock.fileno(), select.POLLRDHUP)
+            if poll.poll(0):
+                self.close()
+
+    def prepare(self, snapshot: "Callable[[], Snapshot] | None") -> bool:
+        """Return whether :meth:`begin` would not have to wait for a later step. If it lacks memory, request that."""
+        if self.closed or self._backlog.had is not None:
+            return not self.closed
+        return snapshot is not None and self._has_room(room_for(snapshot().pack().tensors))
 
     def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
         """Queue the state or results that the joiner needs to catch up from `step`, or keep waiting for a later step.
@@ -143,24 +186,31 @@ class _Feed:
             self._changed.notify()
 
     def _copy(self, packed: Blob, step: Step) -> Item | None:
-        """Copy a packed state for sending, or return None if the buffer for it is not ready yet.
+        """Copy a packed state for sending, or return None if the buffer for it is not ready yet."""
+        began, size = time.perf_counter(), room_for(packed.tensors)
+        if not self._has_room(size):
+            return None
+        room, self._room = self._room, None
+        assert room is not None
+        blob = _Copied.of(packed, room)
+        took = 1000 * (time.perf_counter() - began)
+        logger.info("event=captured follower=%s step=%d bytes=%d ms=%.1f", self.joiner_id, step, size, took)
+        return Item(step, blob, size, is_state=True)
+
+    def _has_room(self, size: int) -> bool:
+        """Return whether there is a buffer of `size` bytes, and otherwise have the sending thread prepare one.
 
         Copying into untouched pages takes about ten times as long and would delay the script, so the sending thread
         touches them first.
         """
-        began, size = time.perf_counter(), room_for(packed.tensors)
         if self._room is None or len(self._room) < size:
             if size > AT_ONCE:
                 with self._changed:
                     self._wanted = size
                     self._changed.notify()
-                return None
+                return False
             self._room = empty_once(size, torch.uint8)
-        room, self._room = self._room, None
-        blob = _Copied.of(packed, room)
-        took = 1000 * (time.perf_counter() - began)
-        logger.info("event=captured follower=%s step=%d bytes=%d ms=%.1f", self.joiner_id, step, size, took)
-        return Item(step, blob, size, is_state=True)
+        return True
 
     def push(self, item: Item) -> bool:
         """Queue `item` for sending. Return False if the joiner is too slow and was dropped."""
