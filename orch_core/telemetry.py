@@ -177,6 +177,7 @@ class Sender(NamedTuple):
 
     worker: WorkerId
     pid: int
+    other_pids: tuple[int, ...] = ()  # of local ranks 1, 2, ...
 
 
 class PastSpan(NamedTuple):

@@ -5,40 +5,46 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from orch_core.contracts import codec
-from orch_core.contracts.device_messages import DeviceReport
+from orch_core.contracts.device_messages import DeviceReport, DeviceState
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import WorkerId
 from orch_core.local.exit_report import ExitReport
 from orch_core.protocol.agent.device_assignment import CHECK_S
 
 CHECK_TIMEOUT = "ORCH_DEVICE_CHECK_TIMEOUT"
+WORST_FIRST = (DeviceState.UNFIT, DeviceState.FAILED, DeviceState.CHECKING, DeviceState.FINE)
 
 logger = logging.getLogger(__name__)
 
 
 class DeviceReports:
-    """The files in which workers report the state of their devices, one for each live worker."""
+    """The files in which workers report the state of their devices, one for each live process."""
 
     def __init__(self) -> None:
-        self._files: dict[WorkerId, ExitReport] = {}
+        self._files: dict[WorkerId, dict[int, ExitReport]] = {}
 
-    def open(self, worker: WorkerId) -> str:
-        """Create a worker's file and return its path, or an empty string if that fails."""
+    def open(self, worker: WorkerId, local_rank: int) -> str:
+        """Create a process's file and return its path, or an empty string if that fails."""
         try:
-            self._files[worker] = ExitReport()
+            file = self._files.setdefault(worker, {})[local_rank] = ExitReport()
         except OSError as error:
             logger.warning("event=no-device-report why=%r", str(error))  # a failed device then counts as a crash
             return ""
-        return self._files[worker].path
+        return file.path
 
-    def read(self, worker: WorkerId) -> DeviceReport | None:
-        """Return a worker's newest report, or None if there is none or it is being written."""
-        with suppress(KeyError, MalformedMessage):
-            return codec.decode(DeviceReport, self._files[worker].read())
-        return None
+    def read(self, worker: WorkerId) -> tuple[int, DeviceReport] | None:
+        """Return the local rank and the newest report of the worker's process whose device is in the worst state.
+
+        Return None if no process has a report, other than one that is being written.
+        """
+        found = []
+        for local_rank, file in self._files.get(worker, {}).items():
+            with suppress(MalformedMessage):
+                found.append((local_rank, codec.decode(DeviceReport, file.read())))
+        return min(found, key=lambda one: WORST_FIRST.index(one[1].state), default=None)
 
     def close(self, worker: WorkerId) -> None:
-        if (file := self._files.pop(worker, None)) is not None:
+        for file in self._files.pop(worker, {}).values():
             file.close()
 
 

@@ -1,20 +1,22 @@
 """The processes of one worker, which the agent starts, watches and ends as a unit.
 
-A worker has one process, or several with ``--procs-per-worker``. When one of them dies or fails, the others are killed,
-and the worker ends with that process's exit code. When local rank 0 exits, the worker is over.
+A worker has one process, or several with ``--procs-per-worker``. Local rank 0 starts first, and stands for the worker:
+the worker has its PID, and is over when it exits. When any process dies or fails, the others are killed, and the worker
+ends with that process's exit code.
 """
 
 import logging
 import secrets
 import signal
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from typing import Protocol
 
 from orch_core.agent.spawn.deathwatch import DeathWatch
 from orch_core.agent.spawn.fork_client import ForkServer
 from orch_core.agent.spawn.process import Child, Spawner
 from orch_core.agent.spawn.process_group import ProcessGroup
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import WorkerId
+from orch_core.contracts.ids import WorkerId, process_name, worker_and_local_rank
 from orch_core.local import local_ranks
 from orch_core.local.death_detection_lock import VARIABLE as LIFELINE
 from orch_core.local.death_detection_lock import Lifeline
@@ -22,64 +24,88 @@ from orch_core.local.death_detection_lock import Lifeline
 logger = logging.getLogger(__name__)
 
 
-class WorkerGroup:
-    """The processes of one incarnation of a worker. Use it only on the agent's event loop.
+class GroupOwner(Protocol):
+    """The receiver of a :class:`WorkerGroup`'s events."""
 
-    `started` is called when its first process exists, `dies` as soon as a signal is killing any of them, and `ended`
-    when all have been reaped. `failed` is called if a process cannot be created.
-    """
+    def open_log(self, process: str) -> int:
+        """Return a new descriptor for the output of the process with this name."""
+
+    def started(self, group: "WorkerGroup") -> None:
+        """Record that one more process exists. Local rank 0 is the first."""
+
+    def dies(self, group: "WorkerGroup", number: int) -> None:
+        """Record that the signal `number` ends the worker, although some of its processes are not reaped yet."""
+
+    def ended(self, group: "WorkerGroup") -> None:
+        """Record that all processes have been reaped. This is never called unless one has started."""
+
+    def cannot_start(self, group: "WorkerGroup", error: ConfigurationError) -> None:
+        """Record that a process cannot be created. Those that exist are being killed."""
+
+
+class WorkerGroup:
+    """One incarnation of a worker, with one process for each of `environments`. Use it only on the agent's loop."""
 
     def __init__(
         self,
         worker: WorkerId,
+        program: Sequence[str],
+        environments: Sequence[Mapping[str, str]],
         spawner: Spawner,
         fork_server: ForkServer | None,
-        *,
-        started: Callable[["WorkerGroup"], None],
-        dies: Callable[["WorkerGroup", int], None],
-        ended: Callable[["WorkerGroup"], None],
-        failed: Callable[["WorkerGroup", ConfigurationError], None],
+        owner: GroupOwner,
     ) -> None:
-        self.worker = worker
-        self.pid = 0  # of the process that has started first; 0: none has yet
+        self.worker, self.size = worker, len(environments)
         self.exit_code: int | None = None  # of the process that has ended the worker
+        self.ended_by: int | None = None  # its local rank; None if it is the only one, or if the agent has killed it
         self.children: dict[int, Child] = {}  # by local rank
-        self._on_start, self._on_death, self._on_end, self._on_failure = started, dies, ended, failed
+        self._program, self._environments, self._owner = program, environments, owner
         self._group = ProcessGroup(
             spawner, fork_server, started=self._started, exited=self._exited, failed=self._failed
         )
-        self._ranks: dict[str, int] = {}  # by the name of the process
+        self._address = f"orch-{worker}-{secrets.token_hex(16)}"
+        self._holds_first = False  # see `follow_stops`
         self._lifelines: dict[int, Lifeline] = {}  # of the processes that have not started yet
         self._watches: dict[int, DeathWatch] = {}
 
-    def start(self, program: Sequence[str], environments: Sequence[Mapping[str, str]], log: Callable[[], int]) -> None:
-        """Start one process for each of `environments`. `log` returns a new descriptor for a process's output."""
-        address = f"orch-{self.worker}-{secrets.token_hex(16)}"
-        for rank, environment in enumerate(environments):
-            if self._group.is_ending:
-                return
-            name, env = f"{self.worker}:{rank}" if rank else self.worker, dict(environment)
-            self._ranks[name] = rank
-            if len(environments) > 1:
-                env |= {local_ranks.RANK_VARIABLE: str(rank), local_ranks.ADDRESS_VARIABLE: address}
-            try:
-                self._lifelines[rank] = Lifeline()
-                env[LIFELINE] = self._lifelines[rank].path
-            except OSError as error:
-                logger.warning("event=no-lifeline why=%r", str(error))  # a death is noticed when the memory is freed
-            self._group.start(name, program, env, log())
+    @property
+    def pid(self) -> int:
+        return self.children[0].pid
 
     @property
-    def stopped(self) -> bool:
-        """Whether any process is stopped by a signal or frozen by its cgroup."""
-        return any(child.alive and child.stopped for child in self.children.values())
+    def pids(self) -> tuple[int, ...]:
+        """The PIDs of all processes by local rank, or nothing until all have started."""
+        return tuple(self.children[rank].pid for rank in range(self.size)) if len(self.children) == self.size else ()
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the processes by local rank."""
+        return [process_name(self.worker, rank) for rank in range(self.size)]
+
+    def start(self) -> None:
+        self._start(0)
+
+    def follow_stops(self) -> int | None:
+        """Return the local rank of a process that is stopped by a signal or frozen by its cgroup, if there is one.
+
+        Local rank 0 is kept stopped for as long as any other rank is. The worker then falls silent, and is left out and
+        replaced like a worker whose only process is frozen. Call this regularly.
+        """
+        stopped = [rank for rank, child in self.children.items() if child.alive and child.stopped]
+        other = next(filter(None, stopped), None)
+        if other is not None and 0 not in stopped:
+            self._holds_first = True
+            self.children[0].signal(signal.SIGSTOP)
+        elif other is None and self._holds_first:
+            self._holds_first = False
+            self.children[0].signal(signal.SIGCONT)
+            return None
+        return other or next(iter(stopped), None)
 
     def signal(self, number: int) -> None:
-        """Send a signal to local rank 0, which decides for all when the worker leaves."""
-        if 0 in self.children:
-            self.children[0].signal(number)
-        else:
-            self.kill()
+        """Send a signal to all processes, so that a handler of the script runs in each of them."""
+        for child in self.children.values():
+            child.signal(number)
 
     def kill(self) -> None:
         """Send SIGKILL to all processes and to those that they have started, and start no more."""
@@ -93,32 +119,57 @@ class WorkerGroup:
         while self._watches:
             self._watches.popitem()[1].close()
 
+    def _start(self, rank: int) -> None:
+        if self._group.is_ending:
+            return
+        name, env = process_name(self.worker, rank), dict(self._environments[rank])
+        if self.size > 1:
+            env |= {local_ranks.RANK_VARIABLE: str(rank), local_ranks.ADDRESS_VARIABLE: self._address}
+        try:
+            self._lifelines[rank] = Lifeline()
+            env[LIFELINE] = self._lifelines[rank].path
+        except OSError as error:
+            logger.warning("event=no-lifeline why=%r", str(error))  # a death is noticed when the memory is freed
+        self._group.start(name, self._program, env, self._owner.open_log(name))
+
     def _started(self, child: Child) -> None:
-        rank, is_first = self._ranks[child.name], not self.children
+        rank = _rank_of(child)
         self.children[rank] = child
         if (lifeline := self._lifelines.pop(rank, None)) is not None:
             self._watches[rank] = DeathWatch(child, lifeline, self._dies)
             self._watches[rank].start()
-        if is_first:
-            self.pid = child.pid
-            self._on_start(self)
+        self._owner.started(self)
+        for other in () if rank else range(1, self.size):
+            self._start(other)
 
     def _failed(self, _: str, error: ConfigurationError) -> None:
         self.kill()
-        self._on_failure(self, error)
+        self._owner.cannot_start(self, error)
 
-    def _dies(self, _: Child, number: int) -> None:
+    def _dies(self, child: Child, number: int) -> None:
         if self.exit_code is None:
-            self.exit_code = -number
-            self._on_death(self, number)
+            self._end_with(child, -number)
+            self._owner.dies(self, number)
 
     def _exited(self, child: Child) -> None:
-        rank, code = self._ranks[child.name], child.exit_code
+        rank, code = _rank_of(child), child.exit_code or 0
         if (watch := self._watches.pop(rank, None)) is not None:
             watch.close()
-        if code or rank == 0:
-            if self.exit_code is None or (self.exit_code == 0 and code != -signal.SIGKILL):
-                self.exit_code = code
-            self.kill()
+        if code < 0 and self._group.busy:
+            self._dies(child, -code)  # if the watch has not been faster
+        if self.exit_code is None and (code or rank == 0):
+            self._end_with(child, code)
+        elif self.exit_code == 0 and code not in (0, -signal.SIGKILL):  # rank 0 has exited while this one was failing
+            self.exit_code, self.ended_by = code, rank
         if not self._group.busy:
-            self._on_end(self)
+            self._owner.ended(self)
+
+    def _end_with(self, child: Child, code: int) -> None:
+        self.exit_code = code
+        if code and self.size > 1 and not self._group.is_ending:
+            self.ended_by = _rank_of(child)
+        self.kill()
+
+
+def _rank_of(child: Child) -> int:
+    return worker_and_local_rank(child.name)[1]

@@ -12,10 +12,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, assert_never
 
+from orch_core.agent.cluster.launcher_factory import SUBMITTED_FROM
 from orch_core.agent.device_reports import DeviceReports, check_timeout_s
 from orch_core.agent.folder import JobFolder
 from orch_core.agent.report.curve_keeper import CurveKeeper
-from orch_core.agent.report.status_and_summary import ExitRecord, Reporter, read_failure
+from orch_core.agent.report.status_and_summary import ExitRecord, Reporter, first_failure, read_failure
 from orch_core.agent.report.step_telemetry_export import Journals
 from orch_core.agent.spawn import orphan_guardian
 from orch_core.agent.spawn.environment import worker_environment
@@ -30,7 +31,7 @@ from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck
 from orch_core.contracts.device_messages import VARIABLE as DEVICE_BRIEF
 from orch_core.contracts.device_messages import DeviceState
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
+from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId, worker_and_local_rank
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Stacks
 from orch_core.curves.shared_buffer import VARIABLE as CURVES
@@ -59,7 +60,10 @@ logger = logging.getLogger(__name__)
 
 
 class Workers:
-    """The worker processes on this host. `processes` lists the incarnations that the agent already knows at startup."""
+    """The worker processes on this host. `processes` lists the incarnations that the agent already knows at startup.
+
+    This is the :class:`~orch_core.agent.worker_group.GroupOwner` of each worker.
+    """
 
     def __init__(
         self,
@@ -82,10 +86,10 @@ class Workers:
         self._groups: dict[WorkerId, WorkerGroup] = {}  # alive or being forked
         self._exit_reports: dict[WorkerId, ExitReport] = {}
         self._devices, self._device_reports = reporter.devices, DeviceReports()
-        self._devices.check_s = check_timeout_s(environment)
+        self._devices.check_s, self._devices.per_worker = check_timeout_s(environment), job.spec.procs_per_worker
         self._cluster_state: ClusterState | None = None
         self._has_failed = False
-        self._stack_collector = StackCollector(folder.path, self._captured)
+        self._stack_collector = StackCollector(folder.path, self._captured, job.spec.procs_per_worker)
         self.journals = Journals(job.job, job.started_at)
 
     @property
@@ -99,10 +103,13 @@ class Workers:
         """Update the records of live workers, and drop those that are no longer needed. Call once per heartbeat."""
         for process in self.processes:
             group = self._groups.get(process.worker)
-            if group is not None and (stopped := group.stopped) != process.stopped:
-                self._change(process, stopped=stopped)
+            stopped = None if group is None else group.follow_stops()
+            if group is not None and (stopped is not None) != process.stopped:
+                self._change(process, stopped=not process.stopped)
+                if group.size > 1 and stopped is not None:
+                    self._supervisor.announce(f"{process.worker} is frozen, because its local rank {stopped} is")
             self._read_exit_report(process)
-            if group is not None and not stopped:
+            if group is not None and stopped is None:
                 self._watch_device(process, group, now)
         self.processes = prune(self.processes, now)
 
@@ -111,8 +118,8 @@ class Workers:
 
         Returns the time at which to call this again if a dump is pending, otherwise None.
         """
-        firsts = {worker: group.children[0] for worker, group in self._groups.items() if 0 in group.children}
-        due = self._stack_collector.look(cluster_state.stuck if cluster_state is not None else (), firsts, now)
+        children = {child.name: child for group in self._groups.values() for child in group.children.values()}
+        due = self._stack_collector.look(cluster_state.stuck if cluster_state is not None else (), children, now)
         self.processes = observe(self.processes, cluster_state, step, now)
         self._cluster_state = cluster_state
         if self._reporter.offer is None:
@@ -121,7 +128,7 @@ class Workers:
         for rejection in () if cluster_state is None else cluster_state.rejected:
             if rejection.worker in self._groups and not self._devices.is_blamed(rejection.worker):
                 self._devices.retire(rejection.worker, rejection.why)
-                self._dies(self._groups[rejection.worker], signal.SIGKILL)
+                self.dies(self._groups[rejection.worker], signal.SIGKILL)
         return due
 
     def _watch_device(self, process: Process, group: WorkerGroup, now: float) -> None:
@@ -129,17 +136,24 @@ class Workers:
         if process.dying_at is None:
             report = self._read_device_report(process.worker)
             if report is DeviceState.CHECKING and self._devices.is_blamed(process.worker):
-                self._dies(group, signal.SIGKILL)
+                self.dies(group, signal.SIGKILL)
         elif process.device_failed and now - process.dying_at >= UNKILLABLE_S:
-            self._devices.retire(process.worker, f"process {group.pid} hangs in its driver, and cannot be killed")
+            for rank, child in group.children.items():
+                if child.alive:
+                    why = f"process {child.pid} hangs in its driver, and cannot be killed"
+                    self._devices.retire(process.worker, why, rank)
             group.close()
-            self._ended(group)
+            self.ended(group)
 
     def _read_device_report(self, worker: WorkerId) -> DeviceState | None:
-        if (report := self._device_reports.read(worker)) is None:
+        if (found := self._device_reports.read(worker)) is None:
             return None
-        self._devices.hear(worker, report, time.monotonic())
+        rank, report = found
+        self._devices.hear(worker, report, time.monotonic(), rank)
         return report.state
+
+    def _process(self, worker: WorkerId) -> Process:
+        return next(process for process in self.processes if process.worker == worker)
 
     def _change(self, process: Process, **changes: Any) -> None:
         worker = process.worker
@@ -203,35 +217,36 @@ class Workers:
         if worker in self._groups or (self._fork_server is not None and self._fork_server.is_warming(now)):
             return  # `reconcile` will request this start again
         cluster_state = self._cluster_state
-        if (index := self._devices.give(worker)) is None:  # the leader removes or moves a slot
+        if self._devices.give(worker) is None:  # the leader removes or moves a slot
             if cluster_state is not None:
                 self.carry_out(free_device_for_main(worker, cluster_state, self.processes, now), now)
             return
-        spec = self._job.spec
-        program, env = self._program(spec), worker_environment(self._environment, spec, worker)
-        reports = {CURVES: self._curves.open(worker)}  # only local rank 0 writes these
-        env["ORCH_SLOT"] = str(index)
-        joins = cluster_state is not None and bool(cluster_state.living_members)
-        env[DEVICE_BRIEF] = codec.encode(self._devices.brief(self._device_reports.open(worker), joins=joins)).decode()
+        program = self._program(self._job.spec)
+        group = WorkerGroup(worker, program, self._environments(worker), self._spawner, self._fork_server, self)
+        self._groups[worker] = group
+        group.start()
+
+    def _environments(self, worker: WorkerId) -> list[dict[str, str]]:
+        """Open the channels from a new worker's processes to the agent, and return their environments."""
+        shared, indices = worker_environment(self._environment, self._job.spec, worker), self._devices.indices(worker)
+        joins = self._cluster_state is not None and bool(self._cluster_state.living_members)
+        environments = []
+        for rank, index in enumerate(indices):
+            siblings = (*indices[:rank], *indices[rank + 1 :])
+            brief = self._devices.brief(self._device_reports.open(worker, rank), joins=joins, siblings=siblings)
+            environments.append(shared | {"ORCH_SLOT": str(index), DEVICE_BRIEF: codec.encode(brief).decode()})
+        first = environments[0]
+        first[CURVES] = self._curves.open(worker)
         if (journal := self.journals.open(worker)) is not None:
-            reports[JOURNAL] = journal
+            first[JOURNAL] = journal
         try:
             self._exit_reports[worker] = ExitReport()
-            reports[EXIT_REPORT] = self._exit_reports[worker].path
+            first[EXIT_REPORT] = self._exit_reports[worker].path
         except OSError as error:
             logger.warning("event=no-exit-report why=%r", str(error))  # it is needed only without a leader
-        group = self._groups[worker] = WorkerGroup(
-            worker,
-            self._spawner,
-            self._fork_server,
-            started=self._started,
-            dies=self._dies,
-            ended=self._ended,
-            failed=self._cannot_start,
-        )
-        group.start(program, [env | reports, *[env] * (spec.procs_per_worker - 1)], lambda: self._open_log(worker))
+        return environments
 
-    def _cannot_start(self, group: WorkerGroup, error: ConfigurationError) -> None:
+    def cannot_start(self, group: WorkerGroup, error: ConfigurationError) -> None:
         if not group.children:  # otherwise the worker ends when those have been reaped
             self.journals.ended(group.worker)
             self._close_reports(group.worker)
@@ -239,22 +254,27 @@ class Workers:
             del self._groups[group.worker]
         self._supervisor.failed(Failure(group.worker, "configuration", str(error), exit_code=2), own=True)
 
-    def _open_log(self, worker: WorkerId) -> int:
+    def open_log(self, process: str) -> int:
+        # A launched agent's output is no terminal: the submitting host takes all logs from it.
+        shown = not worker_and_local_rank(process)[1] or SUBMITTED_FROM in self._environment
         try:
-            return self._pump.open(worker, self._folder.log_of(worker))
+            return self._pump.open(process, self._folder.log_of(process), shown=shown)
         except OSError as error:
-            self._supervisor.announce(f"the output of {worker} is lost: its log cannot be opened ({error.strerror})")
+            self._supervisor.announce(f"the output of {process} is lost: its log cannot be opened ({error.strerror})")
             return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
-    def _started(self, group: WorkerGroup) -> None:
-        self.journals.began(group.worker, group.pid)
-        self.processes = (*self.processes, Process(group.worker, group.pid, time.monotonic()))
-        logger.info("event=worker-started worker=%s pid=%d", group.worker, group.pid)
+    def started(self, group: WorkerGroup) -> None:
+        if len(group.children) == 1:
+            self.processes = (*self.processes, Process(group.worker, group.pid, time.monotonic()))
+            logger.info("event=worker-started worker=%s pid=%d", group.worker, group.pid)
+        if pids := group.pids:
+            self.journals.began(group.worker, pids[0], pids[1:])
+            self._change(self._process(group.worker), other_pids=pids[1:])
         self._supervisor.changed()
 
     # ---------------------------------------------------------------- worker exit
 
-    def _dies(self, group: WorkerGroup, number: int) -> None:
+    def dies(self, group: WorkerGroup, number: int) -> None:
         """Mark a worker as dead as soon as a signal is killing it, while its memory is still being freed.
 
         Only the next incarnation of its slot has to wait until the process is reaped.
@@ -264,7 +284,7 @@ class Workers:
         self._change(process, dying_of=number, dying_at=process.dying_at or time.monotonic())
         self._supervisor.changed()
 
-    def _ended(self, group: WorkerGroup) -> None:
+    def ended(self, group: WorkerGroup) -> None:
         worker = group.worker
         if worker not in self._groups:
             return  # it could not be killed, and has been recorded as dead already
@@ -276,7 +296,8 @@ class Workers:
         if failure is not None and group.exit_code != 0:
             self._supervisor.failed(failure, own=False)
         self._change(process, exited_at=time.monotonic(), exit_code=code, failed=failure is not None)
-        self._pump.ended(worker)
+        for name in group.names:
+            self._pump.ended(name)
         del self._groups[worker]
         self._supervisor.in_background(orphan_guardian.sweep, str(self._folder.path), worker)
         logger.info("event=worker-ended worker=%s exit_code=%s", worker, group.exit_code)
@@ -285,13 +306,13 @@ class Workers:
     def _read_exit_files(self, group: WorkerGroup) -> tuple[Process, Failure | None]:
         """Read a dead worker's crash note and failure record for the status, and return its process and failure."""
         worker = group.worker
-        process = next(p for p in self.processes if p.worker == worker)
+        process = self._process(worker)
         self.journals.ended(worker)
         self._read_device_report(worker)
-        self._change(process, device_failed=self._devices.is_blamed(worker))
+        self._change(process, device_failed=self._devices.is_blamed(worker), local_rank=group.ended_by)
         notes = self._folder.path / "notes"
-        note, saw = read_note(notes / worker), read_view(notes / f"{worker}.view")
-        failure = read_failure(self._folder.path, worker)
+        note, saw = read_note(notes / group.names[group.ended_by or 0]), read_view(notes / f"{worker}.view")
+        failure = first_failure(None, filter(None, (read_failure(self._folder.path, name) for name in group.names)))
         if failure is not None and process.asked_at is not None:
             failure = None  # it was signaled to exit, which can raise an exception anywhere
         self._reporter.heard(worker, ExitRecord(note, failure, None if saw is None else ViewNumber(saw)))
@@ -316,7 +337,7 @@ class Workers:
         """Store a stuck worker's stacks, which are empty if it did not respond, and kill it if it is to be replaced."""
         self._reporter.captured(entry.worker, stacks)
         if entry.replaced and entry.worker in self._groups:
-            self._change(next(p for p in self.processes if p.worker == entry.worker), stuck=True)
+            self._change(self._process(entry.worker), stuck=True)
             if entry.device:
                 self._devices.count_fault(entry.worker, "the device hung", time.monotonic())
-            self._dies(self._groups[entry.worker], signal.SIGKILL)  # a hung driver can delay its exit
+            self.dies(self._groups[entry.worker], signal.SIGKILL)  # a hung driver can delay its exit

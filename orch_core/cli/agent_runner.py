@@ -69,6 +69,7 @@ def run_agent(
     final_text = ""
     try:
         workers = f"{job.spec.workers} worker{'' if job.spec.workers == 1 else 's'}"
+        workers += f" of {job.spec.procs_per_worker} processes" if job.spec.procs_per_worker > 1 else ""
         what = workers if part is None else f"{part.offer.workers} of {workers} can run here"
         display.announce(f"job {job.job}: {job.spec.script}, {what}, folder {folder.path}")
         if folder.previous is not None:
@@ -125,10 +126,11 @@ def closing_text(
     from orch_core.cli.output import job_outcome
     from orch_core.cli.output.display import failure_text, summary_text
     from orch_core.contracts import codec
+    from orch_core.contracts.ids import process_name
 
     text, failure = summary_text(summary, path, width), summary.failure
     if failure is not None:
-        text += failure_text(failure, path / "logs" / f"{failure.worker}.out")
+        text += failure_text(failure, path / "logs" / f"{process_name(failure.worker, failure.local_rank)}.out")
     if is_submitted and failure is not None and failure.exit_code == 2 and not summary.views:
         return text  # the command itself is wrong
     return text + "".join(

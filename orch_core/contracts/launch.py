@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
+from orch_core.contracts.device_messages import too_few_devices
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
 
@@ -34,6 +35,17 @@ class AgentCommand:
     job_folder: Path | None = None  # the job's folder on the submitting host, the same for all launchers of the job
     sends_script: bool = False  # agents receive the script from orch, so `directory` need not exist on their hosts
     coordinators: Callable[[], Sequence[str]] = tuple  # returns their current addresses, if they can move
+    procs_per_worker: int = 1  # each of these processes needs a CPU, and a GPU if the host has any
+
+    def workers_on(self, gpus: int) -> int:
+        """Return the number of workers for a host with this many GPUs: as many as fit, or 1 if it has none.
+
+        Raises:
+            ConfigurationError: The host has GPUs, but too few for one worker.
+        """
+        if 0 < gpus < self.procs_per_worker:
+            raise ConfigurationError(too_few_devices(self.procs_per_worker, gpus))
+        return max(1, gpus // self.procs_per_worker)
 
     def argv(self, name: str, workers: int) -> Sequence[str]:
         """Return the command line of one agent.

@@ -136,6 +136,8 @@ class ProcessReport:
     stacks: Stacks | None = None
     saw: ViewNumber | None = None  # for a dead worker: the newest view that it knew of; None: unknown
     agreed: Finished | None = None  # the end of training on which the members have agreed without a leader
+    other_pids: tuple[int, ...] = ()  # of local ranks 1, 2, ...
+    local_rank: int | None = None  # in a worker with several processes: the one that has ended it
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +194,7 @@ class WorkerProgress:
     unreachable: tuple[WorkerId, ...] = ()  # for a member: the members with which it cannot exchange hellos
     reached: tuple[WorkerId, ...] = ()  # as a waiting worker reports it: the workers that have answered it
     owned_bytes: int = 0  # of the parameters that it owns, where parameters have owners
+    other_pids: tuple[int, ...] = ()  # of local ranks 1, 2, ...; `pid` is that of local rank 0
 
 
 @dataclass(frozen=True, slots=True)

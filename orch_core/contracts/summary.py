@@ -50,3 +50,4 @@ class Summary:
     left: bool = False  # this host left a multi-host job, which may still run on the other hosts
     version: Literal[1] = 1
     mode: str = ""  # see `JobSpec.mode`
+    procs_per_worker: int = 1

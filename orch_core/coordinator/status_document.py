@@ -53,6 +53,7 @@ def status_json(
         "manager": _manager(cluster_state),
         "dashboard": None if cluster_state.dashboard is None else cluster_state.dashboard.agent,
         "mode": job.spec.mode,
+        "procs_per_worker": job.spec.procs_per_worker,
         "end": None,  # `orch status` fills this in when the job is over
     }
 

@@ -14,31 +14,35 @@ from orch_core.local import cgroups
 
 WANTED_FILES = 65_536  # some programs close or scan all possible descriptors, which takes long with a billion
 BASE_FILES = 48  # of any of orch's processes
-AGENT_FILES = 8  # for each of its workers
+AGENT_FILES = 8  # for each process of its workers
 PROCESS_THREADS = 10  # of a worker, an agent or a coordinator; most are gRPC's
 WORKER_BYTES = 32 * 2**20  # that a forked worker does not share with the others
 
 
-def prepare_host(here: int, workers: int, coordinators: int) -> None:
+def prepare_host(here: int, workers: int, coordinators: int, per_worker: int = 1) -> None:
     """Raise the limit on open files, and raise ConfigurationError if this host cannot hold its part of a job.
 
     Args:
         here: The workers that run on this host.
         workers: The workers of the whole job.
         coordinators: The coordinators that run, or may run, on this host.
+        per_worker: The processes of each worker.
     """
     raise_file_limit()
-    part = f"{here} worker{'s' * (here != 1)} on this host" if here else f"a coordinator of {workers} workers"
+    processes, each = here * per_worker, f" of {per_worker} processes" * (per_worker > 1)
+    part = f"{here} worker{'s' * (here != 1)}{each} on this host" if here else f"a coordinator of {workers} workers"
     fewer = "run fewer workers here" if here else "run fewer workers"
     hosts = -(-workers // (here or workers))
     links = 2 * (here + hosts) if here else 0  # to each worker of its host and to each host, in two views at a time
-    files = BASE_FILES + max(AGENT_FILES * here, links, workers + hosts if coordinators else 0)
+    files = BASE_FILES + max(
+        AGENT_FILES * processes, links + 2 * (per_worker - 1), workers + hosts if coordinators else 0
+    )
     if 0 <= (limit := resource.getrlimit(resource.RLIMIT_NOFILE)[0]) < files:
         raise ConfigurationError(
             f"{part}: a process needs at least {files} open files, but the hard limit is {limit}; raise it (ulimit -Hn "
             f"as root, LimitNOFILE in systemd, --ulimit nofile in Docker), or {fewer}"
         )
-    threads = PROCESS_THREADS * (here + coordinators)
+    threads = PROCESS_THREADS * (processes + coordinators)
     if (free := cgroups.free_tasks()) is not None and free < threads:
         raise ConfigurationError(
             f"{part}: at least {threads} processes and threads are needed, but this container allows only {free} more; "
@@ -49,10 +53,10 @@ def prepare_host(here: int, workers: int, coordinators: int) -> None:
             f"{part}: at least {threads} processes and threads are needed, but the limit is {limit}; raise it with "
             f"ulimit -u, or {fewer}"
         )
-    if (memory := cgroups.memory_limit() + _swap_bytes()) < WORKER_BYTES * here:
+    if (memory := cgroups.memory_limit() + _swap_bytes()) < WORKER_BYTES * processes:
         raise ConfigurationError(
-            f"{part}: at least {WORKER_BYTES * here >> 20} MiB of memory are needed, but there are {memory >> 20} MiB; "
-            f"{fewer}, or spread them over several hosts with --on"
+            f"{part}: at least {WORKER_BYTES * processes >> 20} MiB of memory are needed, but there are "
+            f"{memory >> 20} MiB; {fewer}, or spread them over several hosts with --on"
         )
 
 

@@ -10,6 +10,7 @@ import os
 import signal
 import sysconfig
 from collections.abc import Iterator
+from itertools import takewhile
 from pathlib import Path
 from typing import IO
 
@@ -18,6 +19,7 @@ from orch_core.local import proc
 
 SIGNAL = signal.SIGRTMAX - 3  # SIGUSR1 and SIGUSR2 are left to the script and to batch schedulers
 _READ_LIMIT = 1 << 20
+_WAITING = ("/torch/distributed/", "/orch_core/local/local_ranks.py", "/orch_core/dataplane/")
 
 _kept: list[IO[bytes]] = []
 
@@ -64,11 +66,21 @@ def read(path: Path, since: int) -> tuple[str, str]:
     return _innermost(main), "\n\n".join([main, *threads])[:STACKS_LIMIT]
 
 
+def waits_for_others(stacks: str) -> bool:
+    """Return whether the result of :func:`read` shows a script in a call that waits for other processes."""
+    calls = takewhile(_is_library, (file for file, _, _ in _frames(stacks.partition("\n\n")[0])))
+    return any(part in file for file in calls for part in _WAITING)
+
+
+def _is_library(file: str) -> bool:
+    libraries = (sysconfig.get_path("stdlib"), os.path.dirname(os.path.dirname(__file__)))
+    return "site-packages" in file or file.startswith((*libraries, "<"))
+
+
 def _innermost(thread: str) -> str:
     """Describe a stack's innermost frame of user code, or its innermost frame if all frames belong to libraries."""
     frames = list(_frames(thread))
-    libraries = (sysconfig.get_path("stdlib"), os.path.dirname(os.path.dirname(__file__)))
-    own = [f for f in frames if "site-packages" not in f[0] and not f[0].startswith((*libraries, "<"))]
+    own = [frame for frame in frames if not _is_library(frame[0])]
     if not frames:
         return ""
     file, line, name = (own or frames)[0]

@@ -18,6 +18,11 @@ def how_it_ended(exit_code: int | None, *, guess: bool = False) -> str:
     return f"was killed by signal {-exit_code}{_named(-exit_code)}"
 
 
+def in_local_rank(local_rank: int | None) -> str:
+    """Return the phrase that follows such a description to name one of a worker's processes, or "" for None."""
+    return "" if local_rank is None else f" in local rank {local_rank}"
+
+
 def _named(number: int) -> str:
     """Return a signal's name in parentheses, such as " (SIGSEGV)", or "" for an unknown signal number."""
     try:

@@ -43,6 +43,7 @@ def summarize(
         shards=spec.shards,
         cuts=shown(finished.cuts) if finished and finished.cuts else str(spec.shards),
         seed=spec.seed,
+        procs_per_worker=spec.procs_per_worker,
         bit_exact=finished.bit_exact if finished else not spec.mode,
         inexact=finished.inexact if finished else "",
         weights_sha256=(finished.weights_sha256 or None) if finished else None,

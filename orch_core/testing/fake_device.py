@@ -32,6 +32,7 @@ from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 from orch_core.dataplane.device.backends import gloo
+from orch_core.local import local_ranks
 from orch_core.testing import fake_host
 
 NAME = "fake"
@@ -121,7 +122,8 @@ class Module:
         if self._number is None:
             if not (visible := self._visible()):
                 raise RuntimeError("No fake devices are available")
-            self._number = visible[int(os.environ.get("ORCH_SLOT", "0")) % len(visible)]
+            is_first = local_ranks.RANK_VARIABLE in os.environ and self.VISIBLE_DEVICES in os.environ  # see `show_only`
+            self._number = visible[0 if is_first else int(os.environ.get("ORCH_SLOT", "0")) % len(visible)]
         return self._number
 
     def _visible(self) -> list[int]:

@@ -35,7 +35,15 @@ def of_job(folder: Path, job: JobFile, environment: Mapping[str, str]) -> Launch
             write_atomically(folder / TOKEN, f"{job.token}\n".encode(), mode=0o600)
     except OSError as error:
         raise ConfigurationError(f"the job folder {folder} cannot be used: {error.strerror or error}") from error
-    return make(job.spec.cluster, job.job, folder, environment, addresses, insecure=job.insecure)
+    return make(
+        job.spec.cluster,
+        job.job,
+        folder,
+        environment,
+        addresses,
+        insecure=job.insecure,
+        procs_per_worker=job.spec.procs_per_worker,
+    )
 
 
 def make(
@@ -46,6 +54,7 @@ def make(
     addresses: Callable[[], Sequence[str]],
     *,
     insecure: bool,
+    procs_per_worker: int = 1,
 ) -> Launcher:
     """Create a launcher whose agents join the coordinators at `addresses()`. Raises ConfigurationError."""
     command = AgentCommand(
@@ -61,6 +70,7 @@ def make(
         job_folder=Path(cluster.folder),
         sends_script=bool(cluster.code),
         coordinators=addresses,
+        procs_per_worker=procs_per_worker,
     )
     return plugins.installed().make_launcher(cluster.backend, cluster.target, cluster.options, command)
 

@@ -15,12 +15,12 @@ from orch_core.agent.report.status_lines_for_submit_host import Record
 from orch_core.agent.spawn.log_capture import Lines, clean
 from orch_core.contracts import codec
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.contracts.ids import SlotId, worker_id
+from orch_core.contracts.ids import SlotId, process_name, worker_id
 from orch_core.curves.file_format import run_folder
 
 READ_SIZE = 1024 * 1024  # bytes read from each file per call, so that no file delays the others
 POSITIONS = "positions.json"
-OF_WORKER = re.compile(r"([ws]\d+)(?:\.(\d+))? \| (.*)")
+OF_WORKER = re.compile(r"([ws]\d+)(?:\.(\d+))?(?::(\d+))? \| (.*)")
 OF_ORCH = "orch: "
 
 
@@ -81,7 +81,8 @@ class RemoteLogs:
         by_worker: dict[str, list[str]] = {}
         for line in text.splitlines():
             if found := OF_WORKER.fullmatch(line):
-                by_worker.setdefault(worker_id(SlotId(found[1]), int(found[2] or 1)), []).append(found[3])
+                name = process_name(worker_id(SlotId(found[1]), int(found[2] or 1)), int(found[3] or 0))
+                by_worker.setdefault(name, []).append(found[4])
             elif line.strip():
                 self._last_lines[agent] = clean(line).strip().removeprefix(OF_ORCH).rstrip(".")
         for worker, lines in by_worker.items() if self._log_of is not None else ():

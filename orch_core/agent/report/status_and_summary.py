@@ -111,18 +111,20 @@ class Reporter:
             saw=words.saw,
             stacks=self._stacks.get(process.worker),
             agreed=process.leaderless.result,
+            other_pids=process.other_pids,
+            local_rank=process.local_rank,
         )
 
 
-def read_failure(folder: Path, worker: WorkerId) -> Failure | None:
+def read_failure(folder: Path, process: str) -> Failure | None:
     """Read the record that a worker writes when its script fails, or return None if it is missing or unreadable."""
-    path = folder / "failures" / f"{worker}.json"
+    path = folder / "failures" / f"{process}.json"
     try:
         return codec.decode(Failure, path.read_bytes())
     except FileNotFoundError:
         return None
     except (OSError, MalformedMessage) as error:
-        logger.warning("event=failure-record-unreadable worker=%s why=%r", worker, str(error))
+        logger.warning("event=failure-record-unreadable worker=%s why=%r", process, str(error))
         return None
 
 

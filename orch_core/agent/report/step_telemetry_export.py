@@ -61,9 +61,9 @@ class Journals:
         self._journals[worker] = _Journal(shared, Reader(shared.memory))
         return shared.path
 
-    def began(self, worker: WorkerId, pid: int) -> None:
+    def began(self, worker: WorkerId, pid: int, other_pids: tuple[int, ...] = ()) -> None:
         if (journal := self._journals.get(worker)) is not None:
-            journal.sender = Sender(worker, pid)
+            journal.sender = Sender(worker, pid, other_pids)
 
     def ended(self, worker: WorkerId) -> None:
         """Record that a worker has just exited or failed to start. Idempotent."""

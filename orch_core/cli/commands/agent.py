@@ -39,7 +39,7 @@ def execute(
         summary=summary,
         grace=grace,
     )
-    return joins.run(wanted)
+    return joins.run(wanted, fills_host=workers is None and places is None)
 
 
 def _offer(workers: int | None, places: str | None) -> Offer:
@@ -61,7 +61,8 @@ command = click.Command(
             "--workers",
             metavar="N",
             type=int,
-            help="Number of workers on this host. Default: one per GPU, or min(4, cores) without GPUs.",
+            help="Number of workers on this host. Default: as many as the GPUs can hold; without GPUs, as the "
+            "cores can, up to 4.",
         ),
         option("--places", metavar="w0,w1,...", help="Run the workers with these names, and no others."),
         option("--name", metavar="NAME", help="This host's name in logs and events. Default: its hostname."),

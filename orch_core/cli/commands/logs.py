@@ -1,6 +1,7 @@
 """The `orch logs` subcommand, which prints or follows the workers' output during or after a job."""
 
 import os
+import re
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,11 +22,12 @@ COLLECT_S = 3.0  # between two requests to a launcher backend
 def command(worker: str | None, follow: bool, job: str | None) -> None:
     """Show what workers have printed.
 
-    WORKER: w1, or w1.2 for the second process of w1, or a coordinator such as c0. Default: all workers.
+    WORKER: w1, or w1.2 for the second incarnation of w1, or a coordinator such as c0. Default: all workers. With
+    --procs-per-worker that is the output of local rank 0, and w1:3 or w1.2:3 is that of local rank 3.
     """
     from orch_core.agent import folder
     from orch_core.cli import submit_host_state
-    from orch_core.cli.output.log_tail import LogTail
+    from orch_core.cli.output.log_tail import LogTail, worker_logs
 
     def show(name: str, text: str) -> None:
         click.echo(text if worker else "".join(f"{name} | {line}\n" for line in text.split("\n")[:-1]), nl=False)
@@ -34,7 +36,7 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
     path, tail = folder.with_logs(shown), LogTail(show)
     _collect(path)
     if worker is not None and not _paths(path, worker):
-        known = ", ".join(one.stem for one in _paths(path, None)) or "none yet"
+        known = ", ".join(one.stem for one in worker_logs(path, all_ranks=True)) or "none yet"
         raise ConfigurationError(f"there is no log of {worker!r} in {path}; there are: {known}")
     tail.read(_paths(path, worker))
     while follow and (folder.is_living(path) or folder.is_unfinished(path)):
@@ -79,4 +81,5 @@ def _paths(path: Path, which: str | None) -> Sequence[Path]:
         return worker_logs(path)
     if (path / f"coordinator-{which}" / "log").is_file() and os.sep not in which:
         return [path / f"coordinator-{which}" / "log"]
-    return [one for one in worker_logs(path) if which in (one.stem, one.stem.partition(".")[0])][-1:]
+    logs, which = worker_logs(path, all_ranks=True), which.removesuffix(":0")
+    return [one for one in logs if which in (one.stem, re.sub(r"\.\d+", "", one.stem))][-1:]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from orch_core import failpoints, plugins
 from orch_core.cli.agent_runner import log_to, run_agent
 from orch_core.cli.job_dashboard import show_dashboard
-from orch_core.cli.options.run_checks import visible_processes
+from orch_core.cli.options.run_checks import enough_gpus, visible_processes
 from orch_core.cli.options.run_options import RunOptions, run_command
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 
@@ -37,7 +37,8 @@ def execute(options: RunOptions) -> int:
 
     visible_processes()
     workers = options.asked.workers + options.asked.servers
-    resource_limits.prepare_host(workers, workers, options.coordinators)
+    enough_gpus(options.asked.procs_per_worker)
+    resource_limits.prepare_host(workers, workers, options.coordinators, options.asked.procs_per_worker)
     messages = [
         *old_checkpoint_cleanup.startup_messages(options),
         *_check_location(options),

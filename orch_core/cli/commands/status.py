@@ -240,7 +240,8 @@ def _worker_tables(status: StatusJson) -> list[Any]:
         cost = f"{row['pass_ms']:.3g} ms" if row.get("pass_ms") else ""
         owns = [f"{row.get('owned_bytes', 0) / 1e6:,.1f} MB" for _ in owned]
         known = (row.get("id"), row.get("state"), row.get("step"), shards, cost, *owns)
-        _add(workers, *known, *(row.get("host") for _ in where), row.get("pid"), row.get("doing"))
+        pids = " ".join(map(_cell, (row.get("pid"), *row.get("other_pids", ()))))
+        _add(workers, *known, *(row.get("host") for _ in where), pids, row.get("doing"))
     hosts = _table(("host", "workers", "free places", "address"))
     for row in status.get("hosts", ()):
         _add(hosts, row["name"], row["workers"], row["free"], row.get("address"))
@@ -320,6 +321,8 @@ def _headlines(status: StatusJson) -> list[str]:
     if (many := status.get("unhosted")) and status["status"] not in FINAL:
         lines.append(f"{many} worker{' waits' if many == 1 else 's wait'} for a host")
     lines += [_cell(codec.from_json(OutOfService, one).text) for one in status.get("out_of_service", ())]
+    if (processes := status.get("procs_per_worker", 1)) > 1:
+        lines.append(f"each worker has {processes} processes")
     if view:
         lines.append(f"view {view.get('number')}: {_cell(view.get('reason'))}")
     if newest := status.get("checkpoint"):

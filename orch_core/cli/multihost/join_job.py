@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from orch_core.cli.multihost.token_and_address_options import check_addresses, option, token, token_options
-from orch_core.cli.options.run_checks import seconds, visible_processes
+from orch_core.cli.options.run_checks import default_workers, enough_gpus, seconds, visible_processes
 from orch_core.contracts.address import joined, listed, split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId, SlotId
@@ -140,10 +140,10 @@ def parse_slot(option_name: str, text: str) -> SlotId:
     return SlotId(text)
 
 
-def run(wanted: Joining) -> int:
+def run(wanted: Joining, *, fills_host: bool = False) -> int:
     """Join a job and run this host's agent until the job ends or the host leaves.
 
-    Return the exit code of `orch run`.
+    With `fills_host`, offer as many workers as fit on this host. Return the exit code of `orch run`.
     """
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
     from orch_core import failpoints
@@ -164,7 +164,9 @@ def run(wanted: Joining) -> int:
         spec = runner.run(_job(wanted)) if shared is None else shared.job.spec
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")
         workers = spec.workers + spec.servers
-        prepare_host(min(wanted.offer.room, workers), workers, coordinators=int(spec.coordinators_move))
+        enough_gpus(spec.procs_per_worker)
+        wanted = replace(wanted, offer=Offer(default_workers(spec.procs_per_worker))) if fills_host else wanted
+        prepare_host(min(wanted.offer.room, workers), workers, int(spec.coordinators_move), spec.procs_per_worker)
         with closing(folder.claim_part(folder.home(), spec.name, wanted.name)) as claimed:
             agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have the same name
             ports = claimed.reserve_ports(wanted.host) if spec.coordinators_move else None

@@ -96,7 +96,7 @@ def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str]:
         python=sys.executable,
         code="not packed yet" if on.sends_folder else "",
     )
-    launcher = _launcher(cluster, on, path, "HOST")
+    launcher = _launcher(cluster, on, path, "HOST", spec.procs_per_worker)
     try:
         cluster = replace(cluster, per_host=on.per_host or launcher.room(spec.workers + spec.servers))
         grace_s = on.grace_s or launcher.default_grace_s() or spec.grace_s
@@ -115,7 +115,7 @@ def _can_move(consensus: str, path: Path) -> bool:
 def _preview(options: RunOptions, on: On, path: Path) -> str:
     spec, host = _plan(options, on, path)
     assert spec.cluster is not None
-    return _launcher(spec.cluster, on, path, host).preview(_agents(spec), spec.cluster.per_host)
+    return _launcher(spec.cluster, on, path, host, spec.procs_per_worker).preview(_agents(spec), spec.cluster.per_host)
 
 
 def _agents(spec: JobSpec) -> int:
@@ -144,13 +144,19 @@ def _describe_new_job(claimed: "JobFolder", options: RunOptions, on: On, spec: J
     return claimed.describe(spec, here, typed, os.getcwd(), host=host, insecure=on.insecure, on=str(on))
 
 
-def _launcher(cluster: ClusterSpec, on: On, path: Path, host: str) -> Launcher:
+def _launcher(cluster: ClusterSpec, on: On, path: Path, host: str, processes: int) -> Launcher:
     """Create a launcher that only answers questions, because the job has no ports yet. Raises ConfigurationError."""
     from orch_core.agent.cluster import launcher_factory
 
     variables = launcher_factory.inherited_variables()
     return launcher_factory.make(
-        cluster, JobName(path.name), path, variables, lambda: [f"{host}:PORT"], insecure=on.insecure
+        cluster,
+        JobName(path.name),
+        path,
+        variables,
+        lambda: [f"{host}:PORT"],
+        insecure=on.insecure,
+        procs_per_worker=processes,
     )
 
 

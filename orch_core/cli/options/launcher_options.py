@@ -54,8 +54,8 @@ def on_options() -> list[click.Parameter]:
             ["--per-host"],
             metavar="N",
             type=int,
-            help="With --on: workers on each host. Default: ssh shares them out; the others: one per GPU that a host "
-            "has by --on-opt, or one.",
+            help="With --on: workers on each host. Default: ssh shares them out; the others: as many as the GPUs "
+            "that a host has by --on-opt can hold, or one.",
         ),
         click.Option(
             ["--spare-hosts"],

@@ -19,20 +19,22 @@ from urllib.parse import urlsplit
 import click
 
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
-from orch_core.contracts.job import WORKERS_LIMIT, read_interval
+from orch_core.contracts.device_messages import too_few_devices
+from orch_core.contracts.job import WORKERS_LIMIT, JobSpec, read_interval
 from orch_core.contracts.keep_best_metric import Metric
 from orch_core.local import cgroups, proc
 
 MOST_WORKERS_BY_DEFAULT = 4
 MOST_WORKERS = WORKERS_LIMIT
 MOST_SHARDS = 4096
+MOST_PROCESSES = 64  # of a worker; local rank 0 serves the others one by one
 SEED_LIMIT = 2**63
 JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 DEVICE_FILES, DRIVER_GPUS = Path("/dev"), Path("/proc/driver/nvidia/gpus")
 VISIBLE_GPU = re.compile(r"\d+|(GPU|MIG)-.+")
 
 
-def worker_numbers(workers: int | None, low: int | None, high: int | None) -> tuple[int, int, int]:
+def worker_numbers(workers: int | None, low: int | None, high: int | None, processes: int = 1) -> tuple[int, int, int]:
     """Validate the worker counts and return (workers, minimum, maximum), with defaults that fit the given values."""
     for option, value in (("--workers", workers), ("--min-workers", low), ("--max-workers", high)):
         if value is not None:
@@ -43,7 +45,7 @@ def worker_numbers(workers: int | None, low: int | None, high: int | None) -> tu
     if high is not None and low > high:
         refuse(f"--min-workers {low} is more than --max-workers {high}")
     if workers is None:
-        workers = max(low, min(default_workers(), high or default_workers()))
+        workers = max(low, min(default_workers(processes), high or MOST_WORKERS))
     if low > workers:
         refuse(f"--min-workers {low} is more than --workers {workers}")
     if high is not None and high < workers:
@@ -60,6 +62,29 @@ def reshardings(option: str, text: str) -> Reshardings:
     if most := next((shards for _, shards in found if shards > MOST_SHARDS), None):
         refuse(f"{option} {most} is too many: a batch can be cut into at most {MOST_SHARDS} shards")
     return found
+
+
+def processes(option: str, value: int) -> int:
+    if value > MOST_PROCESSES:
+        refuse(
+            f"{option} {value} is too many: a worker has at most {MOST_PROCESSES} processes, all on one host; "
+            "`orch torchrun` can shard a model over several hosts"
+        )
+    return from_1(option, value)
+
+
+def fits_sharding(spec: JobSpec) -> None:
+    """Raise a usage error if a job with several processes per worker has an option that needs a single one."""
+    for option, is_given in (
+        (f"--sync {spec.sync}", spec.sync != "allreduce"),
+        ("--transport collective", spec.transport == "collective"),
+        ("--overlap on", spec.overlap == "on"),
+    ):
+        if is_given and spec.procs_per_worker > 1:
+            refuse(
+                f"{option} does not work with --procs-per-worker {spec.procs_per_worker} yet: leave it out, or run a "
+                "script that is written for torchrun with `orch torchrun`"
+            )
 
 
 def seed(option: str, value: int) -> int:
@@ -229,8 +254,17 @@ def visible_processes() -> None:
         )
 
 
-def default_workers() -> int:
-    return gpus() or min(MOST_WORKERS_BY_DEFAULT, max(1, int(cgroups.cpus())))
+def default_workers(processes: int = 1) -> int:
+    """Return how many workers with this many processes each fit on this host's GPUs, or else on its cores."""
+    return max(
+        1, count // processes if (count := gpus()) else min(MOST_WORKERS_BY_DEFAULT, int(cgroups.cpus()) // processes)
+    )
+
+
+def enough_gpus(processes: int) -> None:
+    """Raise a usage error if this host has GPUs, but not one for each process of a worker."""
+    if processes > 1 and 0 < (count := gpus()) < processes:
+        refuse(too_few_devices(processes, count))
 
 
 def gpus() -> int:

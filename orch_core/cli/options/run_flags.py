@@ -25,12 +25,17 @@ Check = Callable[[str, Any], Any]  # (flag or variable name, value) -> validated
 
 def declared() -> list[click.Parameter]:
     return [
-        _option("--workers", "N", "Number of workers. Default: one per GPU, or min(4, cores) without GPUs.", type=int),
+        _option(
+            "--workers",
+            "N",
+            "Number of workers. Default: as many as the GPUs can hold; without GPUs, as the cores can, up to 4.",
+            type=int,
+        ),
         _stored(
             "--procs-per-worker",
             "K",
-            "Processes per worker, for a model that the script shards over run.mesh().",
-            checks.from_1,
+            "Processes per worker, for a model that the script shards over run.mesh(). Each gets a GPU of its own.",
+            checks.processes,
             type=int,
         ),
         _option("--min-workers", "N", "Pause training while there are fewer workers than this.  [1]", type=int),

@@ -202,6 +202,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
         seed = resumed.seed if is_default(ctx, "seed") else asked.seed
         asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)
     asked = _with_batches(asked, given, resumed)
+    checks.fits_sharding(asked)
     if on is not None and (given["resume"] or given["auto_resume"]):  # each host searches its own checkpoints
         asked = replace(asked, resume=(NEWEST,), auto_resume=given["auto_resume"])
     if given.get("dashboard"):
@@ -232,7 +233,9 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
 
 def _workers(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the `JobSpec` fields for the number of workers and the shard count."""
-    workers, low, high = checks.worker_numbers(given["workers"], given["min_workers"], given["max_workers"])
+    workers, low, high = checks.worker_numbers(
+        given["workers"], given["min_workers"], given["max_workers"], given.get("procs_per_worker", 1)
+    )
     fixed = given["shards"] is not None
     cuts = given["shards"] if fixed else ((0, workers),)
     return {

@@ -25,7 +25,7 @@ from orch_core.agent.report.display_interface import JobSnapshot
 from orch_core.agent.spawn.log_capture import clean
 from orch_core.cli.output import large_job_messages
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Recovery
-from orch_core.contracts.ids import LARGE_JOB, WorkerId, slot_and_incarnation, workers_in
+from orch_core.contracts.ids import LARGE_JOB, WorkerId, process_name, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
 from orch_core.host_summary import slot_ranges
@@ -333,7 +333,8 @@ def _numbers(snapshot: JobSnapshot, still_s: float, wall: float) -> list[Part]:
         elif snapshot.spec.mode and progress.steps_per_s:
             parts.append((Weight.SPEED, f"{progress.steps_per_s:,.3g} steps/s"))
     if cluster_state is not None and cluster_state.view is not None:
-        parts.append((Weight.WORKERS, _who(cluster_state.view.workers)))
+        each = f" x {snapshot.spec.procs_per_worker} processes" if snapshot.spec.procs_per_worker > 1 else ""
+        parts.append((Weight.WORKERS, _who(cluster_state.view.workers) + each))
         if _is_large(cluster_state) and (absent := cluster_state.wanted - workers_in(cluster_state.view.workers)) > 0:
             parts.append((Weight.WAIT, f"{absent} missing"))
         parts.append((Weight.VIEW, f"view {cluster_state.view.number}"))
@@ -413,7 +414,8 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     if summary.weights_sha256:
         exact = "" if summary.bit_exact else f" (not bit-exact: {summary.inexact})"
         rows.append(("weights", f"sha256 {summary.weights_sha256}{exact}"))
-        rows.append(("repeat with", f"--seed {summary.seed} --shards {summary.cuts}"))
+        processes = f" --procs-per-worker {summary.procs_per_worker}" if summary.procs_per_worker > 1 else ""
+        rows.append(("repeat with", f"--seed {summary.seed} --shards {summary.cuts}{processes}"))
     rows.append(("folder", str(folder)))
     return render(rows, width)
 
@@ -447,6 +449,8 @@ def failure_text(failure: Failure, log: Path) -> str:
     elif failure.kind == "exit" and (tail := _last_lines(log)):
         lines += ["", *tail, ""]
     facts = [str(failure.worker)]
+    if failure.local_rank is not None and failure.worker not in failure.message:
+        facts.append(f"local rank {failure.local_rank}")
     if failure.step is not None:
         facts.append(f"step {failure.step}")
     if failure.shard is not None:
@@ -459,7 +463,7 @@ def failure_text(failure: Failure, log: Path) -> str:
     where = facts if len(facts) > 1 or failure.worker not in message else []
     lines.append(f"orch: {', '.join(where)}: {message}" if where else f"orch: {message}")
     if log.exists():
-        lines.append(f"orch: the output of {failure.worker} is in {log}")
+        lines.append(f"orch: the output of {process_name(failure.worker, failure.local_rank)} is in {log}")
     return "\n".join(lines) + "\n"
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from orch_core.agent.spawn.log_capture import Lines
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import WorkerId, worker_order
+from orch_core.contracts.ids import worker_and_local_rank, worker_order
 
 READ_SIZE = 1024 * 1024
 
@@ -47,12 +47,13 @@ class LogTail:
         return data
 
 
-def worker_logs(folder: Path) -> list[Path]:
-    """Return the paths of all worker logs in a job folder, sorted by slot and incarnation."""
+def worker_logs(folder: Path, *, all_ranks: bool = False) -> list[Path]:
+    """Return the paths of a job's worker logs, sorted by slot and incarnation. By default only local rank 0 counts."""
     found = []
     for path in (folder / "logs").glob("[ws]*.out"):
         try:
-            found.append((worker_order(WorkerId(path.stem)), path))
+            worker, local_rank = worker_and_local_rank(path.stem)
+            found.append((worker_order(worker), local_rank, path))
         except ValueError:
             continue
-    return [path for _, path in sorted(found)]
+    return [path for _, local_rank, path in sorted(found) if all_ranks or not local_rank]

@@ -1,13 +1,14 @@
 """The rules by which an agent gives its host's devices to workers, and takes failed ones out of service.
 
-Each worker gets a *local index*, and uses the device with that index; if more workers than devices were asked for, the
-indices wrap around. A new worker gets the lowest free index, so a replacement checks the device of the worker that it
-replaces. An index is out of service for the rest of the agent's life once
+Each process of a worker gets a *local index*, and uses the device with that index; if more processes than devices were
+asked for, the indices wrap around. A new worker gets the lowest free indices, so a replacement checks the devices of
+the worker that it replaces. An index is out of service for the rest of the agent's life once
 
 * a worker reports that it cannot use its device, or does not finish its check in time,
 * FAULTS workers have died of errors or hangs of the device within FAULTS_WINDOW_S, or
 * the leader has rejected a joiner that had the index.
 
+A hang or a rejection concerns all indices of a worker: a device that waits for another looks like one that hangs.
 Such deaths do not count against `max_restarts`. They are bounded all the same, because the indices are.
 """
 
@@ -37,9 +38,10 @@ class DevicePool:
     host: str
     check_s: float = CHECK_S
     wanted: int = 0  # the most workers that this host was asked to run before an index went out of service
+    per_worker: int = 1  # the processes of a worker
     _devices: tuple[Device, ...] = ()
     _trains_on_cpu: bool = False
-    _taken: dict[WorkerId, int] = field(default_factory=dict)
+    _taken: dict[WorkerId, tuple[int, ...]] = field(default_factory=dict)
     _out: dict[int, OutOfService] = field(default_factory=dict)
     _faults: dict[int, list[float]] = field(default_factory=dict)
     _blamed: set[WorkerId] = field(default_factory=set)
@@ -52,7 +54,7 @@ class DevicePool:
     @property
     def room(self) -> int | None:
         """The number of workers that the devices in service can hold, or None if none is out of service."""
-        return len(self._usable()) if self._out else None
+        return len(self._usable()) // self.per_worker if self._out else None
 
     def expect(self, workers: int) -> None:
         """Record how many workers the host should run. After a fault, more of them do not make devices shared."""
@@ -60,28 +62,37 @@ class DevicePool:
             self.wanted = max(self.wanted, workers)
 
     def give(self, worker: WorkerId) -> int | None:
-        """Assign `worker` the lowest free index and return it, or return None if no index in service is free."""
-        indices = self._usable() if self._out else itertools.count()
-        free = next((index for index in indices if index not in self._taken.values()), None)
-        if free is not None:
-            self._taken[worker] = free
-        return free
+        """Assign `worker` the lowest free indices and return the first, or return None if too few are free."""
+        count, taken = len(self._devices), self._all_taken()
+        free: dict[int, int] = {}  # by device, because the processes of one worker cannot share one
+        for index in self._usable() if self._out else itertools.count():
+            if index not in taken:
+                free.setdefault(index % count if count >= self.per_worker else index, index)
+            if len(free) == self.per_worker:
+                self._taken[worker] = tuple(free.values())
+                return self._taken[worker][0]
+        return None
+
+    def indices(self, worker: WorkerId, local_rank: int | None = None) -> tuple[int, ...]:
+        """Return the indices of a worker's processes by local rank, or only that of `local_rank`."""
+        return self._taken[worker] if local_rank is None else (self._taken[worker][local_rank],)
 
     def release(self, worker: WorkerId) -> None:
-        """Free the index of a worker that has exited."""
+        """Free the indices of a worker that has exited."""
         self._taken.pop(worker, None)
         self._checking.pop(worker, None)
         self._blamed.discard(worker)
 
-    def brief(self, report: str, *, joins: bool) -> DeviceBrief:
+    def brief(self, report: str, *, joins: bool, siblings: tuple[int, ...] = ()) -> DeviceBrief:
         """Return what a new worker needs to know. `report` is the path of the file for its reports."""
-        return DeviceBrief(report, self._devices, bool(self._out or self._faults), self._trains_on_cpu, joins)
+        troubled = bool(self._out or self._faults)
+        return DeviceBrief(report, self._devices, troubled, self._trains_on_cpu, joins, siblings)
 
     def is_blamed(self, worker: WorkerId) -> bool:
         """Return whether `worker` has to end, or has ended, because of its device."""
         return worker in self._blamed
 
-    def hear(self, worker: WorkerId, report: DeviceReport, now: float) -> None:
+    def hear(self, worker: WorkerId, report: DeviceReport, now: float, local_rank: int = 0) -> None:
         """Apply a worker's newest report. Call this regularly while the worker runs, and when it has exited."""
         self._devices = self._devices or report.devices
         self._trains_on_cpu = self._trains_on_cpu or report.trains_on_cpu
@@ -91,33 +102,41 @@ class DevicePool:
                 lasted += min(now - read_at, LONGEST_TICK_S)
                 self._checking[worker] = lasted, now
                 if lasted >= self.check_s:
-                    self.retire(worker, f"its check did not finish within {self.check_s:g} s")
+                    self.retire(worker, f"its check did not finish within {self.check_s:g} s", local_rank)
             case DeviceState.FAILED:
-                self.count_fault(worker, report.why, now)
+                self.count_fault(worker, report.why, now, local_rank)
             case DeviceState.UNFIT:
-                self.retire(worker, report.why)
+                self.retire(worker, report.why, local_rank)
 
-    def count_fault(self, worker: WorkerId, why: str, now: float) -> None:
+    def count_fault(self, worker: WorkerId, why: str, now: float, local_rank: int | None = None) -> None:
         """Record that `worker` ends because its device has failed or hung while in use."""
         if worker in self._blamed:
             return
         self._blamed.add(worker)
-        index = self._taken[worker]
-        self._faults[index] = [*(at for at in self._faults.get(index, ()) if now - at < FAULTS_WINDOW_S), now]
-        if len(self._faults[index]) >= FAULTS:
-            self.retire(worker, f"{FAULTS} workers have failed on it, the last with: {why}")
+        for index in self.indices(worker, local_rank):
+            self._faults[index] = [*(at for at in self._faults.get(index, ()) if now - at < FAULTS_WINDOW_S), now]
+            if len(self._faults[index]) >= FAULTS:
+                self._take_out(index, worker, f"{FAULTS} workers have failed on it, the last with: {why}")
 
-    def retire(self, worker: WorkerId, why: str) -> None:
-        """Take the index of `worker` out of service."""
+    def retire(self, worker: WorkerId, why: str, local_rank: int | None = None) -> None:
+        """Take the index of one process of `worker` out of service, or by default those of all."""
         self._blamed.add(worker)
-        index, name = self._taken[worker], ""
+        for index in self.indices(worker, local_rank):
+            self._take_out(index, worker, why)
+
+    def _take_out(self, index: int, worker: WorkerId, why: str) -> None:
+        name = ""
         if count := len(self._devices):
-            is_shared = any(other != index and other % count == index % count for other in self._taken.values())
+            is_shared = any(other != index and other % count == index % count for other in self._all_taken())
             name = "" if is_shared else self._devices[index % count].name
         self._out.setdefault(index, OutOfService(self.agent, self.host, name, worker, why[:WHY_LIMIT]))
 
     def _usable(self) -> list[int]:
-        return [index for index in range(max(len(self._devices), self.wanted)) if index not in self._out]
+        count = max(len(self._devices), self.wanted * self.per_worker)
+        return [index for index in range(count) if index not in self._out]
+
+    def _all_taken(self) -> set[int]:
+        return {index for indices in self._taken.values() for index in indices}
 
 
 def reduced(offer: Offer, room: int | None, living: Collection[WorkerId]) -> Offer:

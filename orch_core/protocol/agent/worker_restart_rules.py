@@ -41,7 +41,7 @@ from typing import TypeAlias
 from orch_core.contracts.cluster_state import ClusterState, Ending, Failure, IncarnationState
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.protocol.exit_code_descriptions import how_it_ended
+from orch_core.protocol.exit_code_descriptions import how_it_ended, in_local_rank
 from orch_core.protocol.leader.slot_assignment import is_superseded
 from orch_core.protocol.worker.leaderless_timeouts import LeaderlessEnd
 from orch_core.protocol.worker.member import is_failure
@@ -87,6 +87,8 @@ class Process:
     asked_at: float | None = None  # when it was sent SIGTERM
     leaderless: LeaderlessEnd = field(default_factory=LeaderlessEnd)  # how it ends, if it has no leader
     device_failed: bool = False  # it ends because of its device, or because it does not fit the job
+    other_pids: tuple[int, ...] = ()  # this and `local_rank`: see `ProcessReport`
+    local_rank: int | None = None
 
     @property
     def alive(self) -> bool:
@@ -375,7 +377,8 @@ def _restart_limit_failure(last: Process, spec: JobSpec) -> Failure:
     many = {0: "no restart is allowed", 1: "its one restart is used up"}
     rest = many.get(spec.max_restarts, f"its {spec.max_restarts} restarts within 10 minutes are used up")
     how = "was stuck, and killed after --step-timeout" if last.stuck else how_it_ended(last.exit_code, guess=True)
-    return Failure(last.worker, "exit", f"worker {last.worker} {how}, and {rest}", exit_code=1)
+    message = f"worker {last.worker} {how}{in_local_rank(last.local_rank)}, and {rest}"
+    return Failure(last.worker, "exit", message, exit_code=1, local_rank=last.local_rank)
 
 
 def _next_start_at(incarnations: Sequence[Process]) -> float:

@@ -25,7 +25,7 @@ from typing import Generic, NamedTuple, TypeAlias, TypeVar
 from orch_core.contracts.cluster_state import ClusterState, View
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, AgentId, CoordinatorId, GlobalStep, Step, ViewNumber, WorkerId
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
-from orch_core.protocol.exit_code_descriptions import how_it_ended
+from orch_core.protocol.exit_code_descriptions import how_it_ended, in_local_rank
 from orch_core.protocol.sharding.optimizer_state_holders import lost, nothing
 from orch_core.protocol.worker.member import EVICTED
 
@@ -256,7 +256,9 @@ def count_ownerless(members: Iterable[WorkerId], observed: Observed) -> int:
 
 
 def end_of(report: ProcessReport) -> str:
-    return "ended, to be replaced" if report.exit_code == EVICTED else how_it_ended(report.exit_code)
+    if report.exit_code == EVICTED:
+        return "ended, to be replaced"
+    return how_it_ended(report.exit_code) + in_local_rank(report.local_rank)
 
 
 def death_of(worker: WorkerId, observed: Observed) -> str:

@@ -225,7 +225,8 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
         steps_per_s=ahead.steps_per_s if ahead else 0.0,
         first_step_at=cluster_state.first_step_at,
         workers=tuple(
-            _worker_progress(p, by_worker.get(p.worker), cluster_state.view, unheard) for p in cluster_state.filled
+            _worker_progress(p, by_worker.get(p.worker), cluster_state.view, unheard, observed)
+            for p in cluster_state.filled
         ),
         training=next((s.training for s in statuses if s.training is not None), None),
         cursor=ahead.cursor if ahead else None,
@@ -419,7 +420,7 @@ def _status(cluster_state: ClusterState) -> JobStatus:
 
 
 def _worker_progress(
-    slot: Slot, status: WorkerStatus | None, view: View | None, unheard: Set[WorkerId]
+    slot: Slot, status: WorkerStatus | None, view: View | None, unheard: Set[WorkerId], observed: Observed
 ) -> WorkerProgress:
     step = None
     if status is not None and status.applied is not None:
@@ -444,6 +445,7 @@ def _worker_progress(
         unreachable=status.unreachable if status and view and status.view == view.number and not gone else (),
         reached=status.reached if status and not gone else (),
         owned_bytes=status.owned_bytes if status and not gone else 0,
+        other_pids=found[0].other_pids if not gone and (found := observed.report(slot.worker)) else (),
     )
 
 

@@ -56,9 +56,9 @@ class Kubernetes(Launcher):
             self._pod = manifests.pod(options, self._kubectl, self._agent)
 
     def room(self, workers: int) -> int:
-        """Return the default number of workers per agent: one for each GPU of a pod, and at least one."""
+        """Return the default number of workers per agent: as many as a pod's GPUs can hold, and at least one."""
         counts = [int(count) for name, count in self._options.items() if name.endswith(GPU) and count.isdigit()]
-        return max([1, *counts])
+        return self._agent.workers_on(max(counts, default=0))
 
     def neighbour(self) -> str:
         """Return the address of any node, or that of the API server if the user may not list nodes."""

@@ -89,7 +89,9 @@ def job(name: str, secret: str, pod: Manifest, agent: AgentCommand, workers: int
     container["command"] = ["python3", *agent.argv(name, workers)[1:], *files]
     variables = [_variable(variable, secret) for variable in agent.environment]
     container["env"] = [*variables, *container.get("env", [])]
-    container.setdefault("resources", {}).setdefault("requests", {}).setdefault("cpu", str(workers))
+    container.setdefault("resources", {}).setdefault("requests", {}).setdefault(
+        "cpu", str(workers * agent.procs_per_worker)
+    )
     items = [{"key": key, "path": key} for key in (TOKEN, JOIN)]
     _mount(made, TOKEN, FOLDER, {"secret": {"secretName": secret, "items": items}})
     made["spec"].setdefault("affinity", {}).setdefault("podAntiAffinity", _apart(secret))

@@ -35,7 +35,7 @@ class Ray(Launcher):
         self._lost_at: dict[str, float] = {}
 
     def room(self, workers: int) -> int:
-        return self._request.room()
+        return self._agent.workers_on(int(self._request.num_gpus))
 
     def neighbour(self) -> str:
         return self._driver.neighbour()
@@ -48,7 +48,7 @@ class Ray(Launcher):
             raise ConfigurationError("this host is not in the Ray cluster that runs the job")
 
     def start(self, count: int, workers: int) -> None:
-        reserved = self._request.reserved(workers)
+        reserved = self._request.reserved(workers * self._agent.procs_per_worker)
         if not self._request.waits and not self._ask("has_room", reserved=reserved):
             raise ConfigurationError(
                 f"no node of this Ray cluster has {_listed(reserved)}: ask for less, or add --on-opt wait=yes if the "
@@ -87,7 +87,7 @@ class Ray(Launcher):
         self._ask("stop", names=[name])
 
     def preview(self, count: int, workers: int) -> str:
-        reserved = _listed(self._request.reserved(workers))
+        reserved = _listed(self._request.reserved(workers * self._agent.procs_per_worker))
         command = shlex.join(self._agent.argv(f"{PREFIX}ID", workers))
         return "\n".join([f"an actor with {reserved}: {command}"] * count)
 

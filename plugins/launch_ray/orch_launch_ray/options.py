@@ -27,13 +27,9 @@ class Request:
     resources: Mapping[str, float]
     waits: bool
 
-    def room(self) -> int:
-        """Return the default number of workers per agent: one for each GPU, and at least one."""
-        return max(1, int(self.num_gpus))
-
-    def reserved(self, workers: int) -> Mapping[str, float]:
-        """Return the resources to reserve for an agent with `workers` workers, under Ray's resource names."""
-        return {"CPU": self.num_cpus or workers, "GPU": self.num_gpus, **self.resources}
+    def reserved(self, processes: int) -> Mapping[str, float]:
+        """Return the resources to reserve for an agent with this many worker processes, under Ray's resource names."""
+        return {"CPU": self.num_cpus or processes, "GPU": self.num_gpus, **self.resources}
 
 
 def read(given: Mapping[str, str]) -> Request:

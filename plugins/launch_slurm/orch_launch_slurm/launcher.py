@@ -56,8 +56,8 @@ class Slurm(Launcher):
         self._dead: set[str] = set()
 
     def room(self, workers: int) -> int:
-        """Return the default number of workers per agent: one for each GPU requested per node, or 1 without GPUs."""
-        return gpus(self._options) or 1
+        """Return the default number of workers per agent: as many as its GPUs can hold, or 1 without GPUs."""
+        return self._agent.workers_on(gpus(self._options))
 
     def neighbour(self) -> str:
         """Return the address of any node of the cluster."""
@@ -180,7 +180,7 @@ class Slurm(Launcher):
         Jobs that still wait get new shares of the nodes, too. Otherwise one could start on the same node as a new job.
         """
         try:
-            cpus = int(self._options.get("cpus-per-task", workers))
+            cpus = int(self._options.get("cpus-per-task", workers * self._agent.procs_per_worker))
             self._refresh()
             jobs = self._ours()
             waiting = [number for number, job in jobs.items() if job.state == "PD"]
@@ -215,7 +215,7 @@ class Slurm(Launcher):
             "job-name": self._job_name,
             "nodes": "1",
             "ntasks": "1",
-            "cpus-per-task": str(workers),
+            "cpus-per-task": str(workers * self._agent.procs_per_worker),
             "signal": f"B:TERM@{warning_s(self._options, self._agent.grace_s)}",
             "chdir": str(self._outputs) if self._agent.sends_script else self._agent.directory,
             "output": f"{str(self._outputs).replace('%', '%%')}/{PREFIX}%j.out",

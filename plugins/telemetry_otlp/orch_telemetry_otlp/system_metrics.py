@@ -7,7 +7,7 @@ container may use.
 import math
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 import psutil
@@ -22,10 +22,13 @@ PAGE, TICKS_PER_S = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
 Read = Callable[[], Iterable[Observation]]
 
 
-def observe_process(meter: Meter, pid: int | None = None) -> None:
-    """Register CPU, uptime, memory and thread metrics for the process `pid` (None: the current process)."""
+def observe_process(meter: Meter, pid: int | None = None, others: Sequence[int] = ()) -> None:
+    """Register CPU, uptime, memory and thread metrics for the process `pid` (None: the current process).
+
+    The CPU time, memory and threads of the processes `others` are added to its own.
+    """
     try:
-        process = Process(os.getpid() if pid is None else pid)
+        process = Process(os.getpid() if pid is None else pid, others)
         utilization = Utilization(process)
     except (psutil.Error, OSError):
         return  # it has ended
@@ -78,27 +81,27 @@ class Process:
     It must be cheap: an agent measures each worker twice per second, on the cores that train.
     """
 
-    def __init__(self, pid: int) -> None:
+    def __init__(self, pid: int, others: Sequence[int] = ()) -> None:
         """Look up the process `pid`. Raises psutil.Error if it does not exist; the other methods raise OSError."""
         self.pid, self.began_s = pid, psutil.Process(pid).create_time()
-        self._stat, self._read_at = list[bytes](), -math.inf
+        self._pids = (pid, *others)
+        self._stats, self._read_at = list[list[bytes]](), -math.inf
 
     def cpu_s(self) -> float:
-        stat = self._look()
-        return (int(stat[11]) + int(stat[12])) / TICKS_PER_S
+        return (self._sum(11) + self._sum(12)) / TICKS_PER_S
 
     def threads(self) -> int:
-        return int(self._look()[17])
+        return self._sum(17)
 
     def memory(self) -> int:
-        return int(self._look()[21]) * PAGE
+        return self._sum(21) * PAGE
 
-    def _look(self) -> list[bytes]:
-        """Return the cached fields of /proc/PID/stat, from the state on, as the name before it may contain spaces."""
+    def _sum(self, field: int) -> int:
+        """Return the sum of a cached field of /proc/PID/stat, counted from the state: the name may contain spaces."""
         if time.monotonic() - self._read_at > FRESH_S:
-            self._stat = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()
+            self._stats = [Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split() for pid in self._pids]
             self._read_at = time.monotonic()
-        return self._stat
+        return sum(int(stat[field]) for stat in self._stats)
 
 
 class Utilization:

@@ -39,7 +39,7 @@ class WorkerMetrics(telemetry.Speakers):
         reader = self._readers[sender] = self._make_reader()
         meters = MeterProvider([reader], self._resource_for(sender), shutdown_on_exit=False)
         meter = meters.get_meter(telemetry.SCOPE)
-        system_metrics.observe_process(meter, sender.pid)
+        system_metrics.observe_process(meter, sender.pid, sender.other_pids)
         return meter
 
     def forget(self, sender: Sender) -> None:

@@ -1,0 +1,161 @@
+"""Tests that the processes of one worker start and end together, with short programs standing in for them."""
+
+import asyncio
+import os
+import signal
+import sys
+
+import pytest
+
+from orch_core.agent.spawn.process import Spawner
+from orch_core.agent.worker_group import WorkerGroup
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.local import proc
+
+PROGRAM = """
+import os, signal, sys, time
+rank = int(os.environ.get("ORCH_LOCAL_RANK", 0))
+signal.signal(signal.SIGTERM, lambda *_: print("terminated"))
+signal.signal(signal.SIGUSR1, lambda *_: os._exit(0))
+signal.signal(signal.SIGUSR2, lambda *_: os._exit(7))
+print("up", rank, os.environ.get("ORCH_LOCAL_RANKS_ADDRESS"))
+while True:
+    time.sleep(0.05)
+"""
+
+
+class Owner:
+    """A group and the record of its events. The process with the name `refused` cannot be created."""
+
+    def __init__(self, folder, spawner, size, refused=None):
+        self.folder, self.events = folder, []
+        spawn = spawner.spawn
+
+        def refusing(name, *args):
+            if name == refused:
+                raise ConfigurationError("no more processes")
+            return spawn(name, *args)
+
+        spawner.spawn = refusing
+        program = [sys.executable, "-I", "-S", "-u", "-c", PROGRAM]
+        self.group = WorkerGroup("w1.1", program, [{}] * size, spawner, None, self)
+
+    def open_log(self, process):
+        return os.open(self.folder / process, os.O_WRONLY | os.O_CREAT)
+
+    def started(self, group):
+        self.events.append("started")
+
+    def dies(self, group, number):
+        self.events.append(("dies", number))
+
+    def ended(self, group):
+        assert not any(child.alive for child in group.children.values())
+        self.events.append("ended")
+
+    def cannot_start(self, group, error):
+        self.events.append("cannot start")
+
+    def logs(self):
+        return [(self.folder / name).read_text() for name in self.group.names]
+
+    async def up(self):
+        self.group.start()
+        await until(lambda: all(log.endswith("\n") for log in self.logs()))
+        return self.group
+
+    async def end(self):
+        await until(lambda: "ended" in self.events)
+        return self.group.exit_code, self.group.ended_by
+
+
+async def until(condition):
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Provide a function that runs an asynchronous scenario with a new Owner, and returns that."""
+
+    async def main(scenario, size, refused):
+        spawner = Spawner(tmp_path)
+        owner = Owner(tmp_path, spawner, size, refused)
+        try:
+            await scenario(owner)
+        finally:
+            owner.group.close()
+            if owner.group.children:
+                await owner.end()
+            spawner.close()
+        return owner
+
+    return lambda scenario, size=3, refused=None: asyncio.run(main(scenario, size, refused))
+
+
+def test_all_ranks_get_one_address_and_every_signal(run):
+    async def scenario(owner):
+        group = await owner.up()
+        assert group.pids[0] == group.pid
+        assert [log.split()[1] for log in owner.logs()] == ["0", "1", "2"]
+        assert len({log.split()[2] for log in owner.logs()}) == 1
+        group.signal(signal.SIGTERM)
+        await until(lambda: all("terminated" in log for log in owner.logs()))
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("rank", [0, 2])
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGHUP, -1), (signal.SIGUSR2, 7)])
+def test_the_first_process_to_fail_ends_the_worker_with_its_code(run, rank, number, code):
+    async def scenario(owner):
+        os.kill((await owner.up()).pids[rank], number)
+        assert await owner.end() == (code, rank)
+
+    assert run(scenario).events[3:] == [*[("dies", number)] * (code < 0), "ended"]
+
+
+def test_only_the_exit_of_rank_0_ends_the_worker_with_code_0(run):
+    async def scenario(owner):
+        group = await owner.up()
+        os.kill(group.pids[1], signal.SIGUSR1)
+        await until(lambda: not group.children[1].alive)
+        assert group.exit_code is None
+        os.kill(group.pid, signal.SIGUSR1)
+        assert await owner.end() == (0, None)
+
+    assert run(scenario).events[3:] == ["ended"]
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_no_rank_is_blamed_when_the_agent_kills_the_worker(run, size):
+    async def scenario(owner):
+        (await owner.up()).kill()
+        assert await owner.end() == (-signal.SIGKILL, None)
+
+    run(scenario, size)
+
+
+@pytest.mark.parametrize(("refused", "started"), [("w1.1", 0), ("w1.1:1", 1), ("w1.1:2", 2)])
+def test_a_process_that_cannot_be_created_ends_those_before_it(run, refused, started):
+    async def scenario(owner):
+        owner.group.start()
+        await until(lambda: not started or "ended" in owner.events)
+
+    events = [event for event in run(scenario, refused=refused).events if isinstance(event, str)]
+    assert events == [*["started"] * started, "cannot start", *["ended"] * bool(started)]
+
+
+def test_rank_0_is_stopped_for_as_long_as_another_rank_is(run):
+    async def scenario(owner):
+        group = await owner.up()
+        os.kill(group.pids[2], signal.SIGSTOP)
+        await until(lambda: group.follow_stops() == 2 and proc.state(group.pid) == "T")
+        os.kill(group.pids[2], signal.SIGCONT)
+        await until(lambda: group.follow_stops() is None and proc.state(group.pid) != "T")
+        os.kill(group.pid, signal.SIGSTOP)
+        await until(lambda: group.follow_stops() == 0)
+        assert group.follow_stops() == 0, "a stop by somebody else is not undone"
+
+    run(scenario)
