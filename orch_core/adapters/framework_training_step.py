@@ -31,6 +31,7 @@ from orch_core.adapters.partial_batch_results import Outcome, Piece
 from orch_core.adapters.script_state import ScriptState, listed
 from orch_core.adapters.script_variables import Path, ScriptObjects, is_own, scopes_of
 from orch_core.adapters.whole_vs_split_batch_trial import RunPieces, Sandbox, Trial
+from orch_core.contracts.errors import NeedsTorchrun
 from orch_core.worker.loops.epoch_and_batch_iterables import Batch
 from orch_core.worker.run import Run, current
 from orch_core.worker.state.recurrent_state import Carried
@@ -45,6 +46,11 @@ Compute = Callable[[Piece, Sequence[Piece]], tuple[float | None, Mapping[str, An
 def start() -> Run:
     """Return this worker's run, as ``orch.init()`` does, but leave the script's random generators alone."""
     run = current()
+    if run._session.setting.spec.procs_per_worker > 1:
+        raise NeedsTorchrun(
+            "--procs-per-worker does not work with the Trainer, Accelerate or Lightning yet: leave it out, or write "
+            "the loop by hand and shard the model over run.mesh()"
+        )
     run._session.begin(seeds=False)
     return run
 

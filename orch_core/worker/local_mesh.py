@@ -2,6 +2,8 @@
 
 import os
 import socket
+from collections.abc import Sequence
+from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -9,7 +11,10 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local.local_ranks import LocalRanks
+from orch_core.worker.internals import distributed_patches
 from orch_core.worker.settings import LOOPBACK
+
+T = TypeVar("T")
 
 
 class LocalMesh:
@@ -20,27 +25,46 @@ class LocalMesh:
     """
 
     def __init__(self, ranks: LocalRanks) -> None:
-        self._ranks = ranks
+        self.ranks = ranks
         self._mesh: DeviceMesh | None = None
         self.tp = 1
+        self.unaveraged: Sequence[str] = ()  # the frozen parameters whose gradients FSDP would not average
+
+    @property
+    def exists(self) -> bool:
+        """Whether the script has called ``run.mesh``."""
+        return self._mesh is not None
 
     @property
     def slices(self) -> int:
-        return self._ranks.size // self.tp
+        return self.ranks.size // self.tp
 
     @property
     def slice(self) -> int:
         """The index of the slice that this process reads."""
-        return self._ranks.rank // self.tp
+        return self.ranks.rank // self.tp
+
+    @property
+    def ranks_of_other_slices(self) -> Sequence[int]:
+        """The local ranks that hold the same part of each layer as this one, and read the other slices."""
+        rank = self.ranks.rank
+        return [other for other in range(rank % self.tp, self.ranks.size, self.tp) if other != rank]
+
+    def gather_slices(self, place: str, value: T) -> list[T]:
+        """Return one process's `value` for each slice. All local ranks must call this."""
+        return self.ranks.gather(place, value)[:: self.tp]
 
     def device_mesh(self, device: torch.device, tp: int) -> DeviceMesh:
         """Return the mesh, and at the first call create the default process group. All local ranks must call this."""
-        if type(tp) is not int or tp < 1 or self._ranks.size % tp:
+        if type(tp) is not int or tp < 1 or self.ranks.size % tp:
             raise ConfigurationError(
-                f"run.mesh(tp={tp!r}): tp must divide the {self._ranks.size} processes of a worker (--procs-per-worker)"
+                f"run.mesh(tp={tp!r}): tp must divide the {self.ranks.size} processes of a worker (--procs-per-worker)"
             )
         if self._mesh is None:
+            if dist.is_initialized():
+                raise ConfigurationError("run.mesh() creates the process group itself: leave out init_process_group()")
             self._init_process_group(device)
+            distributed_patches.install(lambda place: self.ranks.gather(place, None))
             self.tp = tp
             self._mesh = init_device_mesh(device.type, (self.slices, tp), mesh_dim_names=("dp", "tp"))
         if tp != self.tp:
@@ -48,7 +72,7 @@ class LocalMesh:
         return self._mesh
 
     def _init_process_group(self, device: torch.device) -> None:
-        ranks, store = self._ranks, None
+        ranks, store = self.ranks, None
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
 
         def serve() -> int:

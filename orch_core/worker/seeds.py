@@ -32,6 +32,11 @@ def pass_seed(seed: int, step: GlobalStep, shard: Shard) -> int:
     return seed_of("pass", seed, step, shard)
 
 
+def slice_seed(seed: int, number: int) -> int:
+    """Return the seed for slice `number` of the shard whose seed is `seed`."""
+    return seed_of("slice", seed, number) if number else seed
+
+
 def step_seed(seed: int, step: GlobalStep) -> int:
     """Return the seed for a step's post-backward code."""
     return seed_of("step", seed, step)

@@ -27,6 +27,7 @@ parser.add_argument("--dropout", type=float, default=0.1)
 parser.add_argument("--raises", type=int, default=-1, help="the step in which local rank 1 raises an exception")
 parser.add_argument("--stops", type=int, default=-1, help="the step in which local rank 1 calls run.stop()")
 parser.add_argument("--whole", action="store_true", help="do not shard the model")
+parser.add_argument("--no-clipping", action="store_true", help="implied by --tp")
 parser.add_argument("--explicit", action="store_true", help="loop over run.batches()")
 parser.add_argument("--stream", action="store_true")
 parser.add_argument("--bf16", action="store_true")
@@ -100,7 +101,7 @@ def loss_of(x, y):
 
 
 def update():
-    if args.tp == 1:  # PyTorch cannot clip gradients on two meshes at once
+    if args.tp == 1 and not args.no_clipping:  # PyTorch cannot clip gradients on two meshes at once
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
     optimizer.step()
     scheduler.step()

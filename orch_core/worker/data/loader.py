@@ -22,6 +22,7 @@ from orch_core.protocol.sharding.sample_order import check_batch, cut
 from orch_core.worker.data.loader_pool import Pool
 from orch_core.worker.data.read_and_collate import Samples, ShardSamples
 from orch_core.worker.data.sampling import ReadingOrder, Sampling, checksum
+from orch_core.worker.data.slicing import UNSLICED, Slice
 from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import Generators, seed_of
 
@@ -36,6 +37,7 @@ class Loader:
     """The loader for one loop over a map-style data set: its sample order and its loader processes."""
 
     is_far = False  # random access: seeking to any batch is immediate
+    slice = UNSLICED  # the part of each shard that this process loads
 
     def __init__(
         self,
@@ -88,7 +90,17 @@ class Loader:
             if self._persists and isinstance(before, Loader) and self._samples.same_as(before._samples):
                 self._pool, before._pool = before._pool, self._pool
             before.close()
-        self.epoch, self._order = epoch, self.order_of(epoch, turn)
+        self.epoch, self._order, self.slice = epoch, self.order_of(epoch, turn), UNSLICED
+
+    def widen(self, slice_: Slice) -> None:
+        """Regroup the loop's samples into batches of nearly equal size, in which each slice has at most a usual batch.
+
+        Equal sizes avoid a short last batch, in which some slices would be empty.
+        """
+        samples, size = len(self.order.samples), self.order.usual * slice_.of
+        count = -(-samples // size)
+        starts = [samples * number // count for number in range(count + 1)]
+        self.slice, self._order = slice_, replace(self.order, starts=starts)
 
     def order_of(self, epoch: int, turn: int) -> ReadingOrder:
         """Return the sample order for loop number `turn` of an epoch. If shuffled, each loop has a different order."""
@@ -126,7 +138,7 @@ class Loader:
         cuts, number = self.cuts(start, shards), self.order.number(start)
         samples = self.order.samples[start + cuts[shard] : start + cuts[shard + 1]]
         listed = samples.tolist() if isinstance(samples, np.ndarray) else samples
-        return ShardSamples(self.epoch, number, shard, listed, start)
+        return ShardSamples(self.epoch, number, shard, listed, start, slice=self.slice)
 
     def whole(self, start: int) -> Sequence[Any]:
         """Return the data set indices of the whole batch that begins at `start`."""
@@ -137,8 +149,9 @@ class Loader:
         if self._pool is not None:
             loaded = self._pool.take(task)
         elif self._fast:
-            is_plain = type(task.samples[0]) is int  # numpy converts ints in half the time
-            index = torch.from_numpy(np.array(task.samples)) if is_plain else torch.tensor(task.samples, device="cpu")
+            own = task.own
+            is_plain = type(own[0]) is int  # numpy converts ints in half the time
+            index = torch.from_numpy(np.array(own)) if is_plain else torch.tensor(own, device="cpu")
             loaded = [tensor[index] for tensor in self.dataset.tensors]
         elif self._quiet:
             loaded = self._samples.load(task, seeded=False)
@@ -155,6 +168,11 @@ class Loader:
         """Load a shard of an earlier batch again, and return the checksums that it may have had then."""
         self.load(self.task(start, shards, shard))
         return {self.taste}
+
+    def taste_of_first_slice(self, start: int, shards: int, shard: Shard, slices: int) -> int:
+        """Return the checksum that a shard of an earlier batch had on a worker that read it in `slices` slices."""
+        self.load(replace(self.task(start, shards, shard), slice=Slice(0, slices)))
+        return self.taste
 
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
         """Load samples for an iteration whose gradient does not count.

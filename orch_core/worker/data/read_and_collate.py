@@ -5,13 +5,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from orch_core.contracts.ids import Shard
+from orch_core.worker.data.slicing import UNSLICED, Slice
 from orch_core.worker.internals import disable_split_by_rank
-from orch_core.worker.seeds import sample_seed, seed_of, seed_sample
+from orch_core.worker.seeds import sample_seed, seed_of, seed_sample, slice_seed
 
 FEW = 2  # samples in an iteration that does not count: BatchNorm needs more than one
 NO_SHARD = Shard(-1)
 
-Key = tuple[int, int, Shard, tuple[range, ...]]  # epoch, batch, shard and pieces
+Key = tuple[int, int, Shard, tuple[range, ...], Slice]  # epoch, batch, shard, pieces and slice
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,10 +25,16 @@ class ShardSamples:
     samples: Sequence[Any]
     start: int = 0  # the batch's position in the epoch's order
     pieces: tuple[range, ...] = ()  # positions in the batch; if given, each piece is collated separately
+    slice: Slice = UNSLICED  # the part of `samples` that is this process's
+
+    @property
+    def own(self) -> Sequence[Any]:
+        """The samples that this process loads."""
+        return self.slice.read(self.samples)
 
     @property
     def key(self) -> Key:
-        return self.epoch, self.batch, self.shard, self.pieces
+        return self.epoch, self.batch, self.shard, self.pieces, self.slice
 
 
 class Samples:
@@ -58,7 +65,9 @@ class Samples:
         """Return the collated samples, or a list with one collated value for each of the task's pieces."""
         items = self.read(task, seeded=seeded)
         if seeded:
-            seed_sample(seed_of("collate", self.seed, task.epoch, task.batch, task.shard))
+            seed_sample(
+                slice_seed(seed_of("collate", self.seed, task.epoch, task.batch, task.shard), task.slice.number)
+            )
         if not task.pieces:
             return self._collate(items)
         first = task.pieces[0].start
@@ -68,7 +77,7 @@ class Samples:
     def read(self, task: ShardSamples, *, seeded: bool = True) -> list[Any]:
         """Return the samples uncollated. An exception of the data set gets a note that names the sample."""
         items = []
-        for index in task.samples:
+        for index in task.own:
             if seeded:
                 seed_sample(sample_seed(self.seed, task.epoch, index))
             try:

@@ -3,6 +3,8 @@
 PyTorch has no hook for the start of a backward pass, so orch replaces the function that ``Tensor.backward`` calls. The
 patch is installed when the first such loop begins, and stays for the life of the process. It calls the original
 function directly in every thread that has no live interceptor. ``torch.autograd.grad`` is not patched.
+
+In a worker with several processes, the patch also lets orch weigh the loss in both kinds of loop.
 """
 
 import functools
@@ -14,6 +16,9 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+Losses = Tensor | Sequence[Tensor]
+Wrapper = Callable[[Losses, Callable[[Losses], None]], None]  # gets the losses, and a function that runs backward
+
 
 class BackwardInterceptor(Protocol):
     """An object that handles the calls of ``torch.autograd.backward`` in one thread."""
@@ -23,9 +28,10 @@ class BackwardInterceptor(Protocol):
 
 
 class _ThreadState(threading.local):
-    """A weak reference to the interceptor of the current thread."""
+    """A weak reference to the interceptor of the current thread, and the thread's wrapper of PyTorch's function."""
 
     interceptor: Callable[[], BackwardInterceptor | None] = staticmethod(lambda: None)
+    wrapper: Wrapper = staticmethod(lambda losses, run: run(losses))
 
 
 _THREAD = _ThreadState()
@@ -34,17 +40,30 @@ _THREAD = _ThreadState()
 def intercept_backward(interceptor: BackwardInterceptor) -> None:
     """Send this thread's backward calls to `interceptor`, until it is garbage-collected or another one replaces it."""
     _THREAD.interceptor = weakref.ref(interceptor)
+    _patch()
+
+
+def wrap_backward(wrapper: Wrapper) -> None:
+    """Call `wrapper` in this thread wherever PyTorch's own function would run, also for an interceptor."""
+    _THREAD.wrapper = wrapper
+    _patch()
+
+
+def _patch() -> None:
     original: Callable[..., None] = torch.autograd.backward
     if hasattr(original, "is_watched"):
         return
 
     @functools.wraps(original)
     def backward(tensors: Tensor | Sequence[Tensor], *args: Any, **options: Any) -> None:
+        def run() -> None:
+            _THREAD.wrapper(tensors, lambda losses: original(losses, *args, **options))
+
         current = _THREAD.interceptor()
         if current is None:
-            original(tensors, *args, **options)
+            run()
         else:
-            current.backward(tensors, lambda: original(tensors, *args, **options))
+            current.backward(tensors, run)
 
     # Inside a compiled function Dynamo would trace every frame of orch that this one calls.
     untraced: Any = torch.compiler.disable(backward)

@@ -1,7 +1,8 @@
 """Queries and callbacks for which PyTorch has only private interfaces."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from typing import Any
 
 import torch
 
@@ -22,6 +23,17 @@ def is_starting_backward() -> bool:
     """Return whether the caller is ``backward()`` creating its first gradient, not the script or ``autograd.grad``."""
     autograd = [frame.f_code.co_name for frame in callers(sys._getframe()) if frame.f_globals is vars(torch.autograd)]
     return autograd[:2] == ["_make_grads", "backward"]
+
+
+def leaves_of(losses: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Return the tensors in whose `.grad` a backward pass from `losses` accumulates."""
+    waiting: list[Any] = [loss.grad_fn for loss in losses]
+    seen = set()
+    while waiting:
+        if (node := waiting.pop()) is not None and node not in seen:
+            seen.add(node)
+            waiting += [before for before, _ in node.next_functions]
+    return [node.variable for node in seen if node.name() == "torch::autograd::AccumulateGrad"]
 
 
 def has_used_compile() -> bool:

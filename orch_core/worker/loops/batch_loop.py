@@ -16,6 +16,8 @@ from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.ids import GlobalStep
 from orch_core.local.step_timing_ring_buffer import OPTIMIZER, SYNC
 from orch_core.worker.data.loader import Loader
+from orch_core.worker.diagnostics import sharding_checks
+from orch_core.worker.diagnostics.reproducibility import is_watched
 from orch_core.worker.loops.epoch_and_batch_iterables import Batch
 from orch_core.worker.loops.forward_backward_passes import PassContext, Passes
 from orch_core.worker.loops.position import AnyLoader
@@ -29,6 +31,10 @@ if TYPE_CHECKING:
 LEFT_EARLY = (
     "the inner loop was left early (by break, return, an exception or next()): it must run to its end, because only "
     "then .grad holds the mean gradient; use `continue` to skip a bad batch, and run.stop() to end training"
+)
+OTHER_DATA_ON_RANKS = (
+    "the processes of one worker have different data sets or samplers: give all of them the whole data set, because "
+    "orch gives each process its slice"
 )
 
 
@@ -109,6 +115,12 @@ class BatchLoop:
             steps.history.irregular = True
         self._has_several_loops = self._has_several_loops or position.loops_begun > 0
         position.begin_loop(loader)
+        loader.slice = self.context.slice
+        if (
+            len({*self.context.mesh.ranks.gather("the start of a loop", (loader.order.checksum, loader.order.span))})
+            > 1
+        ):
+            raise self._guard.wrong(OTHER_DATA_ON_RANKS)
         if steps.history.training is None or steps.applied is None:
             self._session.get_ready(self._training(loader))
         if steps.applied is None:
@@ -143,6 +155,9 @@ class BatchLoop:
                 self._steps.history.cursor = position.cursor_at(corrected)
                 if not (loader.order.batch(corrected) and self._open(corrected)):
                     return None
+        context = self.context
+        if context.sliced is not None and is_watched(self._steps.made):
+            sharding_checks.check_replicas(context.mesh, context.prepared)
         self._watch.begin(self._steps.made)
         position.prefetch()
         return self._steps.made

@@ -9,6 +9,7 @@ state before that code, too.
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from orch_core.worker.diagnostics import sharding_checks
 from orch_core.worker.loops.batch_loop import BatchLoop
 from orch_core.worker.loops.position import LoopPosition
 from orch_core.worker.loops.reraise_caught_error import LoopGuard
@@ -34,7 +35,11 @@ class EpochLoop:
         """
         session, steps, position = self._session, self._steps, self._position
         if not steps.started:
+            session.prepared.close()
+            sharding_checks.check_setup(session.setting.spec, session.mesh, session.prepared, session.carried.names)
             steps.start(self._guard.remember)
+            if (sliced := self._batch_loop.context.sliced) is not None:
+                sliced.start()
         if session.joins():
             try:
                 steps.join()

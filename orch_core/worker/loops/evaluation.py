@@ -8,6 +8,8 @@ failures and views need no special rules for it.
 Before the first step, after the last one, and on a worker that has just joined there is no exchange: each worker then
 evaluates the whole data set, unless it has received the members' result with their state. Such an evaluation restores
 the RNG state, but not the buffers.
+
+In a shared evaluation each process of a worker gets batches of its own. Otherwise all of them get the same batches.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -18,7 +20,7 @@ from orch_core.worker import accelerator
 from orch_core.worker.data.loader import Loader
 from orch_core.worker.loops.forward_backward_passes import PassContext
 from orch_core.worker.loops.reraise_caught_error import LoopGuard
-from orch_core.worker.seeds import Generators, seed_all, seed_of
+from orch_core.worker.seeds import Generators, seed_all, seed_of, slice_seed
 from orch_core.worker.state.recurrent_state import Values
 from orch_core.worker.step.logged_means import Totals
 
@@ -108,6 +110,8 @@ class EvaluationLoop:
                 and steps.begin_evaluation(loader.order.checksum, loader.order.usual)
             ):
                 context.partial_values.check_loop("run.evaluate()")
+                if context.mesh.slices > 1 and len(loader):
+                    loader.widen(context.slice)
                 for shard in steps.run_step():
                     totals, shards = Totals(), steps.cursor.shards
                     first, last = (len(loader) * at // shards for at in (shard, shard + 1))
@@ -125,6 +129,7 @@ class EvaluationLoop:
             store({name: float(value) for name, value in known.items()})
         finally:
             loader.close()
+            context.prepared.reshard()
             steps.carried.leave()
             before.put_back()
             accelerator.set_generator_state(before_there)
@@ -133,16 +138,18 @@ class EvaluationLoop:
         """Yield the batches with these indices, and add the values that the script logs for each to `totals`."""
         context, carried = self._context, self._context.steps.carried
         values: Values = {}
-        size = loader.order.usual
+        starts = loader.order.starts or range(0, loader.order.span, loader.order.usual)
         for batch in batches:
             ahead = range(batch, min(batch + loader.ahead, batches.stop))
-            loader.expect([(size * index, WHOLE) for index in ahead], 1)
-            task = loader.task(size * batch, 1, WHOLE)
-            report = context.current_pass.begin(shard, task.samples)
-            seed_all(seed_of("evaluation", context.seed, batch))
+            loader.expect([(starts[index], WHOLE) for index in ahead], 1)
+            task = loader.task(starts[batch], 1, WHOLE)
+            report = context.current_pass.begin(shard, task)
+            seed_all(slice_seed(seed_of("evaluation", context.seed, batch), task.slice.number))
             carried.begin(values)
             yield loader.load(task)
             context.guard.check()
             values = {**values, **carried.end()}
+            if context.sliced is not None and task.slice.of > 1:
+                context.sliced.merge(report)
             totals.log(report.logged, len(task.samples) if report.weight is None else report.weight)
             context.current_pass.end()

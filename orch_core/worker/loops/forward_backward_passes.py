@@ -20,9 +20,12 @@ from torch import Generator, Tensor
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.local.step_timing_ring_buffer import DATA, FORWARD, SYNC
 from orch_core.worker.data.read_and_collate import FEW, NO_SHARD, ShardSamples
+from orch_core.worker.data.slicing import UNSLICED, Slice
+from orch_core.worker.local_mesh import LocalMesh
 from orch_core.worker.loops.position import AnyLoader, LoopPosition
 from orch_core.worker.loops.reraise_caught_error import LoopGuard
-from orch_core.worker.seeds import pass_seed, seed_all
+from orch_core.worker.loops.sliced_passes import SlicedPasses
+from orch_core.worker.seeds import pass_seed, seed_all, slice_seed
 from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.step.driver import StepDriver
 from orch_core.worker.step.stopwatch import LOSS, Stopwatch
@@ -41,6 +44,8 @@ class PassReport:
     part: range = range(0)  # the positions of the samples in the batch
     logged: dict[str, float] = field(default_factory=dict)
     weight: float | None = None
+    counted: int = 0  # the number of samples in this process's slice
+    backward_weight: float | None = None  # the slice's weight in the pass's backward calls, if the worker has several
 
 
 class CurrentPass:
@@ -49,10 +54,13 @@ class CurrentPass:
     def __init__(self, session: "Session", partial_values: "PartialValues") -> None:
         self._session, self._partial_values = session, partial_values
         self.report: PassReport | None = None  # None outside a pass
+        self.had_placeholder = False  # some pass had an empty slice; reset by whoever warns of that
 
-    def begin(self, shard: Shard, samples: Sequence[Any]) -> PassReport:
+    def begin(self, shard: Shard, task: ShardSamples) -> PassReport:
         """Start the report of a pass, and write the crash note that names its step, shard and samples."""
-        self.report = PassReport(shard, [sample for sample in samples if type(sample) is int])
+        self.report = PassReport(shard, [sample for sample in task.own if type(sample) is int])
+        self.report.counted = len(task.slice.positions(len(task.samples)))
+        self.had_placeholder |= len(task.samples) < task.slice.of
         self._session.note(self._session.steps.made, shard, self.report.samples)
         return self.report
 
@@ -84,6 +92,13 @@ class PassContext:
     current_pass: CurrentPass
     partial_values: "PartialValues"
     stopwatch: Stopwatch
+    mesh: LocalMesh
+    sliced: SlicedPasses | None  # None if the worker has one process
+
+    @property
+    def slice(self) -> Slice:
+        """The part of each shard that this process computes."""
+        return Slice(self.mesh.slice, self.mesh.slices)
 
 
 class Passes:
@@ -145,18 +160,20 @@ class Passes:
         shard = next(shard for shard in map(Shard, range(self._shards)) if self._share(shard))
         task = self._loader.task(self.start, self._shards, shard)
         if not self._steps.carried.names:
-            task = replace(task, shard=NO_SHARD, samples=task.samples[-FEW:])
+            task = replace(task, shard=NO_SHARD, samples=task.samples[-FEW:], slice=UNSLICED)
         return self._load(task, spare=True, late=late)
 
     def copy_buffers(self) -> list[Tensor]:
         return [buffer.tensor.clone() for buffer in self._context.prepared.buffers]
 
     def put_buffers(self, values: Sequence[Tensor]) -> None:
+        self._context.prepared.reshard()
         for buffer, value in zip(self._context.prepared.buffers, values, strict=True):
             buffer.put(value)
 
     def drop(self) -> None:
         """Undo :meth:`load` or :meth:`load_few`, because the loaded samples do not count as a pass of this worker."""
+        self._context.prepared.reshard()
         self._steps.restore_buffers()
         self._steps.carried.leave()
         self._context.current_pass.end()
@@ -164,9 +181,10 @@ class Passes:
     def _load(self, task: ShardSamples, *, spare: bool = False, late: bool = False) -> Any:
         self._watch.enter(DATA)
         steps, loader = self._steps, self._loader
-        self._task, self._report = task, self._context.current_pass.begin(task.shard, task.samples)
+        self._task, self._report = task, self._context.current_pass.begin(task.shard, task)
         if task.shard != NO_SHARD:
-            self._report.part = range(self._bounds[task.shard], self._bounds[task.shard + 1])
+            part = task.slice.read(range(self._bounds[task.shard], self._bounds[task.shard + 1]))
+            self._report.part = range(part[0], part[-1] + 1)
         if loader.ahead:
             self._context.position.prefetch()
         data = loader.load_spare(task, other=late) if spare else loader.load(task)
@@ -174,7 +192,8 @@ class Passes:
         if not late:
             steps.restore_buffers()
         steps.carried.begin_pass(max(task.shard, Shard(0)))
-        seed_all(pass_seed(self._context.seed, self.step, task.shard), self._context.generator)
+        seed = slice_seed(pass_seed(self._context.seed, self.step, task.shard), task.slice.number)
+        seed_all(seed, self._context.generator)
         self._watch.enter(FORWARD)
         return data
 
@@ -205,8 +224,10 @@ class Passes:
         assert report is not None
         shard = task.shard
         self._context.guard.check()
-        weight = None if report.weight is None else self._weight()
         gradients = steps.gradients.end_pass()
+        if self._context.sliced is not None:
+            self._context.sliced.merge(report, gradients)
+        weight = None if report.weight is None else self._weight()
         steps.carried.end_pass(shard)
         steps.exactness.end_pass(shard, gradients)
         self.had_gradient = self.had_gradient or any(gradient is not None for gradient in gradients)

@@ -6,6 +6,9 @@ after another; the value of a member that has not sent all of its pieces is drop
 
 ``run.map`` and ``run.once`` are built on that. Items are assigned to the members that took part in the previous
 exchange, and items that are missing after a failure are assigned again.
+
+In a worker with several processes, ``run.gather`` takes a value from each slice. All processes compute the worker's
+items of ``run.map``, so that they can use the model, and only local rank 0 calls the function of ``run.once``.
 """
 
 import base64
@@ -45,7 +48,12 @@ class Gathering:
     def gather(self, value: Any) -> list[Any]:
         """Return the value of every member, in the order of the view; only this worker's once training is over."""
         self._loops.check_between_steps("run.gather()")
-        return [value] if self._steps.over else [*self._gather(value, "run.gather()").values()]
+        if self._steps.over:
+            return [value]
+        if self._loops.context.mesh.slices == 1:
+            return [*self._gather(value, "run.gather()").values()]
+        slices = self._loops.gather_slices("run.gather()", _text(value, "run.gather()"))
+        return [_value(text) for texts in self._gather(slices, "run.gather()").values() for text in texts]
 
     def map(self, act: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
         """Return ``[act(item) for item in items]``, with the items divided among the members.
@@ -71,9 +79,15 @@ class Gathering:
 
         Before the first step and after the last one, the main worker calls `act`, and the other workers get None.
         """
+        is_first = not self._loops.context.mesh.ranks.rank
         if self._loops.waits_for_others("run.once()"):
-            return self.map(lambda _: act(), [None])[0]
-        return act() if self._is_main else None
+            return self.map(lambda _: self._meet_after(act() if is_first else None), [None])[0]
+        return self._meet_after(act() if self._is_main and is_first else None)
+
+    def _meet_after(self, result: T) -> T:
+        """Return `result` once all local ranks are here, so that a function that needs them fails and does not hang."""
+        self._loops.context.mesh.ranks.gather("the end of run.once()", None)
+        return result
 
     def _call_seeded(self, act: Callable[[Item], T], item: Item, index: int) -> T:
         """Call `act(item)` with a seed that does not depend on the worker, and restore the script's RNG state."""
@@ -95,8 +109,7 @@ class Gathering:
             if not texts:
                 self._steps.give_way(f"the others have gathered more in epoch {epoch.number} than is kept for it")
         else:
-            sent = encode({VALUE: value}, call)
-            texts = self._all_gather(base64.b64encode(bytes_of(sent)).decode())
+            texts = self._all_gather(_text(value, call))
             is_short = sum(map(len, texts.values())) <= REMEMBERED
             epoch.remember({GATHERED: json.dumps(texts if is_short else {})})
         return {worker: _value(text) for worker, text in texts.items()}
@@ -117,6 +130,10 @@ class Gathering:
                 break
         assert pieces_of is not None
         return {worker: "".join(pieces) for worker, pieces in pieces_of.items()}
+
+
+def _text(value: Any, call: str) -> str:
+    return base64.b64encode(bytes_of(encode({VALUE: value}, call))).decode()
 
 
 def _value(text: str) -> Any:

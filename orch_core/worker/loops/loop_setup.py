@@ -5,6 +5,7 @@
 `batch_loop.py`            the loop over ``run.batches``, and the inner loop over a batch
 `loader_loop.py`           the loop over ``run.loader``, built on the loop over batches
 `forward_backward_passes.py`                the passes of one step
+`sliced_passes.py`         the combination of a pass's slices, in a worker with several processes
 `position.py`              the current epoch and batch, which all of these share
 `reraise_caught_error.py`  the first error, which is raised again if the script swallows it
 =========================  ===================================================================
@@ -13,8 +14,9 @@ Misuse of the loops raises a LoopError that explains what to do.
 """
 
 import math
+import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch.utils.data import IterableDataset
@@ -31,15 +33,23 @@ from orch_core.worker.loops.loader_loop import Iterations
 from orch_core.worker.loops.per_shard_warnings import PartialValues
 from orch_core.worker.loops.position import AnyLoader, LoopPosition
 from orch_core.worker.loops.reraise_caught_error import LoopGuard
+from orch_core.worker.loops.sliced_passes import SlicedPasses
+from orch_core.worker.state import local_shards
 from orch_core.worker.step.stopwatch import Stopwatch
 from orch_core.worker.streams.loader import StreamLoader
 
 if TYPE_CHECKING:
     from orch_core.worker.session import Session
 
+T = TypeVar("T")
+
 SUM = "run.sum()"  # the key of a sum among the results that are kept for joiners
 MOST_EPOCHS = 2**31  # the epoch count if a number of steps ends training
 
+PLACEHOLDER = (
+    "a shard had fewer samples than a worker has processes, so a process got a sample again as a placeholder. "
+    "Gradients and run.log() leave it out, but totals that the script gives to {call} include it: use run.log()"
+)
 ONE_TRAINING = "a job is one training; start another job for each further one, such as a fold of a cross-validation"
 
 
@@ -50,6 +60,7 @@ class Loops:
         self._session = session
         self.steps = session.steps
         self.warns_of_partial_values = True  # False where a framework adapter merges such values itself
+        self._warned_of_placeholder = False
         self.guard, self.position = LoopGuard(), LoopPosition(self.steps)
         self.check, self.wrong = self.guard.check, self.guard.wrong
         partial_values = PartialValues(self)
@@ -64,6 +75,10 @@ class Loops:
             self._pass,
             partial_values,
             Stopwatch(),
+            session.mesh,
+            SlicedPasses(session.mesh, session.prepared, self._pass, self.guard)
+            if session.mesh.ranks.size > 1
+            else None,
         )
         self.batch_loop = BatchLoop(session, self.context)
         self._epoch_loop = EpochLoop(session, self.guard, self.position, self.batch_loop)
@@ -199,10 +214,19 @@ class Loops:
         self.check_between_steps("run.sum()")
         if steps.over:
             return math.nan  # the other workers may have left their loops already
+        number = math.fsum(self.gather_slices("run.sum()", number)) if self.context.sliced is not None else number
         if (known := steps.epoch.recall()) is None:
             known = {SUM: math.fsum(float(text) for text in steps.gather(repr(number)))}
             steps.epoch.remember(known)
         return float(known.get(SUM, math.nan))
+
+    def gather_slices(self, call: str, value: T) -> list[T]:
+        """Return the `value` of each of this worker's slices, for `call`. Warn once if it may cover a placeholder."""
+        if self._pass.had_placeholder and not self._warned_of_placeholder and not self.context.mesh.ranks.rank:
+            self._warned_of_placeholder = True
+            print(f"orch: {PLACEHOLDER.format(call=call)}", file=sys.stderr, flush=True)
+        self._pass.had_placeholder = False
+        return self.context.mesh.gather_slices(call, value)
 
     def weigh(self, value: Any) -> None:
         """Set the weight of the current pass, for ``run.weigh``."""
@@ -225,7 +249,7 @@ def _whole(name: str, value: Any) -> int:
 
 def _number(call: str, value: Any) -> float:
     try:
-        return float(value.detach()) if isinstance(value, torch.Tensor) else float(value)
+        return float(local_shards.whole(value).detach()) if isinstance(value, torch.Tensor) else float(value)
     except (TypeError, ValueError, RuntimeError) as error:
         shape = f" of shape {tuple(value.shape)}" if hasattr(value, "shape") else ""
         raise ConfigurationError(

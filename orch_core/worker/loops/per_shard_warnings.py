@@ -57,7 +57,12 @@ class PartialValues:
 
     @property
     def _is_on(self) -> bool:
-        return self._loops.warns_of_partial_values and self._loops.steps.cursor.shards > 1
+        return self._loops.warns_of_partial_values and self._parts > 1
+
+    @property
+    def _parts(self) -> int:
+        """The number of parts in which a batch is computed. For a loss, a slice is like a shard."""
+        return self._loops.steps.cursor.shards * self._loops.context.mesh.slices
 
     def watch_loss(self, step: GlobalStep, data: Any, said: PassReport | None) -> Observer | None:
         """Return the observer for the operations of a pass over `data`, if this step is watched."""
@@ -74,7 +79,7 @@ class PartialValues:
         (reductions, said), self._watched = self._watched, None
         for flaw, where in reductions.found.items():
             if flaw is Flaw.COUPLED or said.weight is None:
-                text = OF_LOSSES[flaw].format(where=where, shards=self._loops.steps.cursor.shards)
+                text = OF_LOSSES[flaw].format(where=where, shards=self._parts)
                 self._report(flaw, f"{text}. {LOSSES}")
 
     def check_loop(self, call: str) -> None:

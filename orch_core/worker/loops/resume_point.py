@@ -1,5 +1,6 @@
 """The point at which a job continues that was resumed from a checkpoint in the middle of an epoch."""
 
+from orch_core.local import local_ranks
 from orch_core.protocol.worker.stepper import REHEARSED
 from orch_core.worker.data.loader import Loader
 from orch_core.worker.diagnostics.reproducibility import OTHER_DATA
@@ -7,6 +8,8 @@ from orch_core.worker.loops.position import AnyLoader, LoopPosition
 from orch_core.worker.resume.partial_epoch import PartialEpoch, next_start, why_other_kind, why_restarted
 from orch_core.worker.step.driver import StepDriver
 from orch_core.worker.streams.loader import StreamLoader
+
+SLICES = (*range(1, 9), 16)  # the earlier run may have had another --procs-per-worker
 
 
 class ResumePoint:
@@ -53,5 +56,9 @@ class ResumePoint:
             return
         start = before.offset - position.loop_offset
         is_there = before.epoch == position.epoch and start >= 0 and len(loader.order.batch(start)) == before.size
-        if is_there and not loader.tastes(start, decision.shards, REHEARSED) & {0, decision.taste}:
-            self._steps.exactness.found = OTHER_DATA
+        if not is_there or local_ranks.current().rank:  # the checksum is that of slice 0
+            return
+        if not loader.tastes(start, decision.shards, REHEARSED) & {0, decision.taste}:
+            earlier = (loader.taste_of_first_slice(start, decision.shards, REHEARSED, slices) for slices in SLICES)
+            if decision.taste not in earlier:
+                self._steps.exactness.found = OTHER_DATA

@@ -138,6 +138,8 @@ class Prepared:
 
     def close(self) -> None:
         """Fix the lists of parameters and buffers and their names, in an order that is the same on every worker."""
+        if self.closed:
+            return
         if self.loose:
             self.models.append(nn.ParameterList(self.loose))
         if not self.models:

@@ -98,6 +98,7 @@ class Gradients:
             raise self._remember_error(self._changed())
         if not self._prepared.is_sharded:
             return [parameter.grad for parameter in self._parameters]
+        self._prepared.reshard()
         if fsdp_state.withholds_gradients(self._prepared.fsdp_modules):
             raise self._remember_error(LoopError(WITHHELD))
         return [local_shards.local_gradient(parameter.grad, parameter) for parameter in self._parameters]

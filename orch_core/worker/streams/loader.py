@@ -18,11 +18,13 @@ from torch.utils.data import default_collate
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Shard
+from orch_core.local import local_ranks
 from orch_core.protocol.sharding import stream_sample_assignment
 from orch_core.protocol.sharding.sample_order import batches_in, check_batch, cut
 from orch_core.protocol.sharding.stream_sample_assignment import Batching, Draw, Progress, Report, Take
 from orch_core.worker.data.loader import Loader, check_processes, moved
 from orch_core.worker.data.read_and_collate import FEW, NO_SHARD, ShardSamples
+from orch_core.worker.data.slicing import UNSLICED
 from orch_core.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_core.worker.internals import disable_split_by_rank
 from orch_core.worker.seeds import seed_of
@@ -44,6 +46,10 @@ To read less, add this to its __iter__:
 IRREGULAR = (
     "new workers and a resumed job can only begin where an epoch does, because epochs have loops over different data "
     "or are left by `break`: if this stream is long, read it in the only loop, and end that with run.epochs(steps=N)"
+)
+OTHER_ON_RANKS = (
+    "the processes of one worker read different samples from {name}: it must not split itself by torch.distributed's "
+    "rank, because orch gives each process its slice, and must seed its random numbers with torch.initial_seed()"
 )
 UNEVEN = 1.05  # warn if an epoch has this many times the batches of a single process
 
@@ -68,6 +74,7 @@ class StreamLoader:
     ahead = 0  # readers prefetch by themselves
     taste = 0  # readers verify their own checksums
     is_foreseeable = True
+    slice = UNSLICED  # every process reads a whole shard from its lane, and collates only this part
     order: StreamOrder  # set by begin()
 
     def __init__(
@@ -301,16 +308,20 @@ class StreamLoader:
         """Return the samples of one shard of the batch at `start`, numbered in the loop's reading order."""
         cuts = self.cuts(start, shards)
         samples = range(start + cuts[shard], start + cuts[shard + 1])
-        return ShardSamples(self._stream.epoch, self.order.number(start), shard, samples, start)
+        return ShardSamples(self._stream.epoch, self.order.number(start), shard, samples, start, slice=self.slice)
 
     def load(self, task: ShardSamples) -> Any:
         """Return a shard's collated samples on the device."""
         batch = self.order.draw(task.start)
         takes = batch.within(task.samples[0] - task.start, task.samples[-1] + 1 - task.start)
-        if batch.takes[task.shard : task.shard + 1] == tuple(takes):
-            return self._moved(self._read(batch, takes[0], task.shard))
-        samples = [sample for take in takes for sample in self._read(batch, take, None)]
-        return self._moved(collate(self._stream, samples, takes[0].lane, takes[0].start))
+        if batch.takes[task.shard : task.shard + 1] != tuple(takes):
+            samples = [sample for take in takes for sample in self._read(batch, take, None)]
+        elif task.slice == UNSLICED:
+            return self._moved(self._read(batch, takes[0], task.shard, collated=True))
+        else:
+            samples = self._read(batch, takes[0], task.shard)
+        first = takes[0].start + task.slice.positions(len(samples)).start
+        return self._moved(collate(self._stream, [*task.slice.read(samples)], takes[0].lane, first))
 
     @property
     def is_far(self) -> bool:
@@ -326,7 +337,7 @@ class StreamLoader:
         The samples come from the start of a lane, which needs no seeking. With `other`, use different ones than last
         time.
         """
-        count = FEW if task.shard == NO_SHARD else len(task.samples)
+        count = FEW if task.shard == NO_SHARD else len(task.own)
         if not self._spare:
             known = self.order.progress.lanes
             number = max(range(len(known)), key=lambda one: known[one].seen)
@@ -340,14 +351,14 @@ class StreamLoader:
             self._spare = self._spare[count:] + self._spare[:count]
         return self._moved(collate(self._stream, (self._spare * count)[:count], 0, 0))
 
-    def _read(self, batch: Draw, take: Take, shard: Shard | None) -> Any:
-        """Read the samples of `take` from its lane, collated if they are all of shard `shard`, or as a list if None."""
+    def _read(self, batch: Draw, take: Take, shard: Shard | None, *, collated: bool = False) -> Any:
+        """Read the samples of `take` from its lane. `shard` is the shard that they make up, if there is one."""
         readers = self._opened(batch.before, [take.lane] if shard is None else batch.spread[shard])
         moves_to, sight = batch.after.lanes[take.lane].read, batch.sights[take.lane]
-        request, then = Request(take.start, take.stop, moves_to, moves_to + sight, shard is not None), None
+        request, then = Request(take.start, take.stop, moves_to, moves_to + sight, collated), None
         if self._stream.processes and shard is not None:
             start, stop, end = stream_sample_assignment.next_take(batch, shard, self.order.batching)
-            then = Request(start, stop, end, end + sight)
+            then = Request(start, stop, end, end + sight, collated)
         readers.ask(batch.before, take.lane, request, then)
         return self._note(readers.take(take.lane))
 
@@ -359,6 +370,8 @@ class StreamLoader:
         return self._readers
 
     def _note(self, answer: Answer) -> Any:
+        if len({*local_ranks.current().gather("reading a stream", (answer.report.seen, answer.report.checksum))}) > 1:
+            raise ConfigurationError(OTHER_ON_RANKS.format(name=self._stream.name))
         self._steps.work.found.append(msgspec.json.encode(answer.report).decode())
         if answer.strayed:
             self._steps.exactness.found = OTHER_SAMPLES

@@ -21,7 +21,7 @@ def check_strategy(strategy: Any) -> None:
     if plain not in (*REPLACED, "singledevice") and not plain.startswith("ddp"):
         raise NeedsTorchrun(
             f"strategy={name!r} does more than share out batches, and orch needs the whole model on each worker: "
-            f"leave strategy out"
+            f"leave strategy out, or write the loop by hand and shard the model over run.mesh()"
         )
 
 

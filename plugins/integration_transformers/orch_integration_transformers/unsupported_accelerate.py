@@ -34,7 +34,7 @@ def check_accelerator(options: Mapping[str, Any], environment: Mapping[str, str]
         if is_set or any(value for key, value in options.items() if key.startswith(name)):
             raise NeedsTorchrun(
                 f"Accelerate cannot train on orch with {name}: it shares a model out, and orch needs all of it on each "
-                f"worker"
+                f"worker; a loop that is written by hand can shard it over run.mesh()"
             )
 
 

@@ -11,6 +11,7 @@ from transformers import Trainer
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 
 DIST = "orch-integration-transformers"
+BY_HAND = "or write the loop by hand and shard the model over run.mesh()"
 
 
 def check(trainer: Any, trial: Any) -> None:
@@ -39,9 +40,9 @@ def _reasons_for_torchrun(trainer: Any) -> Iterator[str]:
     args = trainer.args
     for name in ("deepspeed", "fsdp"):
         if getattr(args, name, None):
-            yield f"{name} shares a model out, and orch needs all of it on each worker; leave {name} out"
+            yield f"{name} shares a model out, and orch needs all of it on each worker; leave {name} out, {BY_HAND}"
     if getattr(args, "parallelism_config", None) is not None:
-        yield "parallelism_config shares a model out, and orch needs all of it on each worker; leave it out"
+        yield f"parallelism_config shares a model out, and orch needs all of it on each worker; leave it out, {BY_HAND}"
     if type(trainer)._prepare_inputs is not Trainer._prepare_inputs:
         yield f"{type(trainer).__name__} makes its own data while it trains, in groups that orch would cut"
 

@@ -1,0 +1,33 @@
+"""The division of a shard's samples among the processes of one worker."""
+
+from collections.abc import Sequence
+from typing import NamedTuple, TypeVar
+
+T = TypeVar("T")
+
+
+class Slice(NamedTuple):
+    """One of `of` nearly equal parts of a shard. The first parts are the larger ones, so slice 0 is never empty."""
+
+    number: int = 0
+    of: int = 1
+
+    def positions(self, samples: int) -> range:
+        """Return the positions of this slice's samples in a shard of `samples` samples."""
+        size, larger = divmod(samples, self.of)
+        start = self.number * size + min(self.number, larger)
+        return range(start, start + size + (self.number < larger))
+
+    def read(self, samples: Sequence[T]) -> Sequence[T]:
+        """Return the samples that this slice's process loads.
+
+        Every process has to run every pass, because FSDP's collectives need all of them. So the process of an empty
+        slice gets the shard's first sample, as a *placeholder* whose weight is 0.
+        """
+        if self.of == 1:
+            return samples
+        own = self.positions(len(samples)) or range(1)
+        return samples[own.start : own.stop]
+
+
+UNSLICED = Slice()

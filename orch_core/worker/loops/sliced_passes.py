@@ -1,0 +1,149 @@
+"""The combination of the slices that a worker's processes compute into one pass over a shard.
+
+FSDP takes the plain mean of the slices' gradients inside the backward pass. Slices may differ in weight, so each loss
+is first multiplied by its slice's weight over the mean weight. When the pass ends, the processes merge what they have
+logged, and take the buffers of local rank 0. From then on they differ only in their local shards.
+"""
+
+import functools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from orch_core.worker.internals.backward_patch import Losses, wrap_backward
+from orch_core.worker.internals.torch_private import is_in_backward, leaves_of
+from orch_core.worker.local_mesh import LocalMesh
+from orch_core.worker.loops.reraise_caught_error import LoopGuard
+from orch_core.worker.state.digests import digests_of
+from orch_core.worker.state.prepared_object_registry import Prepared
+from orch_core.worker.step.logged_means import Totals
+
+if TYPE_CHECKING:
+    from orch_core.worker.loops.forward_backward_passes import CurrentPass, PassReport
+
+UNWEIGHED = (
+    "a gradient was computed by a backward pass that orch has not seen, so the slices of the worker's processes were "
+    "not weighed: call loss.backward() or torch.autograd.backward(), in the script's main thread"
+)
+WEIGHED_LATE = (
+    "run.weigh() has changed the weight after loss.backward(), in which FSDP has already averaged the gradients of the "
+    "worker's processes: call it once, before the pass's first backward()"
+)
+OTHER_PARAMETERS = (
+    "{name} got a gradient on some of a worker's processes only, so FSDP has added up different parameters: let every "
+    "pass use the same parameters for all samples, for example by adding 0 * parameter.sum() to the module's output"
+)
+
+
+class SliceReport(NamedTuple):
+    """What one process tells the others at the end of a pass."""
+
+    logged: Mapping[str, float]
+    weight: float
+    is_weighed: bool  # the weight is from ``run.weigh``
+    has_gradient: bytes  # for each parameter
+    buffers: Sequence[int]  # checksums
+
+
+class SlicedPasses:
+    """One process's part in the passes of a worker that has several."""
+
+    def __init__(self, mesh: LocalMesh, prepared: Prepared, current_pass: "CurrentPass", guard: LoopGuard) -> None:
+        self._mesh, self._ranks, self._prepared = mesh, mesh.ranks, prepared
+        self._pass, self._guard = current_pass, guard
+        self._is_in_backward = False
+
+    def start(self) -> None:
+        """Install the hooks, once the prepared objects are fixed."""
+        wrap_backward(self._backward)
+        for parameter in self._prepared.parameters:
+            if parameter.requires_grad:
+                parameter.register_post_accumulate_grad_hook(self._check_weighed)
+        names = {id(module): name for name, module in self._prepared.modules}
+        for module in self._prepared.fsdp_modules:
+            place = f"the forward pass of {names[id(module)] or 'the model'} ({type(module).__name__})"
+            meet: Any = torch.compiler.disable(functools.partial(self._meet, place))
+            module.register_forward_pre_hook(meet, prepend=True)
+
+    def _meet(self, place: str, *_: object) -> None:
+        """Fail if the processes run different modules. FSDP would hang, or gather a mixture of their weights."""
+        if not is_in_backward():  # activation checkpointing repeats what has been compared
+            self._ranks.gather(place, None)
+
+    # ---------------------------------------------------------------- the backward pass
+
+    def _backward(self, losses: Losses, run: Callable[[Losses], None]) -> None:
+        report = self._pass.report
+        if report is None or self._is_in_backward:  # reentrant checkpointing passes on a gradient that is weighed
+            run(losses)
+            return
+        weight = self._weight(report)
+        weights = self._mesh.gather_slices("loss.backward()", weight)
+        report.backward_weight = weight
+        handles = []
+        if len({*weights}) > 1:
+            listed = [losses] if isinstance(losses, Tensor) else losses
+            if not weight:  # a mean over no tokens is NaN, and so is 0 times its gradient
+                handles = [leaf.register_hook(torch.zeros_like) for leaf in leaves_of(listed)]  # type: ignore[no-untyped-call]
+            with torch.enable_grad():  # type: ignore[no-untyped-call]
+                losses = [loss * (weight * len(weights) / math.fsum(weights)) for loss in listed]
+        self._is_in_backward = True
+        try:
+            run(losses)
+        finally:
+            self._is_in_backward = False
+            for handle in handles:
+                handle.remove()
+
+    def _weight(self, report: "PassReport") -> float:
+        """Return the weight of this process's slice. Raises LoopError if a backward pass has used another one."""
+        weight = report.counted if report.weight is None or not report.counted else report.weight
+        if self._mesh.slices > 1 and report.backward_weight not in (None, weight):
+            raise self._guard.wrong(WEIGHED_LATE)
+        return weight
+
+    def _check_weighed(self, _: Tensor) -> None:
+        if self._pass.report is not None and not self._is_in_backward and self._mesh.slices > 1:
+            raise self._guard.wrong(UNWEIGHED)
+
+    # ---------------------------------------------------------------- the end of a pass
+
+    def merge(self, report: "PassReport", gradients: Sequence[Tensor | None] | None = None) -> None:
+        """Make `report` that of the whole shard, equal on all processes. An evaluation has no `gradients`."""
+        has_gradient = bytes(gradient is not None for gradient in gradients or ())
+        buffers = [] if gradients is None else digests_of(self._prepared.buffer_tensors())
+        own = SliceReport(report.logged, self._weight(report), report.weight is not None, has_gradient, buffers)
+        everyone = self._ranks.gather("the end of a pass", own)
+        if gradients is not None:
+            self._check_gradients(report, everyone)
+            self._share_buffers(everyone)
+        slices, totals = everyone[:: self._mesh.tp], Totals()
+        total = math.fsum(one.weight for one in slices)
+        for one in slices:
+            if one.weight:
+                totals.log(one.logged, one.weight)
+        report.logged = totals.means if total else dict(slices[0].logged)
+        report.weight = total if any(one.is_weighed for one in slices) else None
+
+    def _check_gradients(self, report: "PassReport", everyone: Sequence[SliceReport]) -> None:
+        if len({one.has_gradient for one in everyone}) > 1:
+            columns = zip(self._prepared.names, *(one.has_gradient for one in everyone), strict=True)
+            name = next(name for name, *column in columns if len({*column}) > 1)
+            raise self._guard.wrong(OTHER_PARAMETERS.format(name=name))
+        if self._mesh.slices > 1 and any(everyone[0].has_gradient):
+            if report.backward_weight is None:
+                raise self._guard.wrong(UNWEIGHED)
+            for name in self._mesh.unaveraged:
+                if everyone[0].has_gradient[self._prepared.names.index(name)]:
+                    raise self._guard.wrong(f"{name} was unfrozen, but is outside of FSDP: apply fully_shard() to it")
+
+    def _share_buffers(self, everyone: Sequence[SliceReport]) -> None:
+        """Give the buffers in which the processes differ the values of local rank 0, as DDP does."""
+        columns = zip(self._prepared.buffers, *(one.buffers for one in everyone), strict=True)
+        if differing := [buffer for buffer, *column in columns if len({*column}) > 1]:
+            values = self._ranks.decided("the buffers", lambda: [one.tensor.detach().cpu() for one in differing])
+            for buffer, value in zip(differing, values, strict=True) if self._ranks.rank else ():
+                buffer.put(value)
