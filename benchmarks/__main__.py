@@ -78,6 +78,7 @@ BENCHMARKS = (
         "--batch 96 --only orch mlp-1m --pairs 5",
     ),
     Benchmark("loops", "loops.py", "", "--epochs 40 --widths 24"),
+    Benchmark("sharded", "sharded.py", "", None),
     Benchmark("streams", "streams.py", "", "--epochs 2 --widths 24 --samples 100000"),
     Benchmark("frameworks", "frameworks.py", "--pairs 1", None),
     Benchmark("dataplane", "dataplane.py", "", "--members 2 --seconds 0.2"),

@@ -94,7 +94,7 @@ class Session:
         self.gathering = Gathering(self.loops, setting.worker, is_main=setting.place == 0)
         self._bridge = bridge
         self._saver = FileSaver(setting.folder)
-        self._notes = NoteWriter(setting.folder / "notes" / setting.worker) if setting.folder is not None else None
+        self._notes = NoteWriter(setting.folder / "notes" / setting.process) if setting.folder is not None else None
         self._summary = SummaryFile(setting)
         self._announced = False
         self._begun = False
