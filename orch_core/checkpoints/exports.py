@@ -4,12 +4,13 @@ import json
 import os
 import shutil
 from collections.abc import Iterable, Iterator, Mapping
-from functools import partial
+from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, Any, Final
 
 from orch_core.checkpoints import tensors
-from orch_core.checkpoints.tensors import Layout, OnProgress, Stored
+from orch_core.checkpoints.tensors import Layout, Stored
+from orch_core.checkpoints.verified_reads import OnProgress
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local.atomic import write_atomically
@@ -17,8 +18,6 @@ from orch_core.local.atomic import write_atomically
 SHARD_BYTES = 5_000_000_000  # the size limit per file in a folder; the default of transformers
 WEIGHTS_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
-
-Piece = tuple[Stored, int, memoryview]
 
 
 def write_file(
@@ -35,10 +34,10 @@ def write_file(
         for name, key in model.items():
             names.setdefault(key, []).append(f"{index}:{name}" if len(models) > 1 else name)
     parts = tensors.parts(store, manifest)
-    layout = Layout.of((tensor for _, inside in parts for tensor in inside if tensor.key in names), names)
+    layout = Layout.of((tensor for tensor in tensors.contents(parts).values() if tensor.key in names), names)
 
     def write(file: IO[bytes]) -> None:
-        tensors.write(file, layout, tensors.read(store, parts, names.__contains__, on_progress))
+        tensors.write([(file, layout)], tensors.read(store, parts, names.__contains__, on_progress))
 
     write_atomically(path, write)
     return layout.missing
@@ -67,19 +66,20 @@ def write_folder(
     for name, key in models[0].items():
         names.setdefault(key, [name])
     parts = tensors.parts(store, manifest)
-    shards = list(_shards((t for _, inside in parts for t in inside if t.key in names), shard_bytes))
+    shards = list(_shards((t for t in tensors.contents(parts).values() if t.key in names), shard_bytes))
     folder.mkdir(parents=True, exist_ok=True)
     scratch = folder / f".{os.getpid()}.tmp"
     scratch.mkdir()
     try:
         files = [f"model-{number:05}-of-{len(shards):05}.safetensors" for number in range(1, len(shards) + 1)]
         files = files if len(shards) > 1 else [WEIGHTS_FILE]
-        pieces = tensors.read(store, parts, names.__contains__, on_progress)
-        ahead: list[Piece] = []  # the first piece of the next file, which was read ahead
-        for file, shard in zip(files, shards, strict=True):
-            write_atomically(scratch / file, partial(_fill, shard, Layout.of(shard, names), pieces, ahead))
-        for _ in pieces:  # read the rest of the last part to verify its checksum
-            pass
+        with ExitStack() as stack:  # all at once, because the local shards of a tensor are in different parts
+            opened = [stack.enter_context((scratch / file).open("wb")) for file in files]
+            layouts = [(one, Layout.of(shard, names)) for one, shard in zip(opened, shards, strict=True)]
+            tensors.write(layouts, tensors.read(store, parts, names.__contains__, on_progress))
+            for one in opened:
+                one.flush()
+                os.fsync(one.fileno())
         for file in files:
             os.replace(scratch / file, folder / file)
         if len(files) > 1:
@@ -103,19 +103,3 @@ def _shards(found: Iterable[Stored], limit: int) -> Iterator[list[Stored]]:
         shard.append(tensor)
         size += tensor.size
     yield shard
-
-
-def _fill(
-    shard: Iterable[Stored], layout: Layout, pieces: Iterator[Piece], ahead: list[Piece], file: IO[bytes]
-) -> None:
-    """Write one file from `pieces`, leaving the first piece that belongs to the next file in `ahead`."""
-    own = {tensor.key for tensor in shard}
-
-    def mine() -> Iterator[Piece]:
-        while (piece := ahead.pop() if ahead else next(pieces, None)) is not None:
-            if piece[0].key not in own:
-                ahead.append(piece)
-                return
-            yield piece
-
-    tensors.write(file, layout, mine())

@@ -18,6 +18,7 @@ from orch_core.contracts.ids import GlobalStep, Step
 from orch_core.contracts.keep_best_metric import Metric
 
 FORMAT = 1
+SHARDED_FORMAT = 2  # written by workers with several processes: a tensor may be spread over several files
 MANIFEST = "manifest.json"
 FINISHED = "steps"  # the value of Stepper.over when the script has done all its steps
 WEIGHTS = "model/"  # the key prefix of parameters and buffers
@@ -33,8 +34,13 @@ def whole(keys: Iterable[str]) -> list[str]:
     return [key.partition("/")[0] for key in keys if key.endswith(f"/{MANIFEST}")]
 
 
-def exists(store: CheckpointStore, name: str) -> bool:
-    """Return whether the checkpoint `name` is complete, with one request whatever the number of its parts."""
+def exists(store: CheckpointStore, name: str, *, listing: bool = False) -> bool:
+    """Return whether the checkpoint `name` is complete, with one request whatever the number of its parts.
+
+    With `listing`, its files are listed instead, which bypasses a network file system's cache.
+    """
+    if listing:
+        return name in whole(store.list(f"{name}/"))
     try:
         store.get(f"{name}/{MANIFEST}", 0, 1)
     except KeyError:
@@ -134,8 +140,10 @@ def read(store: CheckpointStore, name: str) -> Mapping[str, Any]:
         if isinstance(error, KeyError) and error.args == (f"{name}/{MANIFEST}",):
             raise
         raise MalformedMessage(f"the manifest of checkpoint {name} cannot be read: {error!r}") from error
-    if known != FORMAT:
-        raise MalformedMessage(f"checkpoint {name} has format {known}; this program reads {FORMAT}")
+    if known not in (FORMAT, SHARDED_FORMAT):
+        raise MalformedMessage(
+            f"checkpoint {name} has format {known}; this program reads {FORMAT} and {SHARDED_FORMAT}"
+        )
     return dict(manifest)
 
 

@@ -7,32 +7,31 @@ https://github.com/huggingface/safetensors#format
 
 import json
 import re
-import zlib
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from itertools import islice
+from dataclasses import dataclass, replace
+from math import prod
 from typing import IO, Any
 
-from orch_core.checkpoints import manifests
+from orch_core.checkpoints import manifests, verified_reads
 from orch_core.checkpoints.concurrent_requests import for_each
+from orch_core.checkpoints.regions import Box, is_partition, runs
+from orch_core.checkpoints.verified_reads import OnProgress, Span
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.local.unwrapped_parameter_names import exported
 
 PIECE = 16 << 20  # bytes per read. For larger pieces the C library maps new memory each time
-AHEAD = 2  # pieces that are read ahead
 ALIGNED = 8  # a file's header is padded to a multiple of this many bytes
 METADATA = "__metadata__"  # the header entry that holds arbitrary strings
 MISSING = "dtype of "  # prefix of the metadata key that names a tensor's dtype if the format lacks it
 
-OnProgress = Callable[[int], None]  # a progress callback: gets the number of bytes read since the last call
-
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """The description of one tensor in a checkpoint part: its key, dtype, shape and byte range."""
+    """The description of one tensor in a checkpoint part: its key, dtype, shape and byte range.
+
+    If the part has only a local shard, `region` and the byte range describe that, and the rest the whole tensor.
+    """
 
     key: str
     stored: str  # the dtype in the file, as safetensors names it
@@ -40,6 +39,7 @@ class Stored:
     begin: int  # byte offset in the part's file
     end: int
     missing: str = ""  # torch's name of the dtype if the format lacks it; each value is then several numbers
+    region: Box | None = None  # in the dimensions of `dims`
 
     @property
     def dtype(self) -> str:
@@ -51,7 +51,16 @@ class Stored:
 
     @property
     def size(self) -> int:
-        return self.end - self.begin
+        return self.end - self.begin if self.region is None else prod(self.dims) * self.item_bits // 8
+
+    @property
+    def box(self) -> Box:
+        """The region of the tensor that is in this part."""
+        return self.region or Box.around(self.dims)
+
+    def box_of(self, region: Box) -> Box:
+        """Convert a region of the tensor to the dimensions of the file."""
+        return Box((*region.offsets, 0), (*region.shape, self.dims[-1])) if self.missing else region
 
     @property
     def item_bits(self) -> int:
@@ -64,7 +73,33 @@ Part = tuple[Mapping[str, Any], Sequence[Stored]]  # a part's row in the manifes
 
 def parts(store: CheckpointStore, manifest: Mapping[str, Any]) -> list[Part]:
     """List the tensors in each part of a checkpoint, reading only the file headers. Raises MalformedMessage."""
-    return for_each(lambda row: (row, _stored(store, row)), manifest["parts"])
+    found = for_each(lambda row: (row, _stored(store, row)), manifest["parts"])
+    return _with_regions(found, manifest) if manifest["format"] == manifests.SHARDED_FORMAT else [*found]
+
+
+def contents(all_parts: Iterable[Part]) -> dict[str, Stored]:
+    """Return one description of each tensor by its key, also if several parts have a local shard of it."""
+    return {tensor.key: tensor for _, inside in all_parts for tensor in inside}
+
+
+def _with_regions(found: Iterable[Part], manifest: Mapping[str, Any]) -> list[Part]:
+    """Add to each local shard its place in the whole tensor. Raise MalformedMessage if that leaves gaps or overlaps."""
+
+    def placed(tensor: Stored, offsets: Sequence[int] | None) -> Stored:
+        if offsets is None:
+            return tensor
+        dims = (*manifest["shapes"].get(tensor.key, ()), *tensor.dims[len(offsets) :])
+        return replace(tensor, dims=dims, region=tensor.box_of(Box(tuple(offsets), tensor.shape)))
+
+    done: list[Part] = [(row, [placed(t, row["offsets"].get(t.key)) for t in inside]) for row, inside in found]
+    shards: dict[str, list[Stored]] = {key: [] for key in manifest["tensors"]}
+    for _, inside in done:
+        for tensor in inside:
+            shards.setdefault(tensor.key, []).append(tensor)
+    for key, each in shards.items():
+        if len({(t.stored, t.dims) for t in each}) != 1 or not is_partition([t.box for t in each], each[0].dims):
+            raise MalformedMessage(f"the local shards of {key} do not add up to the whole tensor")
+    return done
 
 
 def _stored(store: CheckpointStore, row: Mapping[str, Any]) -> list[Stored]:
@@ -78,10 +113,13 @@ def _stored(store: CheckpointStore, row: Mapping[str, Any]) -> list[Stored]:
             begin, end = (8 + length + at for at in of["data_offsets"])
             dtype = missing.get(f"{MISSING}{name}", "")
             found.append(Stored(name, of["dtype"], tuple(of["shape"]), begin, end, dtype))
+        is_whole = all(8 * t.size == prod(t.dims) * t.item_bits and t.end <= row["bytes"] for t in found)
     except KeyError as error:
         raise MalformedMessage(f"{key} is {'missing' if error.args == (key,) else 'damaged'}") from error
     except (ValueError, TypeError, AttributeError) as error:
         raise MalformedMessage(f"{key} is damaged") from error
+    if not is_whole:
+        raise MalformedMessage(f"{key} is damaged")
     return sorted(found, key=lambda tensor: (tensor.begin, tensor.end))
 
 
@@ -90,32 +128,59 @@ def read(
     all_parts: Iterable[Part],
     wanted: Callable[[str], bool],
     on_progress: OnProgress = lambda _: None,
+    regions: Mapping[str, Box] | None = None,
 ) -> Iterator[tuple[Stored, int, memoryview]]:
     """Yield (tensor, byte offset in the tensor, bytes) for each piece of the tensors whose key is `wanted`.
 
-    Parts without a wanted tensor are skipped. The others are read to the end, and only then is MalformedMessage raised
-    if the checksum is wrong, so do not trust any piece before that.
+    Of a tensor in `regions` only that region is read, and the offsets count within the region. Parts without wanted
+    bytes are skipped. MalformedMessage for a wrong checksum may be raised only at the end of a part, so do not trust
+    any piece before that.
     """
+    cut = regions or {}
     for row, inside in all_parts:
-        chosen = [tensor for tensor in inside if tensor.size and wanted(tensor.key)]
-        if chosen:
+        targets = [(t, t.box_of(cut[t.key]) if t.key in cut else Box.around(t.dims)) for t in inside if wanted(t.key)]
+        if chosen := [(tensor, target) for tensor, target in targets if (tensor.box & target).elements]:
             yield from _read(store, row, chosen, on_progress)
 
 
 def _read(
-    store: CheckpointStore, row: Mapping[str, Any], chosen: Sequence[Stored], on_progress: OnProgress
+    store: CheckpointStore, row: Mapping[str, Any], chosen: Sequence[tuple[Stored, Box]], on_progress: OnProgress
 ) -> Iterator[tuple[Stored, int, memoryview]]:
-    at, next_one = 0, 0
-    for piece in pieces(store, row, on_progress):
-        end = at + len(piece)
-        while next_one < len(chosen) and chosen[next_one].begin < end:
-            tensor = chosen[next_one]
-            begin = max(tensor.begin, at)
-            yield tensor, begin - tensor.begin, memoryview(piece)[begin - at : tensor.end - at]
-            if tensor.end > end:
-                break
-            next_one += 1
-        at = end
+    coming = _pieces_with(store, row, [_span(tensor, target) for tensor, target in chosen])
+    at, piece = 0, memoryview(b"")
+    for tensor, target in chosen:
+        item = tensor.item_bits // 8
+        for source, destination, length in runs(tensor.box, target):
+            begin = first = tensor.begin + source * item
+            while begin < (end := first + length * item):
+                while begin >= at + len(piece):
+                    at, piece = next(coming)
+                    on_progress(len(piece))
+                if begin < at:  # the header lets two tensors overlap
+                    raise MalformedMessage(f"{row['key']} is damaged")
+                yield tensor, destination * item + begin - first, piece[begin - at : end - at]
+                begin = at + len(piece)
+    for _, piece in coming:  # the checksum of a whole file is verified at its end
+        on_progress(len(piece))
+
+
+def _span(tensor: Stored, target: Box) -> Span:
+    first, end = tensor.box.span(tensor.box & target)
+    return tensor.begin + first * tensor.item_bits // 8, tensor.begin + end * tensor.item_bits // 8
+
+
+def _pieces_with(
+    store: CheckpointStore, row: Mapping[str, Any], spans: Sequence[Span]
+) -> Iterator[tuple[int, memoryview]]:
+    """Yield pieces of a part, with their offsets, that cover its header and `spans`: all if it has only one checksum."""
+    if "running_crc32" in row:
+        blocks = verified_reads.blocks(store, row, [(0, row["header_bytes"]), *spans])
+        yield from ((at, memoryview(block)) for at, block in blocks)
+        return
+    at = 0
+    for piece in pieces(store, row):
+        yield at, memoryview(piece)
+        at += len(piece)
 
 
 def check(store: CheckpointStore, manifest: Mapping[str, Any], on_progress: OnProgress = lambda _: None) -> None:
@@ -130,23 +195,9 @@ def pieces(store: CheckpointStore, row: Mapping[str, Any], on_progress: OnProgre
 
     Raises MalformedMessage if the part is missing, or at the end if its size or checksum is wrong.
     """
-    key, size = row["key"], int(row["bytes"])
-    spans = iter([*((at, min(at + PIECE, size)) for at in range(0, size, PIECE)), (size, size + 1)])
-    seen = crc = 0
-    with ThreadPoolExecutor(AHEAD, "orch-reads") as pool:
-        coming = deque(pool.submit(store.get, key, *span) for span in islice(spans, AHEAD))
-        try:
-            while coming:
-                piece = coming.popleft().result()
-                coming.extend(pool.submit(store.get, key, *span) for span in islice(spans, 1))
-                seen, crc = seen + len(piece), zlib.crc32(piece, crc)
-                if piece and seen <= size:
-                    on_progress(len(piece))
-                    yield piece
-        except KeyError as error:
-            raise MalformedMessage(f"{key} is missing") from error
-    if seen != size or crc != row["crc32"]:
-        raise MalformedMessage(f"{key} is damaged")
+    for piece in verified_reads.whole_file(store, row, PIECE):
+        on_progress(len(piece))
+        yield piece
 
 
 # ---- writing
@@ -184,12 +235,15 @@ class Layout:
         return cls(len(text).to_bytes(8, "little") + text, offsets, start + end, missing)
 
 
-def write(file: IO[bytes], layout: Layout, pieces: Iterable[tuple[Stored, int, memoryview]]) -> None:
-    """Write the header of `layout` and then each piece at its offsets. `file` must be seekable."""
-    file.write(layout.header)
-    file.truncate(layout.size)
+def write(files: Sequence[tuple[IO[bytes], Layout]], pieces: Iterable[tuple[Stored, int, memoryview]]) -> None:
+    """Write the header of each file's layout and then each piece at its offsets. The files must be seekable."""
+    places = {key: (file, offsets) for file, layout in files for key, offsets in layout.offsets.items()}
+    for file, layout in files:
+        file.write(layout.header)
+        file.truncate(layout.size)
     for tensor, at, piece in pieces:
-        for offset in layout.offsets[tensor.key]:
+        file, offsets = places[tensor.key]
+        for offset in offsets:
             file.seek(offset + at)
             file.write(piece)
 

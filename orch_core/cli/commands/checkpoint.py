@@ -78,12 +78,12 @@ def show(name: str | None, as_json: bool, job: str | None, location: str | None)
     store = _store(job, location)
     chosen = choose(store, name)
     manifest = manifests.read(store, chosen)
-    inside = [tensor for _, part in tensors.parts(store, manifest) for tensor in part]
+    inside = tensors.contents(tensors.parts(store, manifest))
     if as_json:
-        found = {t.key: {"dtype": t.dtype, "shape": t.shape, "bytes": t.size} for t in inside}
+        found = {t.key: {"dtype": t.dtype, "shape": t.shape, "bytes": t.size} for t in inside.values()}
         click.echo(json.dumps({"name": chosen, **manifest, "contents": found}, indent=2))
         return
-    for label, text in _described(manifest, {tensor.key: tensor for tensor in inside}):
+    for label, text in _described(manifest, inside):
         click.echo(f"{label:<12} {text}".rstrip())
 
 
@@ -233,6 +233,8 @@ def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "
     yield "written", f"{written} with torch {manifest['torch']}"
     sizes = [row["bytes"] for row in manifest["parts"]]
     yield "size", f"{sized(sum(sizes))} in {len(sizes)} parts"
+    if "procs_per_worker" in manifest:
+        yield "sharded", f"between {manifest['procs_per_worker']} processes per worker"
     for index, model in enumerate(tensors.weights(manifest)):
         found = [inside[key] for key in dict.fromkeys(model.values())]
         dtypes = ", ".join(sorted({tensor.dtype for tensor in found}))

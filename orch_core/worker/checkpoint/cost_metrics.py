@@ -48,7 +48,8 @@ class Costs:
         self.is_spare = False  # other members wrote the checkpoint, so no spans are exported here
         self._about: dict[str, telemetry.Attribute] = {}
         writers = part.writers
-        self._is_sampled = writers.has_part and telemetry_sampling.is_in_sample(writers.index, writers.count)
+        reports = writers.has_part and part.rank == 0
+        self._is_sampled = reports and telemetry_sampling.is_in_sample(writers.index, writers.count)
         if copied_s and self._is_sampled:
             telemetry.CHECKPOINT_COPY_DURATION.record(copied_s)
 
@@ -71,7 +72,7 @@ class Costs:
         """Export the spans of this member's part, whether or not the checkpoint was completed."""
         if self.is_spare or not (self._is_sampled or self._about):
             return
-        now_ns, trace, is_first = time.time_ns(), self._trace, self._part.writers.index == 0
+        now_ns, trace, is_first = time.time_ns(), self._trace, self._part.is_first
         about: dict[str, telemetry.Attribute] = {"step": int(self._part.manifest["step"])}
         mine = telemetry.past_span(
             telemetry.CHECKPOINT,

@@ -1,5 +1,9 @@
-"""Writing one member's part of a checkpoint, and completing the checkpoint once all parts are in the store."""
+"""Writing one member's part of a checkpoint, and completing the checkpoint once all parts are in the store.
 
+In a worker with several processes, each runs this for its own files. They meet only in the store, like members.
+"""
+
+import itertools
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -22,6 +26,7 @@ from orch_core.worker.checkpoint.write_queue import JOINED_PER_S, Amendment, Que
 PATIENCE_S = 60.0  # the wait for other members' parts, or ten times as long as this member's part took if that is more
 ROOM_S = 10.0  # the wait for the first member to delete older checkpoints from a full disk
 POLL_S = 0.1
+LIST_EVERY = 30  # polls. NFS remembers that a file is missing until its folder is listed
 POLLS_PER_S = 500  # of all members together that wait for another one to complete the final checkpoint
 
 T = TypeVar("T")
@@ -87,7 +92,7 @@ class PartWriter:
         cleanup = self._cleanup = self._cleanup or CheckpointCleanup(
             store, self._policy.keep, self._policy.run_id, self._origins
         )
-        if part.writers.index == 0:
+        if part.is_first:
             cleanup.tidy(part.name, begins=True)
         if part.writers.has_part:
             self._find_room(cleanup, part, state_size)
@@ -128,7 +133,8 @@ class PartWriter:
 
     def _completed(self, name: str, part: Part) -> None:
         self._queue.completed(name, part)
-        self._reporter.saved(name, part.save_order)
+        if part.rank == 0:
+            self._reporter.saved(name, part.save_order)
 
     def _retry_if_full(self, act: Callable[[], T], cleanup: CheckpointCleanup, part: Part, state_size: int) -> T:
         """Call `act`. If the disk has filled up since the last check, make room and call it once more."""
@@ -146,7 +152,7 @@ class PartWriter:
         The first member deletes checkpoints that are not needed, and the others wait for that. This runs in the writer
         thread, because even a query for free space blocks on a hung disk.
         """
-        if part.writers.index == 0:
+        if part.is_first:
             cleanup.make_room(state_size, full=full)
             return
         until = time.monotonic() + ROOM_S
@@ -163,34 +169,51 @@ class PartWriter:
             raise Abandoned(why)
 
     def _await_parts(self, store: CheckpointStore, part: Part, patience_s: float) -> bool:
-        """Return True once all parts are in the store, or False if another member is responsible for the manifest.
+        """Return True once all parts are in the store, or False if another process is responsible for the manifest.
 
         For the final checkpoint, the first living member also writes the parts of dead members.
         """
-        until = time.monotonic() + patience_s
+        until, polls = time.monotonic() + patience_s, itertools.count(1)
         while True:
             news = self._news()  # before listing the store: a member that is gone by now writes nothing afterwards
             holds = part.last and self._queue.make_final_part is not None
-            if part.writers.index > 0 and not holds:
+            if not (part.is_first or holds):
                 return False
             follows = holds and left_to(part.writers, (), news) is None
-            if follows and manifests.exists(store, part.name):
-                return False
             is_late = time.monotonic() > until
-            absent = [] if follows and not is_late else missing(store, part)
+            if follows and manifests.exists(store, part.name, listing=is_late or next(polls) % LIST_EVERY == 0):
+                return False
+            if follows and is_late and not part.writers.has_part:  # only those that write know what is too slow
+                return False
+            absent = [] if follows and not is_late else missing(store, part, own_rank=part.rank > 0)
             mine = left_to(part.writers, absent, news) if holds else ()
-            for index in mine or ():
-                self._write_for_dead_member(store, part, index)
-            left = [part.writers.workers[index] for index in absent if index not in (mine or ())]
-            if mine is not None and not left:
-                return True
-            self._check(part, news, () if holds else left)
-            if self._queue.alone is not None:
+            if mine:
+                for index in sorted({*mine} & {*missing(store, part, own_rank=True)}):
+                    self._write_for_dead_member(store, part, index)
+                absent = missing(store, part, own_rank=part.rank > 0)  # the other local ranks write their own files
+            if mine is not None and not absent:
+                return part.rank == 0
+            if self._is_saved_by_others(store, part):
+                return False
+            left = [part.writers.workers[index] for index in absent]
+            self._check(
+                part, news, () if holds else [part.writers.workers[i] for i in absent if i != part.writers.index]
+            )
+            if self._queue.alone is not None and self._queue.alone is not part:
                 raise Abandoned("this worker must exit, and saves the whole state instead")
             if is_late:
                 what = f"{left[0]} has not written its part" if left else "nobody has written the manifest"
                 raise TimeoutError(f"{what} within {patience_s:.0f} s")
             time.sleep(max(POLL_S, len(part.writers.workers) / POLLS_PER_S) if follows else POLL_S)
+
+    def _is_saved_by_others(self, store: CheckpointStore, part: Part) -> bool:
+        """Return whether others have saved the state that this worker writes alone, so that a local rank may not."""
+        queue = self._queue
+        if part is not queue.alone and queue.heir_of is None:
+            return False
+        if existing := manifests.at_least_as_new(store, part.name if queue.heir_of is None else queue.heir_of[0]):
+            self._completed(existing, part)
+        return bool(existing)
 
     def _write_for_dead_member(self, store: CheckpointStore, part: Part, index: int) -> None:
         """Write part `index` of the final checkpoint. Raise Abandoned if the script releases the state meanwhile."""

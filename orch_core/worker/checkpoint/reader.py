@@ -3,6 +3,7 @@
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 from torch import Tensor
 
@@ -11,11 +12,14 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_core.contracts.job import NEWEST
+from orch_core.local.local_ranks import LocalRanks
 from orch_core.protocol.checkpoint.part_writers import News
 from orch_core.worker.checkpoint import cost_metrics
 from orch_core.worker.checkpoint.retention_settings import Policy
-from orch_core.worker.checkpoint.storage_format import Stored, described, load
+from orch_core.worker.checkpoint.storage_format import OtherModel, Stored, described, load
 from orch_core.worker.checkpoint.store_connection import StoreConnection
+from orch_core.worker.resume.reshard_state import sharded_now
+from orch_core.worker.state.prepared_object_registry import Prepared
 
 STORE_WAIT_S = 300.0  # how long to wait for the store: after a power cut it may come back later than the workers
 AGAIN_S = 5.0  # between two attempts to list the store
@@ -26,14 +30,18 @@ logger = logging.getLogger(__name__)
 class CheckpointReader:
     """The reading side of a worker's checkpoints. Used by the script's thread."""
 
-    def __init__(self, connection: StoreConnection, policy: Policy, news: Callable[[], News]) -> None:
-        self._connection, self._policy, self._news = connection, policy, news
+    def __init__(
+        self, connection: StoreConnection, policy: Policy, news: Callable[[], News], ranks: LocalRanks
+    ) -> None:
+        self._connection, self._policy, self._news, self._ranks = connection, policy, news, ranks
+        self.prepared: Prepared | None = None  # the script's objects, whose sharding decides what a process reads
         self.error = ""  # why :meth:`read` found nothing although a checkpoint may exist
 
     def read(self, names: Sequence[str], model: Mapping[str, Tensor]) -> Stored | None:
         """Load the newest usable checkpoint among `names` and this run's own checkpoints, or return None.
 
-        If `names` contains `NEWEST`, the candidates are those of the run that ``--resume`` would choose.
+        If `names` contains `NEWEST`, the candidates are those of the run that ``--resume`` would choose. All processes of
+        a worker must call this, and all get the same checkpoint.
 
         Raises:
             ConfigurationError: A checkpoint of this run does not fit `model`, or a checkpoint chosen by `NEWEST` was
@@ -41,17 +49,14 @@ class CheckpointReader:
         """
         self.error = ""
         store, present = self._list()
-        if store is None:
+        mine = [] if store is None else [*self._candidates(store, present, names)]
+        everybody = self._ranks.gather("listing checkpoints", (store is not None, mine, self.error))
+        self.error = next((error for *_, error in everybody if error), "")
+        if store is None or not all(is_open for is_open, *_ in everybody):
             return None
-        for name in self._candidates(store, present, names):
-            try:
-                stored = load(store, name)
-            except Exception as error:  # noqa: BLE001 - a store error or a damaged file: an older one may be good
-                self.error = why = str(error) or type(error).__name__
-                logger.warning("event=checkpoint-unreadable name=%s why=%r", name, why)
-                cost_metrics.failed(cost_metrics.UNREADABLE)
-                continue
-            if not manifests.is_beginning(stored.facts):
+        for name in everybody[0][1]:
+            stored = self._load(store, name)
+            if stored is None or not manifests.is_beginning(stored.facts):
                 continue
             if not self.is_foreign(stored):
                 _check_model(stored, model)
@@ -61,6 +66,27 @@ class CheckpointReader:
                 raise ConfigurationError(f"checkpoint {name} was written with seed {seed}: {how}")
             return stored
         return None
+
+    def _load(self, store: CheckpointStore, name: str) -> Stored | None:
+        """Load the checkpoint `name`, or return None if any process of this worker cannot read its share of it."""
+        stored, why = None, ""
+        try:
+            stored = load(store, name, self._sharded if self.prepared and self.prepared.is_sharded else None)
+        except OtherModel as error:
+            raise ConfigurationError(f"your script cannot resume from checkpoint {name}: {error}") from error
+        except Exception as error:  # noqa: BLE001 - a store error or a damaged file: an older one may be good
+            why = str(error) or type(error).__name__
+        if why := next(filter(None, self._ranks.gather(f"reading checkpoint {name}", why)), ""):
+            self.error = why
+            logger.warning("event=checkpoint-unreadable name=%s why=%r", name, why)
+            cost_metrics.failed(cost_metrics.UNREADABLE)
+            return None
+        return stored
+
+    def _sharded(self, manifest: Mapping[str, Any], shapes: Mapping[str, Sequence[int]]) -> Mapping[str, Tensor]:
+        assert self.prepared is not None
+        is_foreign = manifest["started_at"] != self._policy.started_at
+        return sharded_now(self.prepared, manifest, shapes, is_foreign=is_foreign)
 
     def first_step(self, names: Sequence[str]) -> GlobalStep:
         """Return the global step of the first checkpoint that :meth:`read` would try, or 0 if there is none."""

@@ -41,10 +41,7 @@ class CheckpointReporter:
     def failed(self, part: Part, why: str) -> None:
         """Log and report that the checkpoint to which `part` belongs could not be written."""
         logger.warning("event=checkpoint-failed name=%s why=%r", part.name, why)
-        if part.last:  # the final checkpoint was never requested, so it takes the next request number
-            self.unsaved(part.save_order + 1, f"{why}: {MISSING}")
-        else:
-            self.unsaved(part.save_order, why)
+        self.unsaved(part.save_number, f"{why}: {MISSING}" if part.last else why)
 
     def warn(self, text: str) -> None:
         """Log and report a warning, unless it is among the last `WARNINGS_KEPT` warnings."""

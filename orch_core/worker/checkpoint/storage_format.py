@@ -7,13 +7,23 @@
     NAME/manifest.json              everything else, written last
 
 A checkpoint counts only once it has a manifest. The first member writes the manifest when all parts are present.
+
+In a worker with several processes, each writes its own pair of files, with its local shards of the member's tensors::
+
+    NAME/part-0-of-3.save-7.rank-1.safetensors, NAME/part-0-of-3.save-7.rank-1.json
+
+A part is present when the files of all local ranks are. One step may be saved twice under one name, for example before
+and after an evaluation: the number of the save keeps the local shards of the two states apart.
 """
 
 import json
+import re
 import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
+from math import prod
 from typing import Any
 
 import torch
@@ -21,22 +31,32 @@ from torch import Tensor
 
 from orch_core.checkpoints import manifests
 from orch_core.checkpoints.concurrent_requests import for_each
+from orch_core.checkpoints.tensors import contents, parts, read
 from orch_core.checkpoints.tensors import pieces as pieces_of
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.tensors.side_stream import HostCopy, SideStream, moment
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.protocol.checkpoint.part_writers import Writers
 from orch_core.worker.checkpoint import finite_check
+from orch_core.worker.checkpoint.local_layout import LocalLayout, box_of, sharded_like
+from orch_core.worker.state import local_shards
 from orch_core.worker.state.owned_optimizer_state import put_together
 from orch_core.worker.state.snapshot import Snapshot
-from orch_core.worker.state.tensorfile import parse, pieces
+from orch_core.worker.state.tensorfile import meant, parse, pieces
 
-PIECE = 4 << 20  # bytes passed to the store at a time
+PIECE = 4 << 20  # bytes passed to the store at a time, and covered by one checksum in the file of a local rank
 READ_AT_ONCE = 8  # parts, each of which has a few pieces in transit
 ORIGINS_KEPT = 100  # the limit for a job that is resumed many times; older runs' checkpoints are deleted by then
+
+#: Given a manifest and the whole shape of each key, returns the sharded parameter like which a key's tensor is wanted.
+Sharder = Callable[[Mapping[str, Any], Mapping[str, Sequence[int]]], Mapping[str, Tensor]]
+
+
+class OtherModel(ConfigurationError):
+    """The error for an intact checkpoint whose parameters do not fit the script's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +75,19 @@ class Part:
     last: bool = False  # this is the final checkpoint
     copy: HostCopy | None = None  # the copy that owns `tensors`; transfers from the device may be pending
     ready: Any = None  # the device's event after which `tensors` may be read, if they are not copies
+    rank: int = 0  # the local rank of the process that writes `tensors`
+    ranks: int = 1  # the processes of each member
+    offsets: Mapping[str, Sequence[int]] = field(default_factory=dict)  # of each local shard in its whole tensor
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this is the first process of the first member, which makes room and deletes old checkpoints."""
+        return self.writers.index == 0 and self.rank == 0
+
+    @property
+    def save_number(self) -> int:
+        """The number of the save request. The final checkpoint was never requested, so it takes the next one."""
+        return self.save_order + self.last
 
     def copied(self, room: Tensor) -> "Part":
         """Return a part whose tensors are copies in the host buffer `room`."""
@@ -66,9 +99,10 @@ class Part:
         """The total size of the part's tensors in bytes."""
         return sum(tensor.nbytes for tensor in self.tensors.values())
 
-    def key(self, index: int, kind: str) -> str:
-        """Return the store key of part `index` of this checkpoint, with the file extension `kind`."""
-        return f"{self.name}/part-{index}-of-{self.writers.count}.{kind}"
+    def key(self, index: int, kind: str, rank: int | None = None) -> str:
+        """Return the store key of part `index` with the file extension `kind`, for local rank `rank` or this one."""
+        process = f".save-{self.save_number}.rank-{self.rank if rank is None else rank}" if self.ranks > 1 else ""
+        return f"{self.name}/part-{index}-of-{self.writers.count}{process}.{kind}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +114,8 @@ class Stored:
     snapshot: Snapshot
     model: Mapping[str, Tensor]  # the models' parameters and buffers, under their names
     shards: Mapping[Shard, Blob] = field(default_factory=dict)  # the sync strategy's state per shard
+    #: For each tensor of `snapshot.state` of which only a local shard was read: its index, and the parameter it is like.
+    like: Mapping[int, Tensor] = field(default_factory=dict)
 
     @property
     def origins(self) -> tuple[str, ...]:
@@ -88,17 +124,29 @@ class Stored:
 
 
 def part_of(
-    snapshot: Snapshot, writers: Writers, order: int, facts: Mapping[str, Any], names: Sequence[str]
+    snapshot: Snapshot,
+    writers: Writers,
+    order: int,
+    facts: Mapping[str, Any],
+    names: Sequence[str],
+    layout: LocalLayout | None = None,
 ) -> tuple[Part, int]:
     """Return this member's part of `snapshot`, without copying tensors, and the size of the whole state in bytes.
 
     `order` is the number of the save request, `facts` go into the manifest, and `names` are the names of the models'
-    tensors, which come first in a state.
+    tensors, which come first in a state. With a `layout`, the result has only what this process writes of the part.
     """
     blob = snapshot.pack()
     keys = [f"{manifests.WEIGHTS}{name}" for name in names]
     keys += [f"state/{index}" for index in range(len(keys), len(blob.tensors))]
-    mine = share([tensor.nbytes for tensor in blob.tensors], writers.index, writers.count)
+    regions = {} if layout is None else layout.regions
+    like = sharded_like(snapshot.state.header, names) if regions else {}
+    like_of = {keys[index]: name for index, name in like.items() if name in regions}
+    sizes = [
+        prod(regions[like_of[key]].whole) * tensor.itemsize if key in like_of else tensor.nbytes
+        for key, tensor in zip(keys, blob.tensors, strict=True)
+    ]
+    mine = share(sizes, writers.index, writers.count)
     tensors = {keys[index]: blob.tensors[index] for index in mine}
     shards = []
     for shard, state in snapshot.shards.items():
@@ -122,7 +170,25 @@ def part_of(
     }
     part = Part(name, order, writers, tensors, shards, about, apart, names, snapshot.state.header["requires_grad"])
     ready = moment(_device_of((*blob.tensors, *tensors.values())))
-    return replace(part, ready=ready), sum(tensor.nbytes for tensor in blob.tensors)
+    return replace(part if layout is None else _of_process(part, layout, like_of), ready=ready), sum(sizes)
+
+
+def _of_process(part: Part, layout: LocalLayout, like: Mapping[str, str]) -> Part:
+    """Return what one process writes of a member's part. `like` maps the key of each local shard to a parameter.
+
+    Rank 0 writes the tensors that are not sharded. They come first, because every reader needs them.
+    """
+    plain = {key: tensor for key, tensor in part.tensors.items() if key not in like and layout.rank == 0}
+    local = {key: tensor for key, tensor in part.tensors.items() if like.get(key) in layout.written}
+    manifest = {
+        **part.manifest,
+        "format": manifests.SHARDED_FORMAT,
+        "procs_per_worker": layout.size,
+        "shapes": {key: layout.regions[name].whole for key, name in like.items()},
+        "placements": layout.placements,
+    }
+    offsets = {key: layout.regions[like[key]].offsets for key in local}
+    return replace(part, tensors=plain | local, manifest=manifest, rank=layout.rank, ranks=layout.size, offsets=offsets)
 
 
 def _device_of(tensors: Iterable[Tensor]) -> torch.device:
@@ -147,19 +213,24 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None
 
     `check` is called before each piece and after the last one. It may raise to abort the write.
     """
-    crc, size = 0, 0
+    crc, size, running = 0, 0, list[int]()
     if part.copy is not None:
         part.copy.complete()
     if part.ready is not None:
         SideStream(_device_of(part.tensors.values())).after(part.ready)
 
+    content = pieces(part.tensors)
+    header = next(content)
+
     def measured() -> Iterator[bytes]:
         nonlocal crc, size
-        for whole in pieces(part.tensors):
-            for at in range(0, len(whole), PIECE):
+        for rest in chain([header], content):
+            while len(rest):
                 check()
-                piece = whole[at : at + PIECE]
-                crc, size = zlib.crc32(piece, crc), size + len(piece)
+                piece = rest[: PIECE - size % PIECE]
+                crc, size, rest = zlib.crc32(piece, crc), size + len(piece), rest[len(piece) :]  # noqa: PLW2901
+                if size % PIECE == 0:
+                    running.append(crc)
                 yield piece  # type: ignore[misc]  # a memoryview works like bytes
 
     key = part.key(part.writers.index, "safetensors")
@@ -173,6 +244,9 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None
         "apart": part.apart,
         "spoilt": _non_finite_weight(part),
     }
+    if part.ranks > 1:
+        running += [crc] if size % PIECE else []
+        row |= {"offsets": part.offsets, "header_bytes": len(header), "block_bytes": PIECE, "running_crc32": running}
     store.put(part.key(part.writers.index, "json"), json.dumps(row).encode())
 
 
@@ -185,10 +259,10 @@ def _non_finite_weight(part: Part) -> str:
     return ""
 
 
-def missing(store: CheckpointStore, part: Part) -> list[int]:
-    """Return the indices of the checkpoint's parts that are not durable yet."""
-    there = {*store.list(f"{part.name}/")}
-    return [index for index in range(part.writers.count) if part.key(index, "json") not in there]
+def missing(store: CheckpointStore, part: Part, *, own_rank: bool = False) -> list[int]:
+    """Return the indices of the parts that lack the file of any local rank, or with `own_rank` that of this one."""
+    there, ranks = {*store.list(f"{part.name}/")}, [part.rank] if own_rank else range(part.ranks)
+    return [i for i in range(part.writers.count) if any(part.key(i, "json", rank) not in there for rank in ranks)]
 
 
 def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
@@ -196,7 +270,8 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
 
     Raises MalformedMessage if the parts lack some of the sharded optimizer state.
     """
-    rows = for_each(lambda index: json.loads(store.get(part.key(index, "json"))), range(part.writers.count))
+    keys = [part.key(index, "json", rank) for index in range(part.writers.count) for rank in range(part.ranks)]
+    rows = for_each(lambda key: json.loads(store.get(key)), keys)
     written = {header[1] for row in rows for header, _ in row["apart"]}
     if lost := [name for name in part.manifest["owned"] if name not in written]:
         raise MalformedMessage(
@@ -205,22 +280,31 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
         )
     manifest = {**part.manifest, "written_at": time.time(), "parts": rows}
     store.put(f"{part.name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
+    if part.ranks > 1:
+        saves = (
+            (key, re.search(rf"-of-{part.writers.count}\.save-(\d+)\.", key)) for key in store.list(f"{part.name}/")
+        )
+        manifests.delete_keys(store, [key for key, save in saves if save and int(save[1]) < part.save_number])
     return manifest
 
 
-def load(store: CheckpointStore, name: str) -> Stored:
-    """Read and verify the checkpoint `name`.
+def load(store: CheckpointStore, name: str, sharder: Sharder | None = None) -> Stored:
+    """Read and verify the checkpoint `name`. Of the tensors that `sharder` selects, only the local shard is read.
 
-    Raises MalformedMessage if it is damaged, KeyError if it has no manifest, and the store's errors.
+    Raises MalformedMessage if it is damaged, KeyError if it has no manifest, OtherModel, and the store's errors.
     """
     manifest = manifests.read(store, name)
-    tensors: dict[str, Tensor] = {}
-    shards: dict[Shard, Blob] = {}
-    rows = manifest["parts"]
-    for row, inside in zip(rows, for_each(lambda row: _read(store, row), rows, READ_AT_ONCE), strict=True):
-        tensors |= inside
-        for header, keys in row.get("shards", ()):
-            shards[Shard(int(header["shard"]))] = Blob(header, [tensors[key] for key in keys])
+    rows, like = manifest["parts"], dict[int, Tensor]()
+    if sharder is None and manifest["format"] == manifests.FORMAT:
+        found = for_each(lambda row: _read(store, row), rows, READ_AT_ONCE)
+        tensors = {key: tensor for inside in found for key, tensor in inside.items()}
+    else:
+        tensors, like = _read_regions(store, manifest, sharder or (lambda *_: {}))
+    shards = {
+        Shard(int(header["shard"])): Blob(header, [tensors[key] for key in keys])
+        for row in rows
+        for header, keys in row.get("shards", ())
+    }
     blob = Blob(manifest["header"], [tensors[key] for key in manifest["tensors"]])
     model = {
         key.removeprefix(manifests.WEIGHTS): tensors[key]
@@ -229,7 +313,30 @@ def load(store: CheckpointStore, name: str) -> Stored:
     }
     snapshot = Snapshot.unpack(blob, Step(int(manifest["step"])))
     snapshot = replace(snapshot, state=put_together(snapshot.state, manifest, tensors))
-    return Stored(name, manifest, snapshot, model, shards)
+    by_index = {index: like[id(tensor)] for index, tensor in enumerate(snapshot.state.tensors) if id(tensor) in like}
+    return Stored(name, manifest, snapshot, model, shards, by_index)
+
+
+def _read_regions(
+    store: CheckpointStore, manifest: Mapping[str, Any], sharder: Sharder
+) -> tuple[dict[str, Tensor], dict[int, Tensor]]:
+    """Assemble each tensor or its local shard. Return them by key, and by its id each local shard's parameter."""
+    all_parts = parts(store, manifest)
+    inside = contents(all_parts)
+    like = sharder(manifest, {key: about.shape for key, about in inside.items()})
+    regions = {key: box_of(local_shards.region(parameter)) for key, parameter in like.items()}
+    tensors = {}
+    for key, about in inside.items():
+        dtype, shape = meant(about.stored, about.dims, about.missing)
+        tensors[key] = empty_once(regions[key].shape if key in regions else shape, dtype)
+    memory = {key: tensor.view(-1).view(torch.uint8).numpy().data for key, tensor in tensors.items() if tensor.numel()}
+
+    def fill(index: int) -> None:
+        for about, at, piece in read(store, [all_parts[index]], inside.__contains__, regions=regions):
+            memory[about.key][at : at + len(piece)] = piece
+
+    for_each(fill, range(len(all_parts)), READ_AT_ONCE)
+    return tensors, {id(tensors[key]): parameter for key, parameter in like.items()}
 
 
 def _read(store: CheckpointStore, row: Mapping[str, Any]) -> dict[str, Tensor]:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.local.local_ranks import LocalRanks
 from orch_core.worker.checkpoint import cost_metrics
 
 OPENING_S = 10.0  # a store that takes longer to open is not written to
@@ -53,6 +54,13 @@ class StoreConnection:
             if not self._changed.wait_for(lambda: self.store_id is not None, OPENING_S):
                 self.store_id, self.error = 0, f"the store has not answered for {OPENING_S:.0f} s"
             return self.store_id or 0
+
+    def agreed_id(self, ranks: LocalRanks) -> int:
+        """Return :meth:`await_id`, or 0 if the store is unusable for any process of this worker. All must call this."""
+        for store_id, error in ranks.gather("opening the checkpoint store", (self.await_id(), self.error)):
+            if not store_id:
+                self.store_id, self.error = 0, error
+        return self.store_id or 0
 
     def for_reading(self) -> CheckpointStore:
         """Return the store, opening it in the calling thread if it is not open yet.

@@ -21,7 +21,7 @@ from torch.distributed import checkpoint as dcp
 
 from orch_core.checkpoints import tensors
 from orch_core.checkpoints.manifests import WEIGHTS
-from orch_core.checkpoints.tensors import OnProgress
+from orch_core.checkpoints.verified_reads import OnProgress
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
@@ -143,11 +143,10 @@ def _mapped(
     touched.
     """
     parts = tensors.parts(store, manifest)
-    offsets, end = dict[str, int](), 0
-    for _, inside in parts:
-        for tensor in inside:
-            offsets[tensor.key] = end
-            end += -(-tensor.size // ALIGNED) * ALIGNED
+    inside, offsets, end = tensors.contents(parts), dict[str, int](), 0
+    for key, tensor in inside.items():
+        offsets[key] = end
+        end += -(-tensor.size // ALIGNED) * ALIGNED
     with tempfile.TemporaryFile(dir=folder) as file:
         for tensor, at, piece in tensors.read(store, parts, offsets.__contains__, on_progress):
             file.seek(offsets[tensor.key] + at)
@@ -155,7 +154,7 @@ def _mapped(
         file.truncate(max(end, 1))
         file.flush()
         memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
-        yield {tensor.key: _tensor(memory, offsets[tensor.key], tensor) for _, inside in parts for tensor in inside}
+        yield {key: _tensor(memory, offsets[key], tensor) for key, tensor in inside.items()}
 
 
 def _tensor(memory: mmap.mmap, begin: int, about: tensors.Stored) -> Tensor:

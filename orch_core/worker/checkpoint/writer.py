@@ -10,6 +10,8 @@ the checkpoint. An `order` is the sequence number of a save request.
 
 The collaborators are `SaveSchedule` (when to save), `WriteQueue` (what the two threads share), `WriterThread` and
 `PartWriter` (writing), `CheckpointReader` (reading), `StoreConnection` and `CheckpointReporter`.
+
+In a worker with several processes, all of them make the same calls. They meet in `open`, `start` and `read`.
 """
 
 import logging
@@ -28,11 +30,13 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.ids import GlobalStep, Step, ViewNumber
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.buffer_pool import empty_once, room_for
+from orch_core.local import local_ranks
 from orch_core.protocol.checkpoint.part_writers import News, SaveAgreement, Writers
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.checkpoint.best_metric import LoggedMetrics
 from orch_core.worker.checkpoint.cost_metrics import Costs
+from orch_core.worker.checkpoint.local_layout import LocalLayout
 from orch_core.worker.checkpoint.part_writer import POLL_S, PartWriter
 from orch_core.worker.checkpoint.reader import CheckpointReader
 from orch_core.worker.checkpoint.reporter import CheckpointReporter, UpdateStatus
@@ -42,6 +46,7 @@ from orch_core.worker.checkpoint.storage_format import Part, Stored, part_of
 from orch_core.worker.checkpoint.store_connection import StoreConnection
 from orch_core.worker.checkpoint.write_queue import Amendment, QueuedPart, WriteQueue
 from orch_core.worker.checkpoint.writer_thread import WriterThread
+from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.snapshot import Snapshot
 
 __all__ = ["Checkpoints", "Policy"]
@@ -76,6 +81,8 @@ class Checkpoints:
         before_part: Callable[[], None] = lambda: None,
     ) -> None:
         self._before_part = before_part
+        self._ranks = local_ranks.current()
+        self._layout: LocalLayout | None = None  # None with one process
         self._policy = policy = policy or Policy({}, Rule())
         self.measures = LoggedMetrics(policy.keep.best)
         self.origins: tuple[str, ...] = ()  # see Snapshot
@@ -85,7 +92,7 @@ class Checkpoints:
         self._agreement = SaveAgreement()
         self._schedule = SaveSchedule(policy)
         self._reporter = CheckpointReporter(tell)
-        self._reader = CheckpointReader(self._connection, policy, news)
+        self._reader = CheckpointReader(self._connection, policy, news, self._ranks)
         self._writer = PartWriter(
             self._connection, self._queue, self._schedule, self._reporter, policy, news, lambda: self.origins
         )
@@ -104,11 +111,17 @@ class Checkpoints:
         if self._thread is None:
             self._thread = WriterThread(self._connection, self._queue, self._writer, self._reporter, self._before_part)
             self._thread.start()
-        return self._connection.await_id()
+        return self._connection.agreed_id(self._ranks)
 
-    def start(self, names: Sequence[str], **script: Any) -> None:
-        """Set the names of the models' tensors, which come first in a state, and the script's entries in manifests."""
+    def start(self, names: Sequence[str], prepared: Prepared | None = None, **script: Any) -> None:
+        """Set the names of the models' tensors, which come first in a state, and the script's entries in manifests.
+
+        `prepared` is needed if the model may be sharded. Raises ConfigurationError if its sharding cannot be stored.
+        """
         self._names, self._script = names, script
+        self._reader.prepared = prepared
+        if prepared is not None and self._ranks.size > 1 and self._connection.is_configured:
+            self._layout = LocalLayout.agreed(self._ranks, dict(zip(prepared.names, prepared.parameters, strict=True)))
 
     def close(self, at_most_s: float = math.inf) -> None:
         """Wait until all queued parts are written, unless the store stalls or `at_most_s` seconds pass."""
@@ -202,7 +215,7 @@ class Checkpoints:
         if (part := self._part_at(steps)) is None:
             return
         values = self.measures.take()
-        if part.writers.index == 0:
+        if part.is_first:
             self._queue.amend(Amendment(part.name, values))
 
     def _part_at(self, steps: int) -> Part | None:
@@ -231,7 +244,7 @@ class Checkpoints:
         facts = {**self._policy.facts, **self._script, **self.measures.take()}
         if self._is_mean and not (snapshot.owned or snapshot.shards):  # no member has state that the others lack
             writers = writers.limited()
-        part, size = part_of(snapshot, writers, self.followed, facts, self._names)
+        part, size = part_of(snapshot, writers, self.followed, facts, self._names, self._layout)
         self._newest = snapshot.made, replace(part, tensors={})
         return part, size
 
@@ -283,7 +296,7 @@ class Checkpoints:
         """Write the whole state and wait for it, when this process must exit and no other worker will keep the state.
 
         Returns the checkpoint's name, or "" if it could not be written. Pass `shares` if other workers may be saving
-        the same state now, so that only one of them writes it.
+        the same state now, so that only one of them writes it. With several processes, rank 0 has the result.
         """
         if not self._connection.store_id:
             return ""
@@ -312,8 +325,10 @@ class Checkpoints:
 
         def make_part(index: int) -> Part:
             """Build a dead member's part, without the strategy state of its shards, which was lost with it."""
-            other = part_of(bare, replace(part.writers, index=index), part.save_order, facts, self._names)[0]
-            return replace(other, ready=part.ready)  # this thread's own event would not follow the script's work
+            dead = replace(part.writers, index=index)
+            other = part_of(bare, dead, part.save_order, facts, self._names, self._layout)[0]
+            # This thread's own event would not follow the script's work.
+            return replace(other, last=True, ready=part.ready)
 
         self._queue.make_final_part = None if snapshot.owned else make_part  # sharded optimizer state may be lost, too
         return replace(part, last=True), size

@@ -28,6 +28,7 @@ from orch_core.worker.resume.initial_hyperparameters import changed, describe_ch
 from orch_core.worker.resume.load_optimizer import LoadedGroup, load_saved, loaded_temporarily
 from orch_core.worker.resume.lr_schedules import ScheduleState, plain, resume_schedules, schedulers_of
 from orch_core.worker.resume.unpacked_checkpoint import Options, SavedOptimizer, SavedState
+from orch_core.worker.state import local_shards
 from orch_core.worker.state.capture import Start, capture, value_of, without_params
 from orch_core.worker.state.digests import raw
 from orch_core.worker.state.packing import Frozen
@@ -65,7 +66,7 @@ def fitted(prepared: Prepared, stored: Stored) -> Fitted:
     """Adapt the checkpoint `stored` to the prepared objects. Raise ConfigurationError at the first mismatch."""
     before = SavedState(stored)
     messages = [] if before.options is not None else [OLD]
-    match = _counterparts(prepared.named_others(), before.others)
+    match = counterparts(prepared.named_others(), before.others)
     try:
         parameters, buffers = _weights(prepared, before, messages)
         requires_grad, grads = _trained(prepared, before, messages)
@@ -77,7 +78,8 @@ def fitted(prepared: Prepared, stored: Stored) -> Fitted:
             others = [*_others(prepared, before, match, schedulers, messages), *_kept(prepared, before, messages)]
             options = [[*map(without_params, optimizer.param_groups)] for optimizer in prepared.optimizers]
             resting = [name for name, module in prepared.modules if not module.training] or before.resting
-            captured = capture(prepared, Start(buffers, grads, requires_grad, resting, options, Frozen.of(others)))
+            frozen = Frozen.of(others, prepared.sharded_like)
+            captured = capture(prepared, Start(buffers, grads, requires_grad, resting, options, frozen))
     except ConfigurationError as error:
         raise ConfigurationError(f"your script cannot resume from checkpoint {stored.name}: {error}") from error
     # Keep the tensors on the CPU: the device has no room for a second optimizer state.
@@ -93,7 +95,7 @@ def _weights(prepared: Prepared, before: SavedState, messages: list[str]) -> tup
 
     def value(name: str, here: Tensor) -> Tensor:
         there = before.model.get(name)
-        if there is None or there.shape != here.shape:
+        if there is None or there.shape != local_shards.local(here).shape:
             raise _other_model(name, there, here)
         if there.dtype != here.dtype:
             kinds = [str(tensor.dtype).removeprefix("torch.") for tensor in (there, here)]
@@ -256,7 +258,7 @@ def _with_new_keys(obj: Any, own: Any, saved: Any, noted: Sequence[str] | None) 
     return {**saved, **new} if new else saved
 
 
-def _counterparts(here: Iterable[str], there: Iterable[str]) -> dict[str, str | None]:
+def counterparts(here: Iterable[str], there: Iterable[str]) -> dict[str, str | None]:
     """Match each prepared object's name to its name in the checkpoint, or to None, by class and order.
 
     Objects are numbered across all classes, so the numbers may differ: the second GradScaler matches the second

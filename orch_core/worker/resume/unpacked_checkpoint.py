@@ -9,6 +9,7 @@ from torch import Tensor
 
 from orch_core.local.unwrapped_parameter_names import bare, true_names
 from orch_core.worker.checkpoint.storage_format import Stored
+from orch_core.worker.state.local_shards import sharded_like
 from orch_core.worker.state.packing import unpack
 from orch_core.worker.state.prepared_object_registry import EXTRA_STATE
 
@@ -53,6 +54,9 @@ class SavedState:
     def __init__(self, stored: Stored) -> None:
         state = stored.snapshot.state
         self._tensors = list(state.tensors)
+        for index, parameter in stored.like.items():
+            if index >= len(stored.model):  # the weights stay plain, and on the CPU
+                self._tensors[index] = sharded_like(self._tensors[index], parameter)
         self._true_names = true_names(stored.model)
         self.model: Mapping[str, Tensor] = {self._true_names[name]: tensor for name, tensor in stored.model.items()}
         in_state_dicts = {name for model in stored.facts["models"] for name in model.values()}

@@ -198,7 +198,7 @@ class StepDriver:
             self._spec, bridge, self._stepper, prepared, self.gradients, state, self._links, self._checkpoints
         )
         names = [*prepared.names, *(buffer.name for buffer in prepared.buffers)]
-        self._checkpoints.start(names, models=prepared.layout(), options=options_of(prepared))
+        self._checkpoints.start(names, prepared, models=prepared.layout(), options=options_of(prepared))
         capture(prepared, Start.of(prepared))  # raises now, rather than when the state has to be sent
 
     def train(self, training: Training) -> None:

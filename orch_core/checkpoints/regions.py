@@ -1,0 +1,63 @@
+"""Byte arithmetic for regions of a tensor, with which local shards are joined or cut anew without torch."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import combinations, product
+from math import prod
+
+
+@dataclass(frozen=True, slots=True)
+class Box:
+    """A rectangular region of a tensor. Its elements are stored contiguously, in row-major order."""
+
+    offsets: tuple[int, ...]
+    shape: tuple[int, ...]
+
+    @classmethod
+    def around(cls, shape: Sequence[int]) -> "Box":
+        """Return the box that is a whole tensor of this shape."""
+        return cls((0,) * len(shape), tuple(shape))
+
+    @property
+    def elements(self) -> int:
+        return prod(self.shape)
+
+    def __and__(self, other: "Box") -> "Box":
+        """Return the intersection, which may have no elements."""
+        rows = [*zip(self.offsets, self.shape, other.offsets, other.shape, strict=True)]
+        sizes = (max(0, min(a + n, b + m) - max(a, b)) for a, n, b, m in rows)
+        return Box(tuple(max(a, b) for a, _, b, _ in rows), tuple(sizes))
+
+    def position(self, index: Sequence[int]) -> int:
+        """Return the position among this box's elements of the one that has `index` in the whole tensor."""
+        position = 0
+        for at, offset, size in zip(index, self.offsets, self.shape, strict=True):
+            position = position * size + at - offset
+        return position
+
+    def span(self, inner: "Box") -> tuple[int, int]:
+        """Return the positions of the first element of the non-empty box `inner`, and after its last one."""
+        last = [offset + size - 1 for offset, size in zip(inner.offsets, inner.shape, strict=True)]
+        return self.position(inner.offsets), self.position(last) + 1
+
+
+def runs(source: Box, target: Box) -> Iterator[tuple[int, int, int]]:
+    """Yield the elements that both boxes have, as contiguous runs: position in `source`, in `target`, and length."""
+    both = source & target
+    if not both.elements:
+        return
+    sizes = zip(both.shape, source.shape, target.shape, strict=True)
+    outer = max((dim for dim, alike in enumerate(sizes) if len({*alike}) > 1), default=0)
+    length, rest = prod(both.shape[outer:]), both.offsets[outer:]
+    for first in product(*(range(both.offsets[dim], both.offsets[dim] + both.shape[dim]) for dim in range(outer))):
+        yield source.position(first + rest), target.position(first + rest), length
+
+
+def is_partition(boxes: Sequence[Box], shape: Sequence[int]) -> bool:
+    """Return whether each element of a tensor with `shape` lies in exactly one of `boxes`, and nothing else does."""
+    whole = Box.around(shape)
+    return (
+        all(len(box.offsets) == len(box.shape) == len(shape) for box in boxes)
+        and sum(box.elements for box in boxes) == sum((box & whole).elements for box in boxes) == whole.elements
+        and not any((one & other).elements for one, other in combinations(boxes, 2))
+    )
