@@ -172,7 +172,7 @@ def _span(tensor: Stored, target: Box) -> Span:
 def _pieces_with(
     store: CheckpointStore, row: Mapping[str, Any], spans: Sequence[Span]
 ) -> Iterator[tuple[int, memoryview]]:
-    """Yield pieces of a part, with their offsets, that cover its header and `spans`: all if it has only one checksum."""
+    """Yield pieces of a part, with their offsets, that cover its header and `spans`: all if it has one checksum."""
     if "running_crc32" in row:
         blocks = verified_reads.blocks(store, row, [(0, row["header_bytes"]), *spans])
         yield from ((at, memoryview(block)) for at, block in blocks)

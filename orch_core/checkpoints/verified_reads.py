@@ -17,7 +17,7 @@ Span = tuple[int, int]  # the first byte, and the one after the last
 
 
 def whole_file(store: CheckpointStore, row: Mapping[str, Any], piece_size: int) -> Iterator[bytes]:
-    """Yield a file's bytes. Raises MalformedMessage if it is missing, or at the end if its size or checksum is wrong."""
+    """Yield a file's bytes. Raises MalformedMessage if it is missing, or at the end if it is damaged."""
     key, size = row["key"], int(row["bytes"])
     spans = [*((at, min(at + piece_size, size)) for at in range(0, size, piece_size)), (size, size + 1)]
     seen = crc = 0

@@ -524,6 +524,8 @@ class Run:
 
         The call is skipped while a joining or resumed worker fast-forwards to the middle of an epoch.
 
+        Sharded tensors in dicts, lists and tuples are saved whole. All processes of a worker must then make the call.
+
         Args:
             path: The file to write. Unlike in ``torch.save``, the path comes first.
             obj: The object to save.

@@ -43,6 +43,7 @@ class Resumed:
     spoilt: str = ""  # name of a weight that is not finite in newer checkpoints
     further: Run | None = None
     per_worker_batches: int = 0
+    procs_per_worker: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +70,10 @@ class StoredRuns:
         further = self.runs.further_than(run) if which is None else None
         step = manifests.step_of(names[-1]) or run.step
         has_finished = run.has_finished and names[-1] == run.latest
-        batches = int(run.manifest.get("per_worker_batches", 0))
-        return Resumed(self.job, seed, self.checkpoint, names, step, has_finished, run.spoilt, further, batches)
+        batches, processes = int(run.manifest.get("per_worker_batches", 0)), run.manifest.get("procs_per_worker", 1)
+        return Resumed(
+            self.job, seed, self.checkpoint, names, step, has_finished, run.spoilt, further, batches, processes
+        )
 
 
 def find(root: Path, job: str | None, script: str, which: str | None = None) -> Resumed:

@@ -18,11 +18,12 @@ from orch_core.worker.checkpoint import cost_metrics
 from orch_core.worker.checkpoint.retention_settings import Policy
 from orch_core.worker.checkpoint.storage_format import OtherModel, Stored, described, load
 from orch_core.worker.checkpoint.store_connection import StoreConnection
-from orch_core.worker.resume.reshard_state import sharded_now
-from orch_core.worker.state.prepared_object_registry import Prepared
 
 STORE_WAIT_S = 300.0  # how long to wait for the store: after a power cut it may come back later than the workers
 AGAIN_S = 5.0  # between two attempts to list the store
+
+#: A `storage_format.Sharder` whose third argument is whether another run wrote the checkpoint.
+ScriptSharder = Callable[[Mapping[str, Any], Mapping[str, Sequence[int]], bool], Mapping[str, Tensor]]
 
 logger = logging.getLogger(__name__)
 
@@ -34,14 +35,15 @@ class CheckpointReader:
         self, connection: StoreConnection, policy: Policy, news: Callable[[], News], ranks: LocalRanks
     ) -> None:
         self._connection, self._policy, self._news, self._ranks = connection, policy, news, ranks
-        self.prepared: Prepared | None = None  # the script's objects, whose sharding decides what a process reads
         self.error = ""  # why :meth:`read` found nothing although a checkpoint may exist
 
-    def read(self, names: Sequence[str], model: Mapping[str, Tensor]) -> Stored | None:
+    def read(
+        self, names: Sequence[str], model: Mapping[str, Tensor], sharder: ScriptSharder | None = None
+    ) -> Stored | None:
         """Load the newest usable checkpoint among `names` and this run's own checkpoints, or return None.
 
-        If `names` contains `NEWEST`, the candidates are those of the run that ``--resume`` would choose. All processes of
-        a worker must call this, and all get the same checkpoint.
+        If `names` contains `NEWEST`, the candidates are those of the run that ``--resume`` would choose.
+        All processes of a worker must call this, and all get the same checkpoint. A sharded `model` needs a `sharder`.
 
         Raises:
             ConfigurationError: A checkpoint of this run does not fit `model`, or a checkpoint chosen by `NEWEST` was
@@ -55,7 +57,7 @@ class CheckpointReader:
         if store is None or not all(is_open for is_open, *_ in everybody):
             return None
         for name in everybody[0][1]:
-            stored = self._load(store, name)
+            stored = self._load(store, name, sharder)
             if stored is None or not manifests.is_beginning(stored.facts):
                 continue
             if not self.is_foreign(stored):
@@ -67,11 +69,16 @@ class CheckpointReader:
             return stored
         return None
 
-    def _load(self, store: CheckpointStore, name: str) -> Stored | None:
+    def _load(self, store: CheckpointStore, name: str, sharder: ScriptSharder | None) -> Stored | None:
         """Load the checkpoint `name`, or return None if any process of this worker cannot read its share of it."""
+
+        def sharded(manifest: Mapping[str, Any], shapes: Mapping[str, Sequence[int]]) -> Mapping[str, Tensor]:
+            assert sharder is not None
+            return sharder(manifest, shapes, manifest["started_at"] != self._policy.started_at)
+
         stored, why = None, ""
         try:
-            stored = load(store, name, self._sharded if self.prepared and self.prepared.is_sharded else None)
+            stored = load(store, name, None if sharder is None else sharded)
         except OtherModel as error:
             raise ConfigurationError(f"your script cannot resume from checkpoint {name}: {error}") from error
         except Exception as error:  # noqa: BLE001 - a store error or a damaged file: an older one may be good
@@ -82,11 +89,6 @@ class CheckpointReader:
             cost_metrics.failed(cost_metrics.UNREADABLE)
             return None
         return stored
-
-    def _sharded(self, manifest: Mapping[str, Any], shapes: Mapping[str, Sequence[int]]) -> Mapping[str, Tensor]:
-        assert self.prepared is not None
-        is_foreign = manifest["started_at"] != self._policy.started_at
-        return sharded_now(self.prepared, manifest, shapes, is_foreign=is_foreign)
 
     def first_step(self, names: Sequence[str]) -> GlobalStep:
         """Return the global step of the first checkpoint that :meth:`read` would try, or 0 if there is none."""

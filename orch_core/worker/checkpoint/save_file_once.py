@@ -6,6 +6,8 @@ file: all writers on a host use the same temporary name, so no file is left behi
 
 The lock is per host. Members on several hosts that share a file system write the same contents once per host, each host
 through its own temporary file.
+
+Sharded tensors are gathered to local rank 0, and only in the worker that writes.
 """
 
 import fcntl
@@ -14,14 +16,16 @@ import json
 import os
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.local import local_ranks
 from orch_core.local.atomic import write_atomically
+from orch_core.worker.checkpoint import whole_tensors
 
 
 class FileSaver:
@@ -47,17 +51,31 @@ class FileSaver:
         last, ordinal = self._calls.get(str(target), (step, -1))
         call = (step, ordinal + 1 if last == step else 0)
         self._calls[str(target)] = call
+        ranks = local_ranks.current()
+        if sharded := whole_tensors.sharded_in(obj):
+            whole_tensors.meet(ranks, str(target), sharded)
+        with nullcontext() if sharded and ranks.rank else self._turn(target, call) as mark:
+            if sharded and ranks.decided("run.save() of whole tensors", lambda: mark is not None):
+                obj = whole_tensors.gathered(ranks, obj, sharded)
+            if mark is not None:
+                _write(target, obj, mark)
+
+    @contextmanager
+    def _turn(self, target: Path, call: tuple[int, int]) -> Iterator[str | None]:
+        """Lock `target`, and yield the mark for the temporary file, or None if another process has done this call."""
         if self._folder is None:
-            _write(target, obj)
+            yield ""
             return
         with _locked(self._folder / "saves", target) as record:
             newest, mark = _last(record)
-            if newest < call:
-                if not mark:
-                    mark = secrets.token_hex(4)
-                    _note(record, newest, mark)
-                _write(target, obj, f"{mark}.")
-                _note(record, call, mark)
+            if newest >= call:
+                yield None
+                return
+            if not mark:
+                mark = secrets.token_hex(4)
+                _note(record, newest, mark)
+            yield f"{mark}."
+            _note(record, call, mark)
 
 
 @contextmanager
@@ -91,7 +109,7 @@ def _note(record: int, call: tuple[int, int], mark: str) -> None:
 def _write(target: Path, obj: Any, mark: str = "") -> None:
     temporary = target.with_name(f".{target.name}.{mark}orch-tmp")
     try:
-        write_atomically(target, lambda file: torch.save(obj, file), temporary=temporary)
+        write_atomically(target, lambda file: torch.save(obj, file, whole_tensors.pickle_module()), temporary=temporary)
     except (OSError, RuntimeError) as error:  # torch wraps the file's error, and omits the file name
         raise ConfigurationError(f"run.save({str(target)!r}) could not write the file: {_why(error)}") from error
 

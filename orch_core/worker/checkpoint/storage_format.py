@@ -114,7 +114,7 @@ class Stored:
     snapshot: Snapshot
     model: Mapping[str, Tensor]  # the models' parameters and buffers, under their names
     shards: Mapping[Shard, Blob] = field(default_factory=dict)  # the sync strategy's state per shard
-    #: For each tensor of `snapshot.state` of which only a local shard was read: its index, and the parameter it is like.
+    #: The tensors of `snapshot.state` that are local shards: by index, a parameter that is sharded in the same way.
     like: Mapping[int, Tensor] = field(default_factory=dict)
 
     @property
@@ -228,7 +228,7 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None
             while len(rest):
                 check()
                 piece = rest[: PIECE - size % PIECE]
-                crc, size, rest = zlib.crc32(piece, crc), size + len(piece), rest[len(piece) :]  # noqa: PLW2901
+                crc, size, rest = zlib.crc32(piece, crc), size + len(piece), rest[len(piece) :]
                 if size % PIECE == 0:
                     running.append(crc)
                 yield piece  # type: ignore[misc]  # a memoryview works like bytes

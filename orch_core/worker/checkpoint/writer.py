@@ -38,7 +38,7 @@ from orch_core.worker.checkpoint.best_metric import LoggedMetrics
 from orch_core.worker.checkpoint.cost_metrics import Costs
 from orch_core.worker.checkpoint.local_layout import LocalLayout
 from orch_core.worker.checkpoint.part_writer import POLL_S, PartWriter
-from orch_core.worker.checkpoint.reader import CheckpointReader
+from orch_core.worker.checkpoint.reader import CheckpointReader, ScriptSharder
 from orch_core.worker.checkpoint.reporter import CheckpointReporter, UpdateStatus
 from orch_core.worker.checkpoint.retention_settings import Policy
 from orch_core.worker.checkpoint.schedule import SaveSchedule
@@ -119,7 +119,6 @@ class Checkpoints:
         `prepared` is needed if the model may be sharded. Raises ConfigurationError if its sharding cannot be stored.
         """
         self._names, self._script = names, script
-        self._reader.prepared = prepared
         if prepared is not None and self._ranks.size > 1 and self._connection.is_configured:
             self._layout = LocalLayout.agreed(self._ranks, dict(zip(prepared.names, prepared.parameters, strict=True)))
 
@@ -340,9 +339,11 @@ class Checkpoints:
         """The reason why :meth:`read` found nothing although a checkpoint may exist, or an empty string."""
         return self._reader.error
 
-    def read(self, names: Sequence[str], model: Mapping[str, Tensor]) -> Stored | None:
+    def read(
+        self, names: Sequence[str], model: Mapping[str, Tensor], sharder: ScriptSharder | None = None
+    ) -> Stored | None:
         """Load the newest usable checkpoint, or return None. See :meth:`CheckpointReader.read`."""
-        return self._reader.read(names, model)
+        return self._reader.read(names, model, sharder)
 
     def first_step(self, names: Sequence[str]) -> GlobalStep:
         """Return the global step at which a job that resumes from the checkpoints `names` starts."""

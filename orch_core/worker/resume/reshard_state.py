@@ -1,7 +1,7 @@
 """Deciding which tensors of a checkpoint a sharded script needs only a local shard of.
 
 Another run may have sharded the model in another way, or not at all. So the script's present objects decide: a gradient
-and an optimizer's state follow their parameter, and a tensor in another object follows the one that is in its place now.
+and an optimizer's state follow their parameter, and a tensor in another object follows the one in its place now.
 """
 
 import json
@@ -21,7 +21,7 @@ Path = tuple[str, ...]
 
 
 def sharded_now(
-    prepared: Prepared, manifest: Mapping[str, Any], shapes: Mapping[str, Sequence[int]], *, is_foreign: bool
+    prepared: Prepared, manifest: Mapping[str, Any], shapes: Mapping[str, Sequence[int]], is_foreign: bool
 ) -> dict[str, Any]:
     """Return, by key, the script's sharded parameter whose sharding a stored tensor gets. The others stay whole.
 

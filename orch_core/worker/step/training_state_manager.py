@@ -16,13 +16,13 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, Shard, Step
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
 from orch_core.dataplane.step.reducer import GradientReducer
-from orch_core.local import local_ranks
 from orch_core.protocol.worker.stepper import Give, MoveState, Stepper, Take
 from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.checkpoint.writer import Checkpoints
 from orch_core.worker.diagnostics.reproducibility import Reproducibility
 from orch_core.worker.resume.adapt_state import fitted
 from orch_core.worker.resume.partial_epoch import PartialEpoch
+from orch_core.worker.resume.reshard_state import sharded_now
 from orch_core.worker.sharded_optimizer.owned_parameter_updates import Owners
 from orch_core.worker.state.capture import Captured, Start, capture
 from orch_core.worker.state.prepared_object_registry import Prepared
@@ -267,9 +267,8 @@ class HeldState:
         If none is readable, another worker may have a state; the leader decides what happens if no worker has one.
         """
         self._bridge.tell(doing="reading a checkpoint")
-        stored = self._checkpoints.read(names, self._prepared.model)
-        if len({*local_ranks.current().gather("reading a checkpoint", stored and stored.name)}) > 1:
-            self._bridge.give_way("the processes of this worker have read different checkpoints")
+        sharder = partial(sharded_now, self._prepared) if self._prepared.is_sharded else None
+        stored = self._checkpoints.read(names, self._prepared.model, sharder)
         if stored is None:
             with self._bridge as stepper:
                 nobody_trains, stepper.restore = bool(stepper.restore), ()
