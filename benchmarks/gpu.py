@@ -3,7 +3,8 @@
     python benchmarks/gpu.py [--fake] [--output gpu.md]
 
 First runs all of `tests/accelerator`, including the long scenarios of failing and hanging devices that CI leaves out.
-With three GPUs or more it also kills workers inside NCCL's operations.
+With three GPUs or more it also kills workers inside NCCL's operations. The tests include FSDP in workers of
+two processes, which need two GPUs.
 
 Then runs jobs in float32, bfloat16 and float16 with a GradScaler, each with one, two and four workers, which share the
 accelerator if there is only one. The weights of each precision must be bit-identical.

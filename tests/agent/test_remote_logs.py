@@ -86,3 +86,9 @@ def test_a_summary_of_any_length_arrives_unchanged(job: Job) -> None:
     outputs = job.outputs()
     outputs.read()
     assert outputs.record.summary.failure.traceback == traceback
+
+
+def test_each_local_rank_has_a_log_of_its_own(job: Job) -> None:
+    job.print("h1", "w0 | first\nw0.1:2 | third\n")
+    job.outputs().read()
+    assert (job.log("w0.1").read_text(), job.log("w0.1:2").read_text()) == ("first\n", "third\n")

@@ -102,3 +102,29 @@ def test_workers_of_other_hosts_are_not_asked(asked, child):
     assert look(0.0, Stuck(WorkerId("w7.1"), Step(4), None, 1000.0, 10.0)) is None
     assert not child.signals
     assert not heard
+
+
+IN_COLLECTIVE = STACK.replace("  File", '  File "/x/site-packages/torch/distributed/c10d.py", line 9 in wait\n  File')
+ELSEWHERE = STACK.replace("line 3", "line 8")
+
+
+@pytest.mark.parametrize(
+    ("dumps", "frame"),
+    [
+        ((IN_COLLECTIVE, STACK), "t.py:3 in f (local rank 1)"),
+        ((STACK, STACK, ELSEWHERE), "t.py:8 in f (local rank 2)"),  # on GPUs the others wait in the script
+        ((IN_COLLECTIVE, STACK, STACK), "t.py:3 in f (local ranks 1, 2)"),
+        ((IN_COLLECTIVE, ""), "an unknown line (local rank 1)"),
+    ],
+)
+def test_of_several_processes_the_one_that_the_others_wait_for_is_named(tmp_path, child, dumps, frame):
+    heard, names = [], [W, *(f"{W}:{rank}" for rank in range(1, len(dumps)))]
+    collector = StackCollector(tmp_path, lambda _, stacks: heard.append(stacks), len(dumps))
+    collector.look((ENTRY,), dict.fromkeys(names, child), 0.0)
+    assert len(child.signals) == len(dumps)
+    (tmp_path / "stacks").mkdir()
+    for name, dump in zip(names, dumps, strict=True):
+        stack_dump_signal.path_of(tmp_path, name).write_text(dump)
+    collector.look((ENTRY,), dict.fromkeys(names, child), ANSWER_S)
+    assert heard[0].frame == frame
+    assert heard[0].text.count("Local rank") == len(dumps)

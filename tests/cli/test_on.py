@@ -68,3 +68,12 @@ def test_attach_refuses_a_job_of_this_host(orch: Orch, tmp_path: Path) -> None:
     claimed.close()
     code, _, told = orch("attach")
     assert (code, "was not started with --on" in told) == (2, True)
+
+
+def test_a_launcher_counts_the_processes_of_a_worker(orch: Orch) -> None:
+    typed = ["run", "--on", "slurm", "--workers", "4", "--procs-per-worker", "3", "--host", "10.0.0.1", "--dry-run"]
+    code, shown, _ = orch(*typed, "--on-opt", "gpus-per-node=8", "train.py")
+    assert (code, shown.count("--cpus-per-task=6"), shown.count(" --workers 2 ")) == (0, 2, 2)
+    code, _, told = orch(*typed, "--on-opt", "gpus-per-node=2", "train.py")
+    assert code == 2
+    assert "needs 3 GPUs on each host, but there are only 2" in told

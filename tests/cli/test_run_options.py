@@ -416,3 +416,17 @@ def test_gpus_without_device_files_count_only_if_the_files_can_be_created(host_w
 def test_a_port_right_behind_the_dashboard_flag_is_told_where_to_go():
     with pytest.raises(click.UsageError, match="use --dashboard --dashboard-port 8123 instead"):
         parse_run(["--dashboard", "8123", "train.py"])
+
+
+@pytest.mark.parametrize(("gpus", "cpus", "workers"), [(8, 2, 4), (5, 2, 2), (0, 6, 3), (0, 1, 1), (0, 64, 4)])
+def test_the_default_number_of_workers_counts_their_processes(monkeypatch, gpus, cpus, workers):
+    monkeypatch.setattr(run_checks, "gpus", lambda: gpus)
+    monkeypatch.setattr(cgroups, "cpus", lambda: cpus)
+    assert parse_run(["--procs-per-worker", "2", "train.py"]).asked.workers == workers
+
+
+@pytest.mark.parametrize("given", ["--sync topk", "--transport collective", "--overlap on", "--procs-per-worker 65"])
+def test_what_does_not_work_with_several_processes_points_to_torchrun(given):
+    message = refused("--procs-per-worker", "2", *given.split(), "train.py")
+    assert message.startswith(given)
+    assert "orch torchrun" in message

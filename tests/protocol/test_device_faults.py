@@ -185,3 +185,35 @@ def test_a_joiner_with_another_fingerprint_is_rejected_and_never_admitted(theirs
     assert bool(admission.ready(new, heard)) == fits
     assert not admission.ready(state, observed(joiner))  # no member has reported to this leader yet
     assert device_faults.respond(new, heard, 0.0, 0.0) == new
+
+
+def pool_of_pairs(count, workers):
+    made = DevicePool("a", "one", wanted=workers, per_worker=2)
+    assert [made.give(f"w{number}.1") for number in range(workers)] == list(range(0, 2 * workers, 2))
+    made.hear("w0.1", DeviceReport(devices=tuple(Device(str(number)) for number in range(count))), 0.0)
+    return made
+
+
+@pytest.mark.parametrize(("count", "room", "indices"), [(5, 2, (0, 4)), (4, 1, None)])
+def test_a_worker_with_several_processes_loses_only_the_device_that_has_failed(count, room, indices):
+    made = pool_of_pairs(count, workers=2)
+    made.hear("w0.1", DeviceReport(DeviceState.UNFIT, "it burns"), 1.0, local_rank=1)
+    made.release("w0.1")
+    assert ([out.device for out in made.out_of_service], made.room) == (["1"], room)
+    assert (None if made.give("w0.2") is None else made.indices("w0.2")) == indices
+
+
+def test_a_rejection_concerns_all_devices_of_a_worker():
+    made = pool_of_pairs(4, workers=2)
+    made.retire("w1.1", "another kind")
+    assert [out.device for out in made.out_of_service] == ["2", "3"]
+
+
+def test_the_processes_of_one_worker_never_share_a_device():
+    made = pool_of_pairs(2, workers=3)
+    made.retire("w0.1", "it burns", local_rank=0)
+    made.retire("w1.1", "it burns", local_rank=0)
+    for worker in ("w0.1", "w1.1", "w2.1"):
+        made.release(worker)
+    made.give("w0.2")
+    assert made.indices("w0.2") == (1, 4)

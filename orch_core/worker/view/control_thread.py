@@ -69,6 +69,7 @@ from orch_core.worker import close_on_fork
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.device_watch import DeviceWatch
 from orch_core.worker.view.local_rank_messages import (
+    DeviceStalled,
     FeedEnded,
     Received,
     Report,
@@ -137,6 +138,7 @@ class ControlThread:
         self._recovery: Recovery | None = None
         self._device_watch: DeviceWatch | None = None
         self._stall_clock = StallClock()
+        self._other_stalls: dict[int, float] = {}  # seconds, by local rank
         bridge.wake, bridge.leave = self.wake, leave
 
     # ---------------------------------------------------------------- for the main thread
@@ -519,6 +521,8 @@ class ControlThread:
                 self._receiver.hear(report)
             case StatusFields(fields):
                 self._bridge.tell_now(**fields)
+            case DeviceStalled(rank, seconds):
+                self._other_stalls[rank] = seconds
             case Terminated():
                 self._begin_shutdown()
             case Failure():
@@ -671,7 +675,7 @@ class ControlThread:
             first_step_at=told.first_step_at,
             recovery=self._recovery,
             pass_ms=reading.pass_us / 1000,
-            device_wait_s=stall.seconds,
+            device_wait_s=max([stall.seconds, *self._other_stalls.values()]),
             in_collective=stall.in_collective,
         )
 

@@ -88,7 +88,15 @@ class Terminated:
     """The report that a local rank has received SIGTERM, which counts for its whole worker."""
 
 
-Report: TypeAlias = Lost | Received | FeedEnded | StatusFields | Terminated | Failure
+@dataclass(frozen=True, slots=True)
+class DeviceStalled:
+    """The report of how long a local rank's device has made no progress. It is repeated until that is 0 again."""
+
+    rank: int
+    seconds: float
+
+
+Report: TypeAlias = DeviceStalled | Lost | Received | FeedEnded | StatusFields | Terminated | Failure
 
 
 def read_messages(channel: Connection, handle: Callable[[Any], None], ended: Callable[[], None] = lambda: None) -> None:

@@ -22,13 +22,16 @@ from orch_core.contracts.ids import ViewNumber, WorkerId
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.local.local_ranks import KILLED_WITHIN_S, LocalRanks
 from orch_core.local.priority import raise_priority
+from orch_core.protocol.worker.device_stall_clock import StallClock
 from orch_core.protocol.worker.link_deadlines import ON_DEMAND_DEADLINE_S, LinkDeadlines
 from orch_core.protocol.worker.member_events import Event, LinkAccepted, LinkOpened, LinkWanted
 from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.control_thread import ExitProcess
+from orch_core.worker.view.device_watch import DeviceWatch
 from orch_core.worker.view.local_rank_messages import (
     Closed,
+    DeviceStalled,
     Follow,
     Heard,
     Opened,
@@ -41,7 +44,7 @@ from orch_core.worker.view.local_rank_receiver import LocalRankReceiver
 from orch_core.worker.view.lockstep_bridges import OtherRankBridge
 from orch_core.worker.view.peers import Listener, Peers
 
-POLL_S = 0.1  # how often the links' deadlines and the parent process are checked
+POLL_S = 0.1  # how often the links' deadlines, the device and the parent process are checked
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +64,8 @@ class LocalRankThread:
         self._plan: Plan | None = None  # of the open view
         self._group: Group | None = None
         self._deadlines = LinkDeadlines(ON_DEMAND_DEADLINE_S)
+        self._device_watch: DeviceWatch | None = None
+        self._stall_clock, self._stalled_s = StallClock(), 0.0
 
     def start(self, signals: socket.socket) -> None:
         """Start the thread and wait until it listens. `signals` is as for :meth:`ControlThread.start`."""
@@ -102,9 +107,22 @@ class LocalRankThread:
         self._started.set()
         while os.getppid() == self._parent:
             await asyncio.sleep(POLL_S)
+            self._watch_device(time.monotonic())
             if self._plan is not None and (overdue := self._deadlines.overdue(time.monotonic())):
                 self._report(self._plan, overdue[0], silent=True, quiet={*overdue})
         os._exit(1)  # rank 0 reports that the agent is gone
+
+    def _watch_device(self, now: float) -> None:
+        """Report to rank 0 while this process's device makes no progress, which counts for the whole worker."""
+        if self._device_watch is None:
+            if (device := self._bridge.read().told.device) is None:
+                return
+            self._device_watch = DeviceWatch(device)
+            self._device_watch.start()
+        seconds = self._stall_clock.update(self._device_watch.sample(now), now).seconds
+        if seconds != self._stalled_s:
+            self._stalled_s = seconds
+            self._ranks.post(DeviceStalled(self._ranks.rank, seconds))
 
     def _orphaned(self) -> None:
         """Wait to be killed after rank 0 has exited. To exit now would compete with rank 0's exit code."""

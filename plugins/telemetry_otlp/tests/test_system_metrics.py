@@ -37,3 +37,8 @@ def test_the_host_is_what_a_container_may_use_of_it(monkeypatch):
     assert points["system.memory.usage"] == [250, 750]
     assert points["system.memory.utilization"] == [0.25]
     assert points["system.cpu.utilization"][0] > 1e4  # a million CPU seconds on half a CPU, within moments
+
+
+def test_the_processes_of_a_worker_are_summed():
+    parent = Process(os.getppid())
+    assert Process(os.getppid(), [os.getppid()] * 2).memory() == pytest.approx(3 * parent.memory(), rel=0.2)

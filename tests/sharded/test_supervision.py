@@ -1,0 +1,97 @@
+"""Real jobs in which one process of a worker dies, hangs, fails or is signaled, and what the user is shown of that."""
+
+import json
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from orch_core.testing.live import LiveJob, members
+
+SCRIPT = Path(__file__).parents[1] / "scripts" / "local_rank_faults.py"
+thorough = pytest.mark.thorough
+
+pytestmark = pytest.mark.live
+
+
+def start(folder, *options, workers=2, processes=2, **env):
+    options = ("--procs-per-worker", str(processes), "--coordinators", "1", *options)
+    return LiveJob(folder, SCRIPT, workers=workers, shards=2, options=options, env=env)
+
+
+def slow(folder, *options):
+    (folder / "slow").touch()
+    return start(folder, *options)
+
+
+def pids(job, worker):
+    """Wait until both workers train, and return the pids of one of them by local rank."""
+    job.wait_members(2)
+    row = next(row for row in members(job.wait_step(2)) if row["id"] == worker)
+    return [row["pid"], *row["other_pids"]]
+
+
+def finish(job):
+    (job.folder / "slow").unlink(missing_ok=True)
+    ended = job.finish()
+    assert (ended.code, ended.leftovers) == (0, ()), ended.output[-4000:]
+    assert (ended.summary["steps"], ended.summary["lost_steps"]) == (40, 0)
+    return ended
+
+
+def events(job, kind):
+    found = map(json.loads, (job.home / job.name / "events.jsonl").read_text().splitlines())
+    return [event for event in found if event["kind"] == kind]
+
+
+def test_the_death_of_a_rank_replaces_its_worker_and_every_rank_has_a_log(tmp_path):
+    with slow(tmp_path) as job:
+        job.kill(pids(job, "w1.1")[1])
+        job.wait_out("w1.1")
+        ended = finish(job)
+        assert job.orch("logs", "w0:1").count("this is local rank 1.") == 1
+    assert [event["text"] for event in events(job, "died")] == ["w1.1 was killed by signal 9 in local rank 1"]
+    assert ended.output.count("w0 | this is local rank 0.") == 1
+    assert "this is local rank 1." not in ended.output
+    assert ended.summary["procs_per_worker"] == 2
+
+
+@thorough
+def test_a_frozen_rank_freezes_its_worker_which_is_replaced(tmp_path):
+    with slow(tmp_path) as job:
+        job.kill(pids(job, "w1.1")[1], signal.SIGSTOP)
+        job.wait_out("w1.1")
+        assert "w1.1 is frozen, because its local rank 1 is" in finish(job).output
+
+
+@thorough
+@pytest.mark.parametrize("rank", [0, 1])
+def test_the_rank_that_hangs_is_named_and_its_worker_replaced(tmp_path, rank):
+    with start(tmp_path, "--step-timeout", "15", HANG=f"w1.1:{rank}") as job:
+        finish(job)
+    stuck = next(event for event in events(job, "stuck") if " in hang " in event["text"])
+    assert f"in hang (local rank {rank}): it is killed and replaced" in stuck["text"]
+    assert re.findall(r"Local rank (\d):", stuck["stacks"]) == [str(rank), str(1 - rank)]
+
+
+@thorough
+@pytest.mark.parametrize("ranks", [[1], [0, 1]])
+def test_sigterm_to_any_or_all_ranks_makes_the_worker_leave(tmp_path, ranks):
+    with slow(tmp_path, "--max-restarts", "0") as job:
+        found = pids(job, "w1.1")
+        for rank in ranks:
+            job.kill(found[rank], signal.SIGTERM)
+        job.wait_out("w1.1")
+        assert not finish(job).summary["recoveries"]
+
+
+@thorough
+def test_when_several_ranks_raise_the_job_shows_the_exception_of_one_of_them(tmp_path):
+    with start(tmp_path, workers=1, processes=3, RAISE="1") as job:
+        ended = job.finish()
+    failure = ended.summary["failure"]
+    rank = failure["local_rank"]
+    assert (ended.code, failure["message"]) == (1, f"ValueError: a mistake of rank {rank}"), ended.output
+    assert "raise ValueError" in ended.output
+    assert f"orch: w0.1, local rank {rank}" in ended.output
