@@ -70,7 +70,11 @@ def test_attach_refuses_a_job_of_this_host(orch: Orch, tmp_path: Path) -> None:
     assert (code, "was not started with --on" in told) == (2, True)
 
 
-def test_a_launcher_counts_the_processes_of_a_worker(orch: Orch) -> None:
+def test_a_launcher_counts_the_processes_of_a_worker(
+    orch: Orch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sbatch").touch(0o755)  # a dry run only looks for it
+    monkeypatch.setenv("PATH", str(tmp_path))
     typed = ["run", "--on", "slurm", "--workers", "4", "--procs-per-worker", "3", "--host", "10.0.0.1", "--dry-run"]
     code, shown, _ = orch(*typed, "--on-opt", "gpus-per-node=8", "train.py")
     assert (code, shown.count("--cpus-per-task=6"), shown.count(" --workers 2 ")) == (0, 2, 2)

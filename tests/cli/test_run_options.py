@@ -8,8 +8,9 @@ import click
 import pytest
 
 from orch_core import plugins
-from orch_core.cli.options import run_checks
+from orch_core.cli.options import run_checks, run_options
 from orch_core.cli.options.run_options import RunOptions, parse_run, split_run
+from orch_core.cli.resume.find_checkpoints import Resumed
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.options import Option
@@ -430,3 +431,12 @@ def test_what_does_not_work_with_several_processes_points_to_torchrun(given):
     message = refused("--procs-per-worker", "2", *given.split(), "train.py")
     assert message.startswith(given)
     assert "orch torchrun" in message
+
+
+def test_a_resumed_job_keeps_its_processes_per_worker_unless_others_are_given(monkeypatch):
+    resumed = Resumed("job", 0, "checkpoints", ("name",), 5, procs_per_worker=4)
+    monkeypatch.setattr(run_options, "_resumed", lambda *_: resumed)
+    monkeypatch.setattr(run_checks, "gpus", lambda: 8)
+    asked = parse_run(["--resume", "train.py"]).asked
+    assert (asked.procs_per_worker, asked.workers) == (4, 2)
+    assert parse_run(["--resume", "--procs-per-worker", "1", "train.py"]).asked.procs_per_worker == 1

@@ -196,6 +196,8 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
     location = _location(given.get("checkpoint"))
     on = read_on(given, lambda name: is_default(ctx, name))
     resumed = None if on is not None else _resumed(given, given["job"], script, split.args, location)
+    if resumed is not None and is_default(ctx, "procs_per_worker"):
+        given = {**given, "procs_per_worker": resumed.procs_per_worker}
     values = {name: given[name] for name in STORED & given.keys()} | _workers(given) | _checkpoints(ctx, location)
     asked = replace(DEFAULTS, **values, script=script, module=split.module, args=split.args)
     if resumed is not None:
