@@ -48,7 +48,7 @@ def check_setup(spec: JobSpec, mesh: LocalMesh, prepared: Prepared, carried: Seq
         _check_initialization(mesh, prepared)
         if name := first_difference(mesh, prepared):
             raise ConfigurationError(
-                f"{name} differs between the processes of a worker: do not seed by rank, and after to_empty() "
+                f"the processes of a worker differ in {name}: do not seed by rank, and after to_empty() "
                 f"initialize every parameter and buffer. {DOCS}"
             )
 
@@ -60,7 +60,7 @@ def check_replicas(mesh: LocalMesh, prepared: Prepared) -> None:
     """
     if (mesh.tp == 1 or accelerator.is_exact(prepared.parameters)) and (name := first_difference(mesh, prepared)):
         raise LoopError(
-            f"{name} differs between the processes of a worker: post-backward code must not depend on the process's "
+            f"the processes of a worker differ in {name}: post-backward code must not depend on the process's "
             f"own samples, loss or rank; give values to run.log() and read their means. {DOCS}"
         )
 

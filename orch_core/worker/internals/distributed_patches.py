@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from orch_core.contracts.errors import LoopError
+from orch_core.worker.internals.torch_private import local_offsets
 
 COMBINING = (
     *("all_reduce", "reduce", "all_gather", "all_gather_into_tensor"),
@@ -34,7 +35,7 @@ def install(meet: Callable[[str], object]) -> None:
         DTensor._op_dispatcher._custom_op_handlers[operator] = _fill_randomly
     for operator in (aten.rand_like.default, aten.randn_like.default):
         DTensor._op_dispatcher._custom_op_handlers[operator] = _draw_like
-    DTensor.full_tensor = _after_meeting(DTensor.full_tensor, meet)  # type: ignore[method-assign]
+    DTensor.full_tensor = _after_meeting(DTensor.full_tensor, meet)
     for name in COMBINING:
         setattr(dist, name, _refusing_the_world(getattr(dist, name)))
 
@@ -42,13 +43,13 @@ def install(meet: Callable[[str], object]) -> None:
 def _fill_randomly(operator: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
     """Fill a DTensor with its part of the numbers that the whole tensor would get.
 
-    On CPUs PyTorch draws each local shard from the start of the generator, so all of them would be equal. This way the
+    On CPUs, PyTorch draws each local shard from the start of the generator, so all of them would be equal. This way the
     numbers also do not depend on how the tensor is sharded. The whole tensor exists only during this call.
     """
     tensor, *arguments = args
-    shard, (chunk,) = tensor._local_tensor, tensor.__create_chunk_list__()
+    shard = tensor._local_tensor
     whole = operator(shard.new_empty(tensor.shape), *arguments, **options)
-    index = tuple(slice(start, start + size) for start, size in zip(chunk.offsets, shard.shape, strict=True))
+    index = tuple(slice(start, start + size) for start, size in zip(local_offsets(tensor), shard.shape, strict=True))
     shard.detach().copy_(whole[index])
     return tensor
 

@@ -16,7 +16,7 @@ def managed(modules: Iterable[nn.Module]) -> list[Any]:
 
 def averaged_over(modules: Iterable[Any]) -> dict[int, set[int]]:
     """Return, by the id of each parameter of FSDP `modules`, the local ranks over which its gradient is averaged."""
-    found = {}
+    found: dict[int, set[int]] = {}
     for group in _groups(modules):
         ranks = {*group.mesh_info.mesh.mesh.flatten().tolist()}
         found |= {id(parameter.sharded_param): ranks for parameter in group.fsdp_params}

@@ -36,6 +36,13 @@ def leaves_of(losses: Iterable[torch.Tensor]) -> list[torch.Tensor]:
     return [node.variable for node in seen if node.name() == "torch::autograd::AccumulateGrad"]
 
 
+def local_offsets(tensor: Any) -> tuple[int, ...]:
+    """Return the index in the whole tensor at which the local shard of a DTensor begins."""
+    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+
+    return tuple(compute_local_shape_and_global_offset(tensor.shape, tensor.device_mesh, tensor.placements)[1])
+
+
 def has_used_compile() -> bool:
     """Return whether `torch.compile` has traced any function in this process."""
     dynamo = sys.modules.get("torch._dynamo.convert_frame")

@@ -87,8 +87,8 @@ class SlicedPasses:
         if len({*weights}) > 1:
             listed = [losses] if isinstance(losses, Tensor) else losses
             if not weight:  # a mean over no tokens is NaN, and so is 0 times its gradient
-                handles = [leaf.register_hook(torch.zeros_like) for leaf in leaves_of(listed)]  # type: ignore[no-untyped-call]
-            with torch.enable_grad():  # type: ignore[no-untyped-call]
+                handles = [leaf.register_hook(torch.zeros_like) for leaf in leaves_of(listed)]
+            with torch.enable_grad():
                 losses = [loss * (weight * len(weights) / math.fsum(weights)) for loss in listed]
         self._is_in_backward = True
         try:

@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from orch_core.worker.internals.torch_private import local_offsets
+
 
 @dataclass(frozen=True, slots=True)
 class Region:
@@ -39,8 +41,8 @@ def local(tensor: Any) -> Tensor:
 def region(tensor: Any) -> Region:
     """Return where the local shard of `tensor` lies in the whole tensor."""
     shape = tuple(local(tensor).shape)
-    offsets = tensor.__create_chunk_list__()[0].offsets if is_sharded(tensor) else [0] * len(shape)
-    return Region(tuple(tensor.shape), tuple(offsets), shape)
+    offsets = local_offsets(tensor) if is_sharded(tensor) else (0,) * len(shape)
+    return Region(tuple(tensor.shape), offsets, shape)
 
 
 def whole(tensor: Any) -> Tensor:
@@ -71,7 +73,8 @@ def sharded_like(value: Tensor, parameter: Any) -> Tensor:
         value = value[region(parameter).index]
     mesh, placements = parameter.device_mesh, parameter.placements
     with torch.no_grad():
-        return DTensor.from_local(value, mesh, placements, shape=parameter.shape, stride=parameter.stride())
+        made: Tensor = DTensor.from_local(value, mesh, placements, shape=parameter.shape, stride=parameter.stride())
+    return made
 
 
 def local_gradient(gradient: Any, parameter: Any) -> Tensor | None:
