@@ -15,6 +15,7 @@ The control threads have a second set of channels, on which nobody waits for an 
 
 import os
 import pickle
+import select
 import socket
 import struct
 import threading
@@ -31,6 +32,7 @@ from orch_core.local import proc
 RANK_VARIABLE = "ORCH_LOCAL_RANK"
 ADDRESS_VARIABLE = "ORCH_LOCAL_RANKS_ADDRESS"  # the name of rank 0's abstract Unix socket
 REDIAL_S = 0.01
+REMIND_AFTER_MS = 1000
 KILLED_WITHIN_S = 30.0  # when one process dies, the agent kills the others much sooner than this
 SCRIPT, CONTROL = 0, 1
 
@@ -54,6 +56,9 @@ class LocalRanks:
         self.controls = tuple(controls)  # only one thread may read each of them; send with `post`
         self.pids: Sequence[int] = ()  # by rank
         self._scripts = tuple(scripts)
+        self._polls = [select.poll() for _ in self._scripts]
+        for poll, channel in zip(self._polls, self._scripts, strict=True):
+            poll.register(channel, select.POLLIN)
         self._posting = threading.Lock()
 
     def decided(self, place: str, act: Callable[[], T]) -> T:
@@ -111,16 +116,24 @@ class LocalRanks:
                 self._lost(at, place)
 
     def _receive(self, at: int, place: str) -> Any:
-        try:
-            theirs, value = pickle.loads(self._scripts[at].recv_bytes())
-        except (EOFError, OSError):
-            self._lost(at, place)
-        if theirs != place:
-            raise LoopError(
-                f"the processes of one worker have taken different paths: local rank {self.rank} is at {place}, and "
-                f"local rank {self._rank_at(at)} at {theirs}; all of them must run the same loops and calls"
-            )
-        return value
+        """Return the value that the other end of channel `at` sends at `place`. Raises LoopError if it is elsewhere.
+
+        If rank 0 has to wait long, it names its place, because the other rank may be waiting for it somewhere else.
+        """
+        channel, values = self._scripts[at], list[Any]()
+        while not values:
+            try:
+                if not self.rank and not self._polls[at].poll(REMIND_AFTER_MS):
+                    channel.send_bytes(pickle.dumps((place,)))
+                theirs, *values = pickle.loads(channel.recv_bytes())
+            except (EOFError, OSError):
+                self._lost(at, place)
+            if theirs != place:
+                raise LoopError(
+                    f"the processes of one worker have taken different paths: local rank {self.rank} is at {place}, "
+                    f"and local rank {self._rank_at(at)} at {theirs}; all of them must run the same loops and calls"
+                )
+        return values[0]
 
     def _rank_at(self, at: int) -> int:
         return 0 if self.rank else at + 1

@@ -76,9 +76,9 @@ from orch_core.dataplane.wire.tcp_framing import Kind, UnexpectedFrame
 from orch_core.dataplane.wire.tree_exchange import tell_all
 from orch_core.protocol.sharding.summation_tree import maximal
 
-#: Takes the functions that run a step's rounds and its barrier, and returns the barrier's parts.
+#: Takes a step and the functions that run its rounds and its barrier, and returns the barrier's parts.
 Lockstep: TypeAlias = Callable[
-    [Callable[[], BarrierPart], Callable[[BarrierPart], tuple[BarrierPart, ...]]], tuple[BarrierPart, ...]
+    [Step, Callable[[], BarrierPart], Callable[[BarrierPart], tuple[BarrierPart, ...]]], tuple[BarrierPart, ...]
 ]
 
 
@@ -318,7 +318,7 @@ class GradientReducer:
             except UnexpectedFrame as error:
                 raise self._explain(error) from error
 
-        parts = run_barrier(run_rounds()) if lockstep is None else lockstep(run_rounds, run_barrier)
+        parts = run_barrier(run_rounds()) if lockstep is None else lockstep(self.step, run_rounds, run_barrier)
         self.transport.hear([one.forms for one in parts])
         if any(one.misled for one in parts):
             self.overlap.give_up()

@@ -15,7 +15,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from orch_core import failpoints
 from orch_core.contracts.errors import ViewBroken
+from orch_core.contracts.ids import Step
 from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.step.barrier import BarrierPart
 from orch_core.dataplane.wire.peer_links_poll_loop import LinkLost
@@ -66,7 +68,9 @@ class LocalAgreement:
         assert not isinstance(outcome, _Broken)
         return outcome
 
-    def finish_step(self, run_rounds: Callable[[], BarrierPart], run_barrier: Callable[[BarrierPart], Parts]) -> Parts:
+    def finish_step(
+        self, step: Step, run_rounds: Callable[[], BarrierPart], run_barrier: Callable[[BarrierPart], Parts]
+    ) -> Parts:
         """Run the rounds on every rank and then the barrier on rank 0, and return the barrier's parts on every rank.
 
         This takes one message from each rank and one to it. Raises ViewBroken on all ranks or on none.
@@ -76,7 +80,10 @@ class LocalAgreement:
             parts = [outcome for outcome in outcomes if isinstance(outcome, BarrierPart)]
             return _cause(outcomes) or self._attempt(lambda: run_barrier(merged(parts)))
 
-        outcome = self._ranks.combined("the end of a step's rounds", self._attempt(run_rounds), decide)
+        own = self._attempt(run_rounds)
+        if self._ranks.rank:
+            failpoints.reach("barrier-sent", step)  # the nearest point on a rank that takes no part in the barrier
+        outcome = self._ranks.combined("the end of a step's rounds", own, decide)
         if isinstance(outcome, _Broken):
             raise outcome.error()
         return outcome
