@@ -90,6 +90,7 @@ class OtherRankBridge(ControlBridge):
         self._opened: dict[PlanKey, tuple[Plan, Group | None]] = {}  # not entered yet, oldest first
         self._states: dict[Step, Snapshot] = {}  # received as a joiner
         self._results: dict[Step, Results] = {}
+        self._is_member = False
         self._arrived_limit = ARRIVED_BYTES // ranks.size
 
     # ---------------------------------------------------------------- the script's thread
@@ -125,6 +126,7 @@ class OtherRankBridge(ControlBridge):
     def _with_payload(self, sent: Task | PlanKey) -> Task:
         match sent:
             case tuple():
+                self._stop_keeping()
                 return EnterView(*self._await_view(sent))
             case TakeBeside(step):
                 return TakeBeside(step, self._states.pop(step))
@@ -134,6 +136,10 @@ class OtherRankBridge(ControlBridge):
                 del self._sizes[step]
                 return ApplyBeside(step, self._results.pop(step))
         return sent
+
+    def _stop_keeping(self) -> None:
+        """Drop what this rank has received in vain: a joiner applies all that it accepts before its first view."""
+        self._is_member, self._states, self._results, self._sizes = True, {}, {}, {}
 
     def _await_view(self, key: PlanKey) -> tuple[Plan, Group | None]:
         """Wait for the control thread's plan and group of a view, and close the groups of the views that it skips."""
@@ -154,6 +160,8 @@ class OtherRankBridge(ControlBridge):
     def keep_received(self, item: Snapshot | Results, size: int) -> None:
         """Keep this rank's part of a state or of a step's results, until rank 0 sends the task that needs it."""
         with self:
+            if self._is_member:
+                return
             if isinstance(item, Snapshot):
                 self._states = {item.step: item}  # rank 0 did not accept any earlier one, or it would not ask again
             else:
