@@ -70,9 +70,15 @@ class Nemesis:
         self.kills_left -= 1
         self.world.say(f"killed at {name!r}: {process.name}")
         if isinstance(process, Worker):
-            self.simulation.kill(process)
+            self._kill_any_process(process)
         elif isinstance(process, Coordinator):
             self.kill_coordinator(process)
+
+    def _kill_any_process(self, worker: Worker) -> None:
+        if self.swarm.processes > 1 and (rank := self.world.rng.randrange(self.swarm.processes)):
+            worker.local_ranks.kill(rank)
+        else:
+            self.simulation.kill(worker)
 
     # one method per kind of fault
 
@@ -80,7 +86,7 @@ class Nemesis:
         living = self.simulation.living()
         if living and self.kills_left > 0:
             self.kills_left -= 1
-            self.simulation.kill(self.world.rng.choice(living))
+            self._kill_any_process(self.world.rng.choice(living))
 
     def _kill_machine(self) -> None:
         if (living := self.simulation.living()) and self.kills_left > 0:

@@ -2,7 +2,8 @@
 
 A mutant has a name, the rule that it breaks, and one or more edits. An edit names a function of `orch_core.protocol`, a
 piece of its source and the replacement. An edit whose text is missing is an error, so that a mutant cannot become a
-harmless no-op when the code changes.
+harmless no-op when the code changes. The few rules that a driver keeps by the order of its calls are broken in the
+simulator's own driver.
 """
 
 import inspect
@@ -385,6 +386,12 @@ later-life-proves-a-death: while views may be forgotten, a later incarnation doe
 forgotten-numbers-used-again: view numbers continue above all that may have been used
     leader.views._next_number: cluster_state.forgotten[1] if => 0 if
 
+# workers with several processes
+barrier-without-agreement: local rank 0 enters a barrier only when all of its worker's processes have their sums
+    tests.simulator.script.Script._reduce: yield from self._agree() => pass
+state-without-agreement: a worker adopts a state only when all of its processes have their parts
+    tests.simulator.script.Script._on_other_ranks: yield from self._agree() => yield 0.0
+
 # passes
 another-shard-first: shards are computed in the order assigned, because a loop over run.loader has the first one ready
     worker.stepper.Stepper._begin_pass: self._computing, => missing = missing[::-1]; self._computing,
@@ -422,7 +429,8 @@ class Edit:
 
     def patches(self) -> list[AbstractContextManager[Any]]:
         """Return a patch that installs the edited function for each class or module that refers to it."""
-        owner, _, name = f"orch_core.protocol.{self.target}".rpartition(".")
+        path = self.target if self.target.startswith("tests.") else f"orch_core.protocol.{self.target}"
+        owner, _, name = path.rpartition(".")
         namespace = pkgutil.resolve_name(owner)
         original: Any = inspect.getattr_static(namespace, name)
         edited = self._edited(original)

@@ -234,7 +234,7 @@ class Script:
             case stepper.EnterView():
                 self._enter(task)
             case stepper.Give():
-                self._give(task)
+                yield from self._give(task)
             case stepper.Take(step, donor):
                 yield from self._take(step, donor)
             case stepper.TakeBeside(step, new):
@@ -308,7 +308,7 @@ class Script:
             for shard in self._contributions.keys() & set(task.lost):
                 self._contributions[shard] = self._contributions[shard]._replace(anew=True)
 
-    def _give(self, task: stepper.Give) -> None:
+    def _give(self, task: stepper.Give) -> Incarnation:
         before = Step(task.step - 1)
         if (task.behind or task.lagging) and (self.kept is None or self.kept.step != before):
             raise Violation(f"{self.worker.name} has {self.kept}, and is to feed the results of step {before}")
@@ -322,6 +322,8 @@ class Script:
         for member in task.without:
             self._send(member, "state", task.step, self._snapshot())
             self.worker.point("state sent")
+        yield from self._on_other_ranks("results", before, (*task.behind, *task.lagging), ())
+        yield from self._on_other_ranks("state", task.step, task.without, ())
         self.steps.given()
 
     def _fetch(self, task: stepper.Fetch) -> Incarnation:
@@ -331,11 +333,15 @@ class Script:
         for member in task.informs:
             self._send(member, "results", task.step, results)
             self.worker.point("fed")
+        yield from self._on_other_ranks("results", task.step, (), (task.donor,))
+        yield from self._on_other_ranks("results", task.step, (*task.informs, *task.on_to), ())
         if not task.whole:
             if self._trip:
                 self._sum = self.bits.sum(results.logged)
             if self._sum is None:
                 raise Violation(f"{self.worker.name} has no sums of step {task.step}, and is not sent any")
+            if not self._trip:
+                self.worker.local_ranks.check_all_have("round", task.step)
             results = replace(results, digest=self._sum.digest, anew=self._sum.anew, values=self._new_values)
         for member in task.on_to:
             self._send(member, "results", task.step, results)
@@ -344,11 +350,13 @@ class Script:
 
     def _take(self, step: Step, donor: int) -> Incarnation:
         new = yield from self._receive(donor, "state", step)
+        yield from self._on_other_ranks("state", step, (), (donor,))
         self.worker.point("state received")
         yield self.worker.core_s()
         if self.steps.take(step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in):
             if new.trip:
                 self.worker.give_way("its state is of an exchange, from where its script cannot go on")
+            self.worker.local_ranks.check_all_have("state", step)
             self._read(new)
             self.checks.took(self.worker, "installs", step, new.state)
             self.worker.point("installed")
@@ -427,6 +435,7 @@ class Script:
             while device.hangs or device.collective_hangs:
                 self._open_group()
                 yield None
+            self.worker.local_ranks.begin(group, "round", step, others if mine else (), carriers)
             if self.swarm.small_model:
                 theirs = yield from self._gather("round", step, parts)
                 del theirs[task.index]
@@ -434,6 +443,7 @@ class Script:
                 theirs = yield from self._swap("round", step, dict.fromkeys(others if mine else (), parts), carriers)
             device.leave_collective()
             self._sum = self._sum or self.bits.sum([*parts, *chain(*theirs.values())])
+            yield from self._agree()
         if not self.steps.summed():
             raise ViewBroken
         results = yield from self._barrier(group, step, self._sum)
@@ -520,6 +530,16 @@ class Script:
         self.worker.feeds.push(results)
 
     # links
+
+    def _on_other_ranks(self, kind: str, step: Step, to: Collection[int], sources: Collection[int]) -> Incarnation:
+        """Let the worker's other processes exchange their parts of what this one has exchanged."""
+        if self.swarm.processes > 1 and (to or sources):
+            self.worker.local_ranks.begin(self._open_group(), kind, step, to, sources)
+            yield from self._agree()
+
+    def _agree(self) -> Incarnation:
+        if not (yield from self.worker.local_ranks.agree()):
+            raise ViewBroken
 
     def _others(self, group: Group) -> list[int]:
         return [member for member in range(len(group.plan.view.members)) if member != group.plan.index]

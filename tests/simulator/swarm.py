@@ -70,6 +70,7 @@ FAULTS = (
 # drawn where there is a tree
 TREE_POINTS = ("hello", "hello sent", "dialled on demand", "fed", "barrier part sent")
 TREE_FAULTS = ("kill", "kill machine", "cut", "cut one way", "cut machine", "freeze", "reset")
+RANK_POINTS = ("local rank sent", "local rank complete")  # drawn where workers have several processes
 ORDERS = ("scale", "orch drain")  # a person's commands, in addition to faults
 
 
@@ -117,6 +118,7 @@ class Swarm:
     radix: int = RADIX  # of the member tree
     machines: tuple[int, ...] = (0,)  # of the places, repeated as often as needed
     small_model: bool = False  # its round follows the member tree, and needs no links on demand
+    processes: int = 1  # of each worker
     until_s: float = 4.0  # when faults stop
 
     def time(self, mean: float) -> float:
@@ -211,6 +213,10 @@ def draw(rng: random.Random) -> Swarm:
         _enlarge(swarm, rng.randint(5, MOST_WORKERS))
     if kind < 0.08 or (kind < 0.3 and workers > 2):
         _draw_tree(swarm)
+    if not (swarm.stateful or swarm.owners) and rng.random() < 0.3:
+        swarm.processes = rng.choice((2, 2, 3))
+        if rng.random() < 0.5:
+            swarm.points[rng.choice(RANK_POINTS)] = rng.choice((0.02, 0.1))
     return swarm
 
 

@@ -24,6 +24,7 @@ from tests.simulator.coordinator import Client
 from tests.simulator.device import Device
 from tests.simulator.follow import Feeds, Following, Label, Wish
 from tests.simulator.links import Links
+from tests.simulator.local_ranks import LocalRanks, RankLink
 from tests.simulator.saves import Saves
 from tests.simulator.script import Group, Script
 from tests.simulator.world import Connection, Killed, Violation
@@ -57,6 +58,7 @@ class Worker(Client):
         self.busy = False  # frozen, but its agent sees a running process
         self.exit_code: int | None = None
         self.links = Links(self)
+        self.local_ranks = LocalRanks(self)
         self._life = self.script.life()
         self._blocked = False  # the script waits to be woken
         self._woken = False
@@ -244,6 +246,8 @@ class Worker(Client):
             self.feeds.accept(connection, payload)
         elif isinstance(connection.label, Label):
             self.following.hear(connection, payload)
+        elif isinstance(connection.label, RankLink):
+            self.local_ranks.receive(connection, payload)
         else:
             self.links.receive(connection, payload)
 
@@ -252,6 +256,8 @@ class Worker(Client):
             super().lost(connection)
         elif isinstance(connection.label, Label):
             (self.following if connection.label.follower == self.id else self.feeds).lost(connection)
+        elif isinstance(connection.label, RankLink):
+            self.local_ranks.lost(connection)
         elif isinstance(connection.label, tuple):
             self.links.lost(connection)
 
@@ -378,6 +384,7 @@ class Worker(Client):
             return
         self.following.stop()
         self.links.drop(self.member.drops_below)
+        self.local_ranks.drop(self.member.drops_below)
         position = self.script.steps.close()
         delay = self.simulation.swarm.freeze_s * self.world.rng.random()
         if delay:

@@ -124,6 +124,10 @@ class Connection:
         self._last[way] = due
         self.world.at(due, self.ends[1 - way], self._arrive, way, payload)
 
+    def hold_up(self, sender: Process, delay: float) -> None:
+        """Let nothing more that `sender` sends arrive within `delay` seconds."""
+        self._last[0 if sender is self.ends[0] else 1] = self.world.now + delay
+
     def close(self, by: Process) -> None:
         """In order: what was sent before still arrives."""
         way = 0 if by is self.ends[0] else 1
