@@ -1,0 +1,44 @@
+"""The sharded language model, with the controls through which a test disturbs its processes.
+
+The controls are files in the folder $CONTROLS, most of them named after one process, as in `w1.2.0`:
+
+    NAME.pid          written here: the process id
+    NAME.failpoints   armed when the process starts, or after its next optimizer step
+    stop              makes local rank 1 call run.stop()
+"""
+
+import os
+import runpy
+import time
+from pathlib import Path
+
+import torch._dynamo
+import torch.distributed.fsdp
+import torch.distributed.tensor.parallel  # noqa: F401
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+import orch_core as orch
+from orch_core import failpoints
+
+run = orch.init()
+controls, rank = Path(os.environ["CONTROLS"]), os.environ["ORCH_LOCAL_RANK"]
+name = f"{os.environ['ORCH_WORKER']}.{rank}"
+
+
+def arm():
+    if (order := controls / f"{name}.failpoints").exists():
+        failpoints.arm(order.read_text())
+        order.unlink()
+
+
+def after_step(*_):
+    arm()
+    if rank == "1" and (controls / "stop").exists():
+        run.stop()
+    time.sleep(0.15)  # keeps the number of steps small while processes start
+
+
+(controls / f"{name}.pid").write_text(str(os.getpid()))
+arm()
+register_optimizer_step_post_hook(after_step)
+runpy.run_path(str(Path(__file__).with_name("sharded_language_model.py")), run_name="__main__")

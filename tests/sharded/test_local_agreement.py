@@ -1,0 +1,107 @@
+"""The meetings of a worker's processes, with threads in place of the processes."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from multiprocessing import Pipe
+
+import pytest
+
+from orch_core.contracts.errors import LoopError, ViewBroken
+from orch_core.dataplane.reduce.rounds import CursorMismatch
+from orch_core.dataplane.step.barrier import BarrierPart
+from orch_core.dataplane.wire.peer_links_poll_loop import LinkLost
+from orch_core.local import local_ranks
+from orch_core.local.local_ranks import LocalRanks
+from orch_core.worker.step.local_agreement import LocalAgreement, merged
+
+PART = BarrierPart(0, (0,))
+
+
+def on_ranks(script, size=3):
+    """Run `script(ranks)` for each local rank, and return what each has returned or raised."""
+    with ExitStack() as stack, ThreadPoolExecutor(size) as pool:
+        pipes = [[*map(stack.enter_context, Pipe())] for _ in range(1, size)]
+        everyone = [LocalRanks(0, size, [first for first, _ in pipes])]
+        everyone += [LocalRanks(rank, size, [other]) for rank, (_, other) in enumerate(pipes, 1)]
+        return [done.exception() or done.result() for done in [pool.submit(script, ranks) for ranks in everyone]]
+
+
+def test_only_rank_0_runs_the_barrier_and_only_after_all_rounds():
+    events = []
+
+    def script(ranks):
+        def rounds():
+            events.append("rounds")
+            return PART
+
+        def barrier(part):
+            events.append(f"barrier on {ranks.rank}")
+            return (part,)
+
+        return LocalAgreement(ranks, events.append).finish_step(0, rounds, barrier)
+
+    assert on_ranks(script) == [(PART,)] * 3
+    assert events == ["rounds", "rounds", "rounds", "barrier on 0"]
+
+
+@pytest.mark.parametrize("unlucky", [0, 1, 2])
+def test_a_link_that_one_rank_loses_keeps_its_worker_out_of_the_barrier(unlucky):
+    aborted, barriers = threading.Event(), []
+
+    def script(ranks):
+        def rounds():
+            if ranks.rank == unlucky:
+                raise LinkLost(4, "reset", silent=True)
+            if ranks.rank == (unlucky + 1) % 3:  # waits on intact links, until the view is ended for the whole worker
+                assert aborted.wait(60)
+                raise ViewBroken("the group of this view is closed")
+            return PART
+
+        LocalAgreement(ranks, lambda error: aborted.set()).finish_step(0, rounds, barriers.append)
+
+    assert [(type(error), error.peer, error.silent) for error in on_ranks(script)] == [(LinkLost, 4, True)] * 3
+    assert not barriers
+
+
+def test_a_barrier_that_fails_on_rank_0_fails_on_all():
+    def barrier(part):
+        raise CursorMismatch(2)
+
+    errors = on_ranks(lambda ranks: LocalAgreement(ranks, lambda error: None).finish_step(0, lambda: PART, barrier))
+    assert [(type(error), error.member) for error in errors] == [(CursorMismatch, 2)] * 3
+
+
+def test_a_transfer_counts_only_if_every_rank_has_its_part():
+    def script(ranks):
+        def lossy():
+            if ranks.rank == 2:
+                raise ViewBroken("closed")
+
+        agreement = LocalAgreement(ranks, lambda error: None)
+        assert agreement.together("a transfer", lambda: ranks.rank) == ranks.rank
+        agreement.together("another", lossy)
+
+    assert [*map(type, on_ranks(script))] == [ViewBroken] * 3
+
+
+def test_a_barrier_part_shows_what_only_another_rank_knows():
+    first = BarrierPart(0, (0,), presence=0b01, digests=(1, 2), saves=5)
+    same, drifted = (BarrierPart(0, (0,), presence=0b10, digests=(3, last), saves=4, inexact="why") for last in (4, 5))
+    part = merged([first, same])
+    assert (part.presence, part.saves, part.inexact) == (0b11, 4, "why")
+    assert [a == b for a, b in zip(part.digests, merged([first, drifted]).digests, strict=True)] == [True, False]
+
+
+def test_ranks_that_wait_for_each_other_at_different_places_fail(monkeypatch):
+    monkeypatch.setattr(local_ranks, "REMIND_AFTER_MS", 0)
+
+    def script(ranks):
+        assert ranks.gather("the same place", ranks.rank) == [0, 1]
+        if not ranks.rank:
+            return ranks.gather("a forward pass", None)
+        with pytest.raises(LoopError, match="rank 1 is at the next task, and local rank 0 at a forward pass"):
+            ranks.decided("the next task", None)
+        return ranks.gather("a forward pass", None)
+
+    assert on_ranks(script, 2) == [[None, None]] * 2
