@@ -5,6 +5,7 @@ takes a second. A case asserts what it expects. The output has a line for each p
 """
 
 import copy
+import json
 import os
 import sys
 import traceback
@@ -22,6 +23,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import IterableDataset, TensorDataset
 
 import orch_core as orch
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.local import local_ranks
 from orch_core.worker.run import attach
 from orch_core.worker.session import Session
@@ -234,7 +236,8 @@ def restored_state(run):
     train(run, model, optimizer)
     prepared = run._session.prepared
     before = capture(prepared, Start.of(prepared))
-    blob, digest = replace(before.blob(), tensors=[tensor.clone() for tensor in before.tensors]), before.sha256()
+    header = json.loads(json.dumps(before.header, sort_keys=True))  # as it is sent
+    blob, digest = Blob(header, [tensor.clone() for tensor in before.tensors]), before.sha256()
     assert len(before.like) == len(before.tensors) == 2 * len(prepared.parameters) + 1
     optimizer.state.clear()
     average.clear()

@@ -215,7 +215,7 @@ def _unpack(raw: Any, tensors: list[Tensor], there: torch.device | None) -> Any:
         return [_unpack(item, tensors, there) for item in raw]
     if not isinstance(raw, dict):
         return raw
-    kind = next(iter(raw))
+    kind = "tensor" if "tensor" in raw else next(iter(raw))  # the keys may have been sorted
     value = raw[kind]
     match kind:
         case "tensor":
