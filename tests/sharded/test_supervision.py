@@ -15,9 +15,9 @@ thorough = pytest.mark.thorough
 pytestmark = pytest.mark.live
 
 
-def start(folder, *options, workers=2, processes=2, **env):
+def start(folder, *options, workers=2, processes=2, shards=2, **env):
     options = ("--procs-per-worker", str(processes), "--coordinators", "1", *options)
-    return LiveJob(folder, SCRIPT, workers=workers, shards=2, options=options, env=env)
+    return LiveJob(folder, SCRIPT, workers=workers, shards=shards, options=options, env=env)
 
 
 def slow(folder, *options):
@@ -66,9 +66,10 @@ def test_a_frozen_rank_freezes_its_worker_which_is_replaced(tmp_path):
 
 
 @thorough
-@pytest.mark.parametrize("rank", [0, 1])
-def test_the_rank_that_hangs_is_named_and_its_worker_replaced(tmp_path, rank):
-    with start(tmp_path, "--step-timeout", "15", HANG=f"w1.1:{rank}") as job:
+@pytest.mark.parametrize(("rank", "shards"), [(0, 2), (1, 2), (1, 1)])
+def test_the_rank_that_hangs_is_named_and_its_worker_replaced(tmp_path, rank, shards):
+    """With one shard, the other rank waits in orch and not in a collective of FSDP."""
+    with start(tmp_path, "--step-timeout", "15", shards=shards, HANG=f"w1.1:{rank}") as job:
         finish(job)
     stuck = next(event for event in events(job, "stuck") if " in hang " in event["text"])
     assert f"in hang (local rank {rank}): it is killed and replaced" in stuck["text"]
@@ -84,6 +85,20 @@ def test_sigterm_to_any_or_all_ranks_makes_the_worker_leave(tmp_path, ranks):
             job.kill(found[rank], signal.SIGTERM)
         job.wait_out("w1.1")
         assert not finish(job).summary["recoveries"]
+
+
+@thorough
+def test_sigterm_to_every_process_saves_the_state_and_a_resumed_job_keeps_its_processes(tmp_path):
+    with slow(tmp_path, "--grace", "60") as job:
+        for pid in (*pids(job, "w0.1"), *pids(job, "w1.1"), job.process.pid):
+            job.kill(pid, signal.SIGTERM)
+        ended = job.finish()
+    assert ended.code == 130, ended.output
+    assert re.search("to continue: .* --procs-per-worker 2 ", ended.output)
+    with LiveJob(tmp_path, SCRIPT, workers=1, shards=2, options=("--resume",)) as job:
+        (tmp_path / "slow").unlink()
+        summary = finish(job).summary
+    assert (summary["procs_per_worker"], summary["resumed_at"] >= 2) == (2, True)
 
 
 @thorough

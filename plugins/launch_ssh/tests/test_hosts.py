@@ -100,6 +100,21 @@ def test_a_dashboard_here_shows_what_workers_there_measure_and_nobody_waits_for_
         assert job.end() == 0, job.output()[-3000:]
 
 
+@pytest.mark.thorough
+def test_workers_with_several_processes_on_hosts_with_ssh(hosts: Hosts, on: list[str], tmp_path: Path) -> None:
+    script = Path(__file__).parents[3] / "tests" / "scripts" / "local_rank_faults.py"
+    (tmp_path / "slow").touch()
+    with Launched(hosts["a"], tmp_path) as job:
+        job.start_script("--workers", "2", "--procs-per-worker", "2", *on, str(script))
+        begun = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
+        os.kill(begun["workers"][1]["other_pids"][0], signal.SIGKILL)
+        job.until(lambda: "w1.1 was killed by signal 9 in local rank 1" in job.output())
+        (tmp_path / "slow").unlink()
+        assert job.end() == 0, job.output()[-3000:]
+        assert "this is local rank 1." in job.orch("logs", "w0:1")
+        assert "this is local rank 1." not in job.output()
+
+
 def kill_both(job: Launched) -> None:
     """Kill the command, and the background process that it has left on its host."""
     assert job.signal(signal.SIGKILL) < 0
