@@ -70,6 +70,12 @@ class Job:
         self.agents[AGENT] = hear(self.agents.get(AGENT), status, self.now)
         return self
 
+    def on_another_host(self, worker):
+        """Let a second agent report `worker`, so that its statuses say nothing about the first agent's host."""
+        status = AgentStatus(AgentId("other"), 1, "other", (self.processes.pop(worker),))
+        self.agents[status.agent] = hear(None, status, self.now)
+        return self.agent()
+
     @property
     def observed(self):
         return Observed(self.statuses, self.agents, 0.0, self.unheard, self.refused)
@@ -844,7 +850,7 @@ def partitions(job):
 
 
 def test_a_host_that_is_cut_off_is_told_and_so_is_its_return_with_the_time_that_it_took():
-    job = running(A, B)
+    job = running(A, B).on_another_host(A)
     for _ in range(5):
         job.now += 0.5
         job.says(A, applied=Step(3), view=ViewNumber(1), opened=ViewNumber(1)).decides()
@@ -939,7 +945,7 @@ def test_what_an_agent_can_explain_is_no_partition(end):
 
 
 def test_a_place_that_is_given_up_is_cut_off_no_more():
-    job = running(A, B)
+    job = running(A, B).on_another_host(A)
     for _ in range(5):
         job.now += 0.5
         job.says(A, applied=Step(3), view=ViewNumber(1), opened=ViewNumber(1)).decides()

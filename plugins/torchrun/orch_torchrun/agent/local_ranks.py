@@ -78,7 +78,7 @@ class LocalRanks:
     def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
         if cluster_state is not None:
             since_s = time.time() - cluster_state.started_at - WINDOW_S
-            telemetry.RECENT_RESTARTS.set(sum(v.cause.is_failure and v.at_s > since_s for v in cluster_state.views))
+            telemetry.RECENT_RESTARTS.set(sum(v.cause.is_failure and v.at_s > since_s for v in cluster_state.history))
         generation = None if cluster_state is None else state_of(cluster_state).generation
         if cluster_state is None or generation is None or self._local is None or generation.number != self._seen:
             return None
