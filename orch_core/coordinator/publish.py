@@ -6,7 +6,7 @@ ready for more. A slow receiver therefore costs no memory and sees only current 
 Whatever has a row for each worker, and goes to each worker or host, costs the square of the job's size. So in a large
 job (`ClusterState.is_large`) nothing of that kind is sent while nothing happens, and the rest is compressed:
 
-* A commit that only records how far training has come goes to no open stream.
+* A commit that only records how far training has come goes to the agents every ADVANCES_S, and to no worker.
 * One that only concerns slots or events reaches the workers with their next heartbeat. At the start there is such a
   commit for each worker.
 * The agents of the workers' hosts get the progress without the workers' rows.
@@ -24,6 +24,7 @@ from orch_core.contracts.status import Progress
 from orch_core.coordinator.turnstile import Turnstile
 from orch_core.rpc.wire import Update
 
+ADVANCES_S = 30.0  # the agents' copies count the lost steps if all coordinators are lost together with the members
 _ADVANCES = ("revision", "reached", "reached_evaluations", "reached_at")
 _MINOR = (*_ADVANCES, "places", "assignments", "restarts", "partitions", "recoveries", "events", "events_total")
 
@@ -68,6 +69,8 @@ class Board:
             self._announce(self._state_numbers, *Audience)
         elif _differ(before, cluster_state, beyond=_ADVANCES):
             self._workers_lag = True
+            self._announce(self._state_numbers, Audience.HOST, Audience.USER)
+        elif before.reached_at // ADVANCES_S != cluster_state.reached_at // ADVANCES_S:
             self._announce(self._state_numbers, Audience.HOST, Audience.USER)
 
     def show(self, progress: Progress, *, to_workers: bool = True) -> None:

@@ -34,6 +34,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Orc
 from orch_core.contracts.status import Status
 from orch_core.network.calls import aio_channel
 from orch_core.network.hosts import read_list
+from orch_core.protocol.leader.failure_detector import LARGE_JOB_SILENCE_S
 from orch_core.protocol.leader.log_recovery import Mark, knows, mark
 from orch_core.rpc import wire
 from orch_core.rpc.v1 import control_pb2_grpc
@@ -44,7 +45,6 @@ STAGGER_S = 0.1  # after this long without an answer, the next replica is asked 
 ANSWER_S = 3.0  # after this long without an answer, the addresses are looked up again
 AGAIN_S = 0.25  # while one replica does not answer, those that have answered are asked again this often at first
 SILENCE_S = 1.5  # a leader sends a message at least every 500 ms
-LARGE_JOB_SILENCE_S = 15.0  # its leader may be overloaded; gRPC's keepalives find one that is gone within 4 s
 BUSY_S = 30.0  # ... and after this long it is given up; gRPC notices much sooner if it is stopped or unreachable
 LATE_S = 0.05  # a timer that is later than this shows that this process lacks CPU time
 LATE_LIMIT_S = 10.0  # by how much that can extend a silence
@@ -130,6 +130,7 @@ class LeaderStream:
         self._reading: asyncio.Future[Sequence[str]] | None = None  # a pending call of `_look`, in a thread
         self._looked_up = {*addresses}  # its last result, which may be older than what the leader has sent since
         self._who = who
+        self._is_large = False  # according to the last update
         self._status: Status | None = None
         self._status_changed = asyncio.Event()
         self._pending_update: Update | None = None
@@ -238,7 +239,7 @@ class LeaderStream:
                         continue
                     asked.add(address)
                     tasks[asyncio.create_task(self._ask(address), name=f"ask {address}")] = address
-                again_s = min(max(AGAIN_S, (loop.time() - began) / 2), ANSWER_S)
+                again_s = min(max(AGAIN_S, (loop.time() - began) / 2), ANSWER_S if self._is_large else LONGEST_WAIT_S)
                 done, _ = await asyncio.wait(
                     tasks, timeout=STAGGER_S if todo else again_s, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -321,6 +322,7 @@ class LeaderStream:
 
     def _take(self, update: Update) -> None:
         """Merge `update` into the pending update for the reader, dropping a cluster state that is stale or repeated."""
+        self._is_large = update.large
         if update.cluster_state is not None:
             new = mark(update)
             self.has_forgotten = self._reminds = not knows(new, self._mark)

@@ -1,8 +1,10 @@
 """Tests that the leader's deadlines run from the last progress, and that real silence is still found in time."""
 
+import pytest
+
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.status import Phase, ProcessState, WorkerStatus
-from orch_core.protocol.leader.failure_detector import SILENCE_S, STALL_S
+from orch_core.protocol.leader.failure_detector import SILENCE_S, STALL_S, Observed, is_stale
 from orch_core.protocol.leader.hang_detector import PATIENCE_S
 from orch_core.protocol.leader.leader_state import Judge
 from orch_core.protocol.leader.next_cluster_state import decide
@@ -58,3 +60,23 @@ def test_nobody_is_stuck_while_members_keep_finishing_their_passes():
     at(job, C, 3, Step(4))
     assert not beats(job, A, B, C, seconds=PATIENCE_S - 1).cluster_state.stuck
     assert [entry.worker for entry in beats(job, A, B, C, seconds=1).cluster_state.stuck] == [B]
+
+
+@pytest.mark.parametrize(("count", "first_at", "others_at"), [(3, 8.0, 9.5), (80, 0.5, 15.2), (80, 8.0, 12.0)])
+def test_members_that_come_late_from_a_leader_that_hung_are_not_evicted(count, first_at, others_at):
+    workers, now = [f"w{index}.1" for index in range(count)], 0.0
+    judge = Judge(lambda: now, decide, alone=False)
+    judge.committed(running(*workers).cluster_state)
+    for tick in range(1, round(10 * others_at) + 5):
+        now = tick / 10
+        for worker in workers[: count if now >= others_at else now >= first_at]:
+            judge.post(WorkerStatus(worker, tick, 1, "host", f"{worker}:1", Phase.TRAINING, view=1, applied=3))
+        judge.hear()
+        new = judge.decide(1000.0 + now)
+        assert new is None or new.view.number == 1
+
+
+def test_a_new_leaders_grace_does_not_make_a_worker_fresh_that_has_fallen_silent():
+    observed = Observed(running(A, B).statuses, leading_since=5.0)
+    assert is_stale(A, observed, 4.5)
+    assert not is_stale(C, observed, 4.5)

@@ -34,6 +34,7 @@ MISSED_S = 1.2 * HEARTBEAT_S
 STALE_S = 2 * HEARTBEAT_S
 GREET_S = HEARTBEAT_S  # a worker that is back exchanges hellos within this time, because peers keep redialing
 SILENCE_S = 2.0
+LARGE_JOB_SILENCE_S = 15.0  # for a large job's leader, which may be overloaded; keepalives find one that is gone in 4 s
 STALL_S = 30.0
 TICK_S = 0.001  # a deadline is checked this long after it expires
 
@@ -171,7 +172,7 @@ def silent_at(worker: WorkerId, observed: Observed) -> float:
 
 def is_stale(worker: WorkerId, observed: Observed, now: float) -> bool:
     """Return whether the worker is reported as stopped or its status is older than two heartbeats."""
-    return is_stopped(worker, observed) or now - _last_status_at(worker, observed) > STALE_S
+    return is_stopped(worker, observed) or now - _heard_at(worker, observed) > STALE_S
 
 
 def doubtful_until(worker: WorkerId, observed: Observed, now: float) -> float | None:
@@ -183,7 +184,7 @@ def doubtful_until(worker: WorkerId, observed: Observed, now: float) -> float | 
     if is_stale(worker, observed, now):
         return None
     heard = observed.workers.get(worker)
-    last = _last_status_at(worker, observed)
+    last = _heard_at(worker, observed)
     if heard is None or now - last > MISSED_S:
         return last + STALE_S + TICK_S
     if heard.back_at is not None and now < heard.back_at + GREET_S:
@@ -195,6 +196,12 @@ def steady_since(worker: WorkerId, observed: Observed) -> float:
     """Return the last time the worker changed phase, came back from a missed heartbeat or lost a peer."""
     heard = observed.workers[worker]
     return max(t for t in (heard.phase_since, heard.back_at, heard.shrunk_at) if t is not None)
+
+
+def _heard_at(worker: WorkerId, observed: Observed) -> float:
+    """Return the time of the worker's last status. A new leader's grace applies only if there has been none."""
+    heard = observed.workers.get(worker)
+    return heard.at if heard else observed.leading_since
 
 
 def _last_status_at(worker: WorkerId, observed: Observed) -> float:

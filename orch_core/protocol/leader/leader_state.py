@@ -12,7 +12,9 @@ The judge's clock
 
 A new leader
     A thousand processes need several seconds to connect to a new leader. So its first period of silence does not end
-    while members keep arriving: `Observed.leading_since` moves along with them. In a large job it also begins later.
+    while members keep arriving: `Observed.leading_since` moves along with them. If the period has passed without any
+    member, it begins anew with the first. The clients of a large job stay with a leader that hangs for
+    LARGE_JOB_SILENCE_S, so there it begins that long after the first member, or LARGE_JOB_GRACE_S after the majority.
 """
 
 from collections.abc import Callable, Collection
@@ -23,7 +25,7 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import WORKERS_LIMIT
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
-from orch_core.protocol.leader.failure_detector import MISSED_S, SILENCE_S, Heard, Observed, hear
+from orch_core.protocol.leader.failure_detector import LARGE_JOB_SILENCE_S, MISSED_S, SILENCE_S, Heard, Observed, hear
 from orch_core.protocol.leader.log_recovery import Memory
 from orch_core.protocol.leader.next_cluster_state import NextClusterState
 from orch_core.protocol.leader.slot_assignment import forgotten
@@ -116,9 +118,8 @@ class Judge:
         if posted:
             self.heard_at = now
         view = None if self.cluster_state is None else self.cluster_state.view
-        arrives = view is not None and not view.worker_set.isdisjoint(posted.keys() - self.workers.keys())
-        if arrives and now < self._leading_since + SILENCE_S:
-            self._leading_since = max(self._leading_since, now + MISSED_S - SILENCE_S)
+        if view is not None and (arriving := view.worker_set.intersection(posted.keys() - self.workers.keys())):
+            self._extend_first_period(len(view.worker_set & self.workers.keys()), len(arriving), len(view.members))
         for status in posted.values():
             if isinstance(status, WorkerStatus):
                 if (worker := hear(self.workers.get(status.worker), status, now)) is not None:
@@ -127,6 +128,17 @@ class Judge:
                 self.agents[status.agent], news = agent, True
         self.observed = Observed(self.workers, self.agents, self._leading_since, frozenset(unheard), frozenset(refused))
         return news
+
+    def _extend_first_period(self, heard: int, arriving: int, members: int) -> None:
+        """Move the start of the first period of silence, because members report to this leader for the first time."""
+        assert self.cluster_state is not None
+        now, is_large = self.now, self.cluster_state.is_large
+        if not heard and (is_large or now >= self._leading_since + SILENCE_S):
+            self._leading_since = now + LARGE_JOB_SILENCE_S * is_large  # the others may still be with the old leader
+        if is_large and heard <= members // 2 < heard + arriving:
+            self._leading_since = min(self._leading_since, now + LARGE_JOB_GRACE_S)
+        if now < self._leading_since + SILENCE_S:
+            self._leading_since = max(self._leading_since, now + MISSED_S - SILENCE_S)
 
     def recall(self, wall: float, name: str) -> ClusterState | None:
         """Return a cluster state rebuilt from the clients' copies if the only coordinator lost its log, or None."""

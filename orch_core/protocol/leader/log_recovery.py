@@ -139,7 +139,7 @@ def recall(
     own: ClusterState, known: Collection[ClusterState], observed: Observed, wall: float, name: str
 ) -> ClusterState:
     """Build the cluster state that succeeds the leader's `own` from the newest of the clients' `known` states."""
-    newest = _newest([*known, own] if own.view is not None else known)
+    newest = _with_history(_newest([*known, own] if own.view is not None else known), known)
     text = "the only coordinator had lost its log, and goes on from what the workers and agents know"
     cluster_state = replace(
         newest,
@@ -175,6 +175,16 @@ def _newest(known: Collection[ClusterState]) -> ClusterState:
     marks = {mark(cluster_state) for cluster_state in known}
     last = [d for d in known if not any(knows(other, mark(d)) and not knows(mark(d), other) for other in marks)]
     return max(last, key=lambda d: (d.view is not None, d.forgotten is None, d.revision, len(d.events)))
+
+
+def _with_history(newest: ClusterState, known: Collection[ClusterState]) -> ClusterState:
+    """Add the history to a worker's short form, from an agent's copy that has the same events but an older revision."""
+    same = (one for one in known if (one.lineage, one.events_total) == (newest.lineage, newest.events_total))
+    full = next((one for one in same if one.events and one.view == newest.view), None)
+    if newest.events or full is None:
+        return newest
+    omitted = ("views", "past_views", "events", "recoveries", "deaths", "dashboard")
+    return replace(newest, **{name: getattr(full, name) for name in omitted})
 
 
 def gather(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple[ClusterState, float | None]:
