@@ -130,6 +130,7 @@ def measure_jobs(workers: Sequence[int] = (4, 16, 32), per_host: Sequence[int] =
         for count in workers:
             print(f"{count} workers, {f'{size} per host' if size else 'one host'}", file=sys.stderr, flush=True)
             found.append({"per_host": size, **measure_job(count, size, steps)})
+            print(json.dumps(found[-1]), file=sys.stderr, flush=True)  # an interrupted run keeps its figures
     return found
 
 
