@@ -17,6 +17,7 @@ from orch_core.contracts.cursor import Cursor, Resharding, Reshardings
 from orch_core.contracts.dashboard_messages import DashboardPlacement
 from orch_core.contracts.device_messages import OutOfService, Rejection
 from orch_core.contracts.ids import (
+    LARGE_JOB,
     SUBMITTER,
     AgentId,
     CoordinatorId,
@@ -29,7 +30,7 @@ from orch_core.contracts.ids import (
     WorkerId,
     slot_and_incarnation,
 )
-from orch_core.contracts.job import LARGE_JOB, NEWEST, UNHEARD, JobSpec, JobStatus
+from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec, JobStatus
 
 VIEWS_KEPT = 64
 MEMBERS_KEPT = 2048  # in all of `ClusterState.views`; older views become a `PastView`

@@ -25,7 +25,7 @@ MAIN = SlotId("w0")  # the slot of the main worker: see `run.is_main`
 SUBMITTER = AgentId("submitter")  # the agent that `orch run --on` leaves on the submitting host
 BEFORE_FIRST_STEP = Step(-1)  # the last applied step of a worker that has State(0)
 
-LARGE_JOB = 64  # a job with more workers is shown by host, and only a sample of them sends its full telemetry
+LARGE_JOB = 64  # with more slots, the control plane and telemetry send less, and displays summarize by host
 _WORKER = re.compile(r"([ws]\d+)\.(\d+)")
 _IDS_CACHED = 16_384  # far more than a job has at a time: a scan of all would empty a smaller cache
 _LAST = 1_000_000  # servers come after all other workers

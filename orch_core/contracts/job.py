@@ -12,7 +12,6 @@ from orch_core.contracts.ids import CoordinatorId, JobName
 
 DEFAULT_SHARDS = 12  # the default of `JobSpec.shards`
 WORKERS_LIMIT = 1024  # the supported size of a job
-LARGE_JOB = 64  # with more slots than this, the control plane sends less, and less often
 DEFAULT_BUCKET_BYTES = 25 * 1024 * 1024
 DEFAULT_CHECK_EVERY = 100
 DEFAULT_KEEP_OLDER = 4

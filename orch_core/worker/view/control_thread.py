@@ -24,8 +24,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.address import split
 from orch_core.contracts.cluster_state import ClusterState, Failure, Recovery, View, ViewMember
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.contracts.ids import ViewNumber, WorkerId, worker_order
-from orch_core.contracts.job import LARGE_JOB
+from orch_core.contracts.ids import LARGE_JOB, ViewNumber, WorkerId, worker_order
 from orch_core.contracts.status import Progress, WorkerStatus
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
 from orch_core.local.last_position_crash_note import write_view
