@@ -76,7 +76,7 @@ class Board:
         self.history = History(job.folder / FILE)
         self.rulebook = RuleBook(rules or _rules_beside(job.folder))
         self.alerts = Alerts(self.store, self.rulebook.rules)
-        self.insights: list[Insight] = []
+        self._insights: list[Insight] | None = []  # None: out of date
         self.dismissed: set[str] = set()  # ids of insights; an id is removed once its insight no longer applies
         self.feed = Feed()
         self.sender = Sender()
@@ -134,6 +134,18 @@ class Board:
             return self.job.ended_s
         newest_s = self.store.newest_s
         return newest_s if newest_s > 0 else self.clock()
+
+    @property
+    def insights(self) -> list[Insight]:
+        """The current insights. They are computed only when somebody asks, and at most every INSIGHTS_S seconds."""
+        if self._insights is None:
+            self._insights = compute(Figures(self.store, self.now_s))
+            self.dismissed &= {insight.id for insight in self._insights}
+        return self._insights
+
+    @insights.setter
+    def insights(self, found: list[Insight]) -> None:
+        self._insights = found
 
     @property
     def is_large(self) -> bool:
@@ -329,11 +341,9 @@ class Board:
 
     async def _update_insights(self, now_s: float) -> None:
         self._due_s[self._update_insights] = now_s + INSIGHTS_S
-        figures = Figures(self.store, self.now_s)
-        self.insights = compute(figures)
-        self.dismissed &= {insight.id for insight in self.insights}
+        self._insights = None
         if self.job.is_running:
-            keep_clock_offsets(self.store, figures)
+            keep_clock_offsets(self.store, Figures(self.store, self.now_s))
         counts = self.store.counts
         dropped = sum(count for reason, count in counts.items() if reason.startswith("dropped."))
         for name, value in {
