@@ -62,6 +62,7 @@ groups:
           summary: 'Recoveries take {{ $value | humanizeDuration }} (median of the last ten minutes)'
 
   - name: coordinators
+    interval: 2s
     rules:
       - alert: NoLeader # a coordinator has a quorum if it leads with one or follows a leader that has one
         expr: >-
@@ -136,7 +137,7 @@ groups:
           summary: 'One commit of ten takes {{ $value | humanizeDuration }} or longer: is the disk or the network slow?'
 
   - name: training
-    interval: 5s
+    interval: 10s
     rules:
       - alert: StepStalled # for much longer than usual; an evaluation may take some minutes
         expr: >-
@@ -207,7 +208,7 @@ groups:
           summary: '{{ $value | printf "%.0f" }} checkpoints failed in the last ten minutes: {{ $labels.orch_reason }}'
 
   - name: hosts
-    interval: 5s
+    interval: 10s
     rules:
       - alert: MemoryHigh
         expr: sum by (host_name) (system_memory_utilization_ratio{system_memory_state!~"free|available"}) > 0.9
@@ -252,7 +253,7 @@ groups:
           summary: '{{ $value | printf "%.0f" }} errors of device {{ $labels.hw_id }} on {{ $labels.host_name }} in ten minutes'
 
   - name: telemetry
-    interval: 5s
+    interval: 10s
     rules:
       - alert: TelemetryDropped # a few among thousands do not matter
         expr: sum by (instance) (increase(orch_telemetry_dropped_total[5m])) > 100
