@@ -12,6 +12,7 @@ from orch_core.contracts.errors import StrategyError, ViewBroken
 from orch_core.contracts.sync import GradientSync
 from orch_core.dataplane.reduce import gather_rounds, rounds
 from orch_core.dataplane.reduce.rounds import CursorMismatch
+from orch_core.dataplane.step import updated_parameter_transfer
 from orch_core.dataplane.step.barrier import MemberReport
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.tensors.bucket_layout import Layout
@@ -21,7 +22,7 @@ from orch_core.dataplane.wire.tcp_framing import Kind
 from orch_core.dataplane.wire.tree_exchange import tell_all
 from orch_core.local.peer_memory import Window, reach
 from orch_core.protocol.sharding.member_tree import member_tree, together
-from orch_core.testing.sync import side_by_side
+from orch_core.testing.sync import connect, side_by_side
 
 HOSTS = ["abcdefg", "aaaaaaaaa", "aabbbcabd"]
 SIZES = (700, 3, 400)
@@ -162,3 +163,15 @@ def test_a_member_with_another_number_of_rounds_is_noticed(stray, others_have_mo
     with tree_of(hosts) as groups:
         outcomes = each(groups, lambda g: step(g, hosts, deal, Rounds(extra=(g.me == stray) != others_have_more)))
     assert any(isinstance(outcome, StrategyError) for outcome in outcomes)
+
+
+def test_a_copy_of_a_parameter_lasts_until_a_slow_peer_has_read_it():
+    sender, reader = groups = connect(2)
+    each(groups, lambda group: tell_all(group, Kind.BARRIER, 0, b""))  # they learn to offer memory
+    sent, received = torch.ones(128, 128).T, torch.zeros(128, 128)
+    updated_parameter_transfer.exchange(sender, 1, 0, {1: {0: sent}}, {})
+    reused = [torch.full((128, 128), 7.0) for _ in range(16)]
+    updated_parameter_transfer.exchange(reader, 1, 0, {}, {0: {0: received}})
+    for group in groups:
+        group.close()
+    assert torch.equal(received, sent), reused[0][0, 0]

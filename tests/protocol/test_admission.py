@@ -58,4 +58,6 @@ def test_a_joiner_probes_its_future_neighbours_and_few_others(host):
     )
     targets = ProbeTargets(ClusterState(JobSpec("job"), 0.0, views=(view,), places=waiting)).of(joiner)
     neighbours = ViewTree(replace(view, members=(*members, joiner))).neighbours(joiner.worker)
-    assert targets.keys() == {*neighbours, *(slot.worker for slot in waiting[:4])}
+    assert targets.keys() >= {*neighbours, *(slot.worker for slot in waiting[:4])}
+    assert len(targets) < 12
+    assert any(not targets.get(member.worker, host).startswith(host) for member in members), "one on another host"

@@ -67,6 +67,14 @@ def fed(member, *events, now=0.0):
     return effects
 
 
+def waited(member, until):
+    """Send a Tick at each of the member's deadlines up to `until`, and return all effects."""
+    effects = []
+    while member.deadline is not None and member.deadline <= until:
+        effects += member.handle(Tick(), member.deadline)
+    return effects
+
+
 def greeting(me=A, seen=None, position=START):
     member = Member(me, SHARDS)
     fed(member, ViewSeen(seen or view(1, A, B)), GroupClosed(position))
@@ -207,16 +215,16 @@ def test_who_is_missed_past_the_deadline_is_reported():
     seen = view(1, A, B, C)
     member = greeting(seen=seen)
     fed(member, hello(seen, B), delivered(seen.number, B))
-    assert fed(member, Tick(), now=FORMING_DEADLINE_S / 2) == []
-    assert fed(member, Tick(), now=FORMING_DEADLINE_S) == [SendStatus()]
+    assert waited(member, FORMING_DEADLINE_S / 2) == []
+    assert waited(member, FORMING_DEADLINE_S) == [SendStatus()]
     assert member.unreachable == (C,)
-    assert member.deadline == 2 * FORMING_DEADLINE_S
+    assert waited(member, 3 * FORMING_DEADLINE_S) == []
 
 
 def test_a_report_is_withdrawn_when_the_hello_comes():
     seen = view(1, A, B, C)
     member = greeting(seen=seen)
-    fed(member, Tick(), now=FORMING_DEADLINE_S)
+    waited(member, FORMING_DEADLINE_S)
     fed(member, delivered(seen.number, B))
     assert member.unreachable == (B, C)
     assert SendStatus() in fed(member, hello(seen, B))
@@ -227,23 +235,23 @@ def test_the_deadline_runs_from_the_last_progress():
     seen = view(1, A, B, C)
     member = greeting(seen=seen)
     fed(member, hello(seen, B), now=0.75)
-    assert fed(member, Tick(), now=FORMING_DEADLINE_S) == []
-    assert member.deadline == 0.75 + FORMING_DEADLINE_S
+    assert waited(member, FORMING_DEADLINE_S) == []
+    assert waited(member, 0.75 + FORMING_DEADLINE_S) == [SendStatus()]
 
 
 def test_a_peer_whose_kernel_answers_is_only_slow():
     member = greeting()
     fed(member, LinkAccepted(1, B))
-    while member.deadline < SLOW_PEER_S:
-        assert fed(member, Tick(), now=member.deadline) == []
-    fed(member, Tick(), now=member.deadline)
+    assert waited(member, SLOW_PEER_S - 1) == []
+    waited(member, SLOW_PEER_S)
     assert member.unreachable == (B,)
 
 
-def test_a_member_that_was_held_up_itself_gives_its_peers_one_more_deadline():
+def test_time_in_which_a_member_is_held_up_itself_does_not_count_against_its_peers():
     member = greeting()
     assert fed(member, Tick(), now=10.0) == []
-    assert fed(member, Tick(), now=20.0) == [SendStatus()]
+    assert fed(member, Tick(), now=20.0) == []
+    assert waited(member, 20.0 + FORMING_DEADLINE_S) == [SendStatus()]
 
 
 def leaf():
@@ -258,7 +266,19 @@ def test_a_member_reports_no_neighbour_for_hellos_that_are_held_up_behind_it():
     member, seen = leaf()
     (parent,) = member.tree.neighbours(member.me)
     fed(member, Introduced(Introduction(seen, parent)), delivered(1, parent))
-    assert (member.is_open, member.deadline) == (False, None)
+    assert waited(member, 2 * SLOW_PEER_S) == []
+
+
+def test_in_a_slow_view_a_member_tests_a_few_witnesses_and_reports_those_whose_kernels_do_not_answer():
+    members = tuple(ViewMember(WorkerId(f"w{i}.1"), f"host{i // 8}:{i}") for i in range(64))
+    member = greeting(members[-1].worker, replace(view(1), members=members))
+    (parent,) = member.tree.neighbours(member.me)
+    fed(member, LinkAccepted(1, parent))
+    cut, *others = [knock.peer for knock in waited(member, FORMING_DEADLINE_S)]
+    assert len({witness.address[:5] for witness in (cut, *others)} - {"host7"}) == 7
+    fed(member, *(LinkAccepted(1, witness.worker) for witness in others), now=1.0)
+    waited(member, 1.0 + FORMING_DEADLINE_S)
+    assert member.unreachable == (cut.worker,)
 
 
 def test_a_link_on_demand_that_cannot_be_dialled_ends_the_view_and_names_its_peer():
@@ -268,7 +288,7 @@ def test_a_link_on_demand_that_cannot_be_dialled_ends_the_view_and_names_its_pee
     fed(member, Introduced(Introduction(seen, parent)), delivered(1, parent), HellosReceived(1, parent, everybody))
     assert fed(member, LinkWanted(1, A)) == [Dial(1, seen.members[0])]
     fed(member, LinkWanted(1, B), LinkOpened(1, B))
-    assert kinds(fed(member, Tick(), now=ON_DEMAND_DEADLINE_S)) == [CloseGroup, SendStatus]
+    assert kinds(waited(member, ON_DEMAND_DEADLINE_S)) == [CloseGroup, SendStatus]
     assert (member.broken, member.unreachable) == (1, (A,))
 
 

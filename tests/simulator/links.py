@@ -36,6 +36,13 @@ class Links:
     def dial(self, view: ViewNumber, peer: WorkerId, delay: float = 0.0) -> None:
         self.worker.later(delay + self.world.latency(), self._connect, view, peer)
 
+    def knock(self, view: ViewNumber, peer: WorkerId) -> None:
+        worker, other = self.worker, self.worker.simulation.workers[peer]
+        if other.alive and self.world.is_open(worker.host, other.host):
+            worker.later(self.world.latency(), worker.feed, machine.LinkAccepted(view, peer))
+        elif view >= self._dropped_below:
+            worker.later(0.05 + 0.1 * self.world.rng.random(), self.knock, view, peer)
+
     def send(self, view: ViewNumber, peer: WorkerId, frame: Any) -> None:
         """Send a frame now, or when the link exists. A link that nobody has asked for is dialled on demand."""
         if (view, peer) not in self._waiting:

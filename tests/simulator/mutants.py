@@ -76,6 +76,8 @@ relay-answers-early: a relay sends nothing down before it has the values of all 
 blames-beyond-its-neighbours: a member reports as unreachable only those to which it needs a link itself
     worker.member.Member._on_deadline: self._links.overdue(now) => (overdue := self._links.overdue(now)) and (*overdue,
         *(w for w in self.view.workers if w != self.me and w not in self.tree.neighbours(self.me)))
+no-witnesses: in a view that is slow to open, members test a few others to show which side is cut off
+    worker.view_plan.ViewTree.witnesses: if host != hosts[me] and => if False and
 first-wave-waits-for-joiners: the first wave of hellos passes a joiner that waits for it
     worker.hello_exchange.HelloExchange.postpone: self._first.receive(self._me, ()) => pass
 result-not-relayed: a member that is a step behind passes the barrier's result on to those below it
@@ -93,8 +95,7 @@ wrong-step-fed: the donor feeds the results of the last applied step
 state-without-stop: a transferred state records whether it is the final one
     worker.stepper.Stepper.go_on_from: stateful, over => stateful, ""
 behind-not-fed: members that are a step behind receive that step's barrier result
-    worker.view_plan.make_plan: standing = Step(applied + 1), stand(positions)
-        => standing = Step(applied + 1), stand(positions)._replace(behind=())
+    worker.view_plan.Plan.indices_of: for worker in workers => for worker in workers if worker not in self.behind
 sums-that-nobody-keeps: a joiner gets the sums of a step from a member that has them
     worker.view_plan.stand: if p.keeps => if True
 leaves-with-strategy-state: a leaving member first hands over the strategy state of its shards

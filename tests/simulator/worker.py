@@ -337,6 +337,8 @@ class Worker(Client):
                     self.links.send(view, peer, wave)
             case machine.Dial(view, other):
                 self.links.dial(view, other.worker)
+            case machine.Knock(view, other):
+                self.links.knock(view, other.worker)
             case machine.OpenGroup(plan):
                 self._open_group(plan)
             case machine.SendStatus():

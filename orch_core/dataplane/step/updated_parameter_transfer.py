@@ -28,7 +28,6 @@ def exchange(group: Group, step: int, mark: int, sends: Mapping[int, Values], re
     CursorMismatch, UnexpectedFrame, StrategyError.
     """
     arrived: list[tuple[Tensor, Tensor]] = []
-    lasting: list[Tensor] = []  # kept alive until all frames are sent
     check_in(group, Header(Kind.UPDATE, step, mark=mark), functools.partial(_check_mark, mark))
     for member, values in receives.items():
         if values:
@@ -37,7 +36,7 @@ def exchange(group: Group, step: int, mark: int, sends: Mapping[int, Values], re
     for member, values in sends.items():
         if values:
             tensors = [tensor.detach().cpu().contiguous() for tensor in values.values()]
-            lasting += tensors
+            group.until_barrier += tensors  # they may be copies, which a peer reads after `run` has returned
             views = [bytes_of(tensor) for tensor in tensors]
             length, signature = sum(len(view) for view in views), _signature(values)
             group.send(member, Header(Kind.UPDATE, step, signature=signature, length=length, mark=mark), views)

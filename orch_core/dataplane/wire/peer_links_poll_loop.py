@@ -57,6 +57,7 @@ OFFERED = (
     Kind.PARTIALS,
     Kind.SUM,
     Kind.UPDATE,
+    Kind.GATHERED,
 )  # kinds that a peer may read from this process's memory: unchanged until the step's barrier
 OFFERED_FROM = 64 * 1024  # bytes
 BLOB_LIMIT = 1 << 40  # bytes of a blob's tensors, where the caller sets no lower limit
@@ -110,6 +111,7 @@ class Group:
         self.tree = tree or member_tree((tuple(range(len(links) + 1)),))
         self.peers = tuple(peer for peer in range(len(self.tree.parents)) if peer != me)
         self.ends = LinkEnds(links, dial)
+        self.until_barrier: list[object] = []  # keeps alive what peers may read until the next barrier has completed
         self._seal = Seal()
         self._aborted = False
         self._callbacks: CallbackQueue | None = None
@@ -250,7 +252,7 @@ class Group:
         """Abort the group and close its file descriptors. Call only from the thread that calls :meth:`run`."""
         self.abort()
         self.ends.close()
-        self._at_abort = []
+        self._at_abort, self.until_barrier = [], []
         if self._callbacks is not None:
             self._callbacks.drop()
 

@@ -76,6 +76,7 @@ def tell_all(
     if not gather.has_sent_up:
         group.run(is_enough=lambda: gather.has_sent_up)
     group.run(sent)
+    group.until_barrier.clear()
     return received
 
 

@@ -13,7 +13,8 @@ member that finds a leader again withdraws its vote by not repeating it. Members
 after the same step agree on that in the same way, before they leave their loops.
 
 Votes travel along the member tree. A member sends its vote to a neighbour only when it has the votes that it would
-relay there, so one vote stands for all of those.
+relay there, so one vote stands for all of those. A withdrawn vote therefore lasts up to VOTE_VALID_S for each hop. And
+if a relay dies just after its vote, the others may complete the script while the members below it give up.
 
 A worker that can neither train nor complete its script for GIVE_UP_S saves its state and exits. That is not a failure
 of the job, which may be healthy on the other side of a partition. See :class:`Leaderless` for the jobs whose workers

@@ -2,7 +2,7 @@
 
 Slowness is not death. All deadlines run from the last progress on any of the member's links, and a peer whose kernel
 has accepted a connection gets much longer: the network works, so the peer is only slow, and if it is stopped the leader
-notices its silence. A member that was itself held up when a deadline passed starts that deadline again.
+notices its silence. Time is counted in checks, so a member that is itself held up does not count that against others.
 """
 
 from collections.abc import Iterable
@@ -13,7 +13,7 @@ from orch_core.contracts.ids import WorkerId, worker_order
 FORMING_DEADLINE_S = 1.0  # for a link to a neighbour, when a view starts
 ON_DEMAND_DEADLINE_S = 2.0  # for any other link: as long as an existing link may be silent
 SLOW_PEER_S = 30.0  # for a peer whose kernel has accepted: as long as the leader lets a running process be silent
-LATE_S = 0.25  # a deadline that is checked this late shows that the member itself was held up
+CHECK_S = 0.25  # between two checks
 
 
 @dataclass(slots=True)
@@ -25,12 +25,12 @@ class LinkDeadlines:
     _incoming: set[WorkerId] = field(default_factory=set)
     _outgoing: set[WorkerId] = field(default_factory=set)
     _accepted: set[WorkerId] = field(default_factory=set)
-    _progress_at: float = 0.0
-    _was_late: bool = False
+    _witnesses: set[WorkerId] = field(default_factory=set)
+    _waited_s: float = 0.0  # since the last progress
 
     def lacks(self, peer: WorkerId) -> bool:
         """Return whether a link to or from `peer` is still missing."""
-        return peer in self._incoming or peer in self._outgoing
+        return peer in self._incoming or peer in self._outgoing or peer in self._witnesses
 
     def wait_for(self, peers: Iterable[WorkerId], now: float, *, both_ways: bool) -> None:
         """Start waiting for the links to `peers` and, with `both_ways`, for those from them."""
@@ -39,10 +39,16 @@ class LinkDeadlines:
             self._incoming.update(self._outgoing)
         self._progress(now)
 
+    def wait_for_kernels(self, witnesses: Iterable[WorkerId], now: float) -> None:
+        """Start waiting for the kernels of `witnesses` to accept a connection."""
+        self._witnesses.update(witnesses)
+        self._progress(now)
+
     def accepted(self, peer: WorkerId, now: float) -> None:
         """Record that the peer's kernel has accepted a connection."""
         if peer not in self._accepted:
             self._accepted.add(peer)
+            self._witnesses.discard(peer)
             self._progress(now)
 
     def linked_to(self, peer: WorkerId, now: float) -> None:
@@ -55,18 +61,17 @@ class LinkDeadlines:
         self._progress(now)
 
     def overdue(self, now: float) -> tuple[WorkerId, ...]:
-        """Return the peers whose links have been missing for too long, and set the next deadline."""
+        """Return the peers whose links have been missing for too long, and set the time of the next check."""
         if self.due_at is None or now < self.due_at:
             return ()
-        self._was_late = now > self.due_at + LATE_S and not self._was_late
-        self.due_at = now + self.patience_s
-        if self._was_late:
+        self.due_at, self._waited_s = now + CHECK_S, self._waited_s + CHECK_S
+        if self._waited_s < self.patience_s:
             return ()
-        missing = self._incoming | self._outgoing
-        if now < self._progress_at + SLOW_PEER_S:
+        missing = self._incoming | self._outgoing | self._witnesses
+        if self._waited_s < SLOW_PEER_S:
             missing -= self._accepted
         return tuple(sorted(missing, key=worker_order))
 
     def _progress(self, now: float) -> None:
-        self._progress_at = now
-        self.due_at = now + self.patience_s if self._incoming or self._outgoing else None
+        self._waited_s = 0.0
+        self.due_at = now + CHECK_S if self._incoming or self._outgoing or self._witnesses else None

@@ -16,7 +16,9 @@ other:
 * A group opens only when every member's hello has arrived and this member has delivered all that it must relay.
 * When any link of the view breaks, the member closes all of them, reports that, and waits for a higher view. So the end
   of a view spreads along the tree.
-* A member reports a peer as unreachable only for a link of its own. A hello may be held up anywhere in the tree.
+* A member reports a peer as unreachable only if their own connection fails, because a hello may be held up anywhere.
+  One missing link does not show which end is cut off, so in a view that is slow to open each member also tests a few
+  *witnesses* on other hosts.
 * Views may be skipped, and messages for lower views are dropped.
 * An admitted joiner (:class:`Fed`) keeps receiving results until the others' hellos show that it has caught up, or
   lacks only what one of them can send (:func:`stand`). Only then does it freeze its position.
@@ -52,6 +54,7 @@ from orch_core.protocol.worker.member_events import (
     HellosDelivered,
     HellosReceived,
     Introduced,
+    Knock,
     Leave,
     LinkAccepted,
     LinkBroken,
@@ -68,6 +71,7 @@ from orch_core.protocol.worker.member_events import (
 from orch_core.protocol.worker.view_plan import ViewTree, make_plan, stand
 
 CATCHING_DEADLINE_S = 0.5  # how long the members wait for an admitted joiner that receives no more results
+WITNESSES_AFTER_S = 0.25  # a view that has not opened by then is slow
 EVICTED = 75  # exit code: a restart that is not counted
 
 
@@ -111,6 +115,7 @@ class Member:
     _introduced: set[WorkerId] = field(default_factory=set)  # the neighbours whose setup equals its own
     _undelivered: set[WorkerId] = field(default_factory=set)  # the neighbours that lack its last wave of hellos
     _catching_until: float | None = None
+    _witnesses_at: float | None = None
     _fed: Step | None = None  # for a joiner, until it sends its hello: the last step received
     _begins: Step | None = None  # the step with which the open group began
     _formed: ViewNumber = ViewNumber(0)
@@ -142,7 +147,10 @@ class Member:
         """The time at which the driver must send :class:`Tick`, if any."""
         if self._state not in ("catching", "closing", "greeting", "open") or self.is_left_out:
             return None
-        return min((at for at in (self._links.due_at, self._catching_until) if at is not None), default=None)
+        return min(
+            (at for at in (self._links.due_at, self._catching_until, self._witnesses_at) if at is not None),
+            default=None,
+        )
 
     @property
     def tree(self) -> ViewTree:
@@ -249,7 +257,7 @@ class Member:
         self._state = "closing" if self._fed is None else "catching"
         self._tree = ViewTree(view, self.radix)
         self._hellos = HelloExchange(self._tree.indices, self._tree.index_of[self.me])
-        self._links, self._has_dialled, self._catching_until = LinkDeadlines(), False, None
+        self._links, self._has_dialled, self._catching_until, self._witnesses_at = LinkDeadlines(), False, None, None
         self._introduced, self._undelivered = set(), set(self._tree.neighbours(self.me))
         self.broken, self.broken_peers, self.unreachable = None, (), ()
         if self._state == "closing":
@@ -341,6 +349,8 @@ class Member:
             return []
         self._has_dialled, neighbours = True, self.tree.neighbours(self.me)
         self._links.wait_for(neighbours, now, both_ways=True)
+        if len(neighbours) + 1 < len(self.tree.index_of):
+            self._witnesses_at = now + WITNESSES_AFTER_S
         for early in self._introduced:
             self._links.linked_from(early, now)
         return [Greet(self._introduction(), neighbours)]
@@ -368,7 +378,7 @@ class Member:
                 return self._open_if_complete()
             case LinkAccepted(_, peer):
                 self._links.accepted(peer, now)
-                return []
+                return self._reached(peer)
             case LinkOpened(_, peer):
                 self._links.linked_to(peer, now)
                 return self._reached(peer)
@@ -425,8 +435,9 @@ class Member:
         plan = replace(plan, returns=self.returns or (self.has_caught_up and view.fresh))
         plan = replace(plan, stores=tuple(hellos[w].store for w in view.workers))
         self._state, self._begins = "open", plan.step
-        self._links = LinkDeadlines(ON_DEMAND_DEADLINE_S)
-        return [OpenGroup(plan)]
+        self._links, self._witnesses_at = LinkDeadlines(ON_DEMAND_DEADLINE_S), None
+        accused, self.unreachable = self.unreachable, ()  # witnesses; a link that is needed has its own deadline
+        return [OpenGroup(plan), SendStatus()] if accused else [OpenGroup(plan)]
 
     def _exit_for_replacement(self, why: str) -> list[Effect]:
         """Close the group and exit with EVICTED, so that a new incarnation replaces this worker.
@@ -468,6 +479,10 @@ class Member:
             return []
         if self._catching_until is not None and now >= self._catching_until:
             return self._freeze()  # send the hello anyway, because all members wait for it
+        if self._witnesses_at is not None and now >= self._witnesses_at:
+            self._witnesses_at, witnesses = None, self.tree.witnesses(self.me)
+            self._links.wait_for_kernels((witness.worker for witness in witnesses), now)
+            return [Knock(self.saw, witness) for witness in witnesses]
         overdue = self._links.overdue(now)
         if self._state == "open":
             return [effect for peer in overdue for effect in self._break(self.saw, peer, silent=True)]

@@ -201,6 +201,14 @@ class Dial:
 
 
 @dataclass(frozen=True, slots=True)
+class Knock:
+    """An instruction to dial `peer` until its kernel accepts, to send LinkAccepted, and to close the connection."""
+
+    view: ViewNumber
+    peer: ViewMember
+
+
+@dataclass(frozen=True, slots=True)
 class OpenGroup:
     plan: Plan
 
@@ -221,4 +229,4 @@ class Exit:
     reason: str
 
 
-Effect: TypeAlias = CloseGroup | Greet | Relay | Dial | OpenGroup | SendStatus | Rest | Exit
+Effect: TypeAlias = CloseGroup | Greet | Relay | Dial | Knock | OpenGroup | SendStatus | Rest | Exit

@@ -1,8 +1,8 @@
 """The choice of the workers that a joiner must reach before it is admitted. The joiner and the leader both apply it.
 
-A joiner probes only its future neighbours in the member tree, so that probes stay few in a large job. Which other
-workers will join with it is not known yet, so it also probes the first few that wait. In a job that is small enough to
-be fully connected, that makes everybody.
+A joiner probes only its future neighbours in the member tree, and its host's, so that probes stay
+few in a large job. Which other workers will join with it is not known yet, so it also probes the first few that wait.
+In a job that is small enough to be fully connected, that makes everybody.
 """
 
 from itertools import islice
@@ -42,5 +42,7 @@ class ProbeTargets:
     def _future_neighbours(self, host: str) -> tuple[ViewMember, ...]:
         if len(self._members) <= RADIX:
             return self._members  # the next view is fully connected if a member dies meanwhile
-        tree = member_tree(together((*self._hosts, host)))
-        return tuple(self._members[index] for index in tree.neighbours(len(self._members)))
+        hosts, joiner = (*self._hosts, host), len(self._members)
+        tree = member_tree(together(hosts))
+        of_host = (index for index in tree.neighbours(hosts.index(host)) if hosts[index] != host)
+        return tuple(self._members[index] for index in (*tree.neighbours(joiner), *of_host))

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from orch_core.contracts.cluster_state import View
+from orch_core.contracts.cluster_state import View, ViewMember
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, WorkerId, workers_in
 from orch_core.protocol.sharding.member_tree import RADIX, MemberTree, member_tree, together
 from orch_core.protocol.sharding.shard_assignment import (
@@ -20,6 +20,8 @@ from orch_core.protocol.sharding.shard_assignment import (
     reassign_open_step,
     start_of,
 )
+
+WITNESSES = 8
 
 
 @dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
@@ -40,6 +42,14 @@ class ViewTree:
 
     def neighbours(self, worker: WorkerId) -> tuple[WorkerId, ...]:
         return tuple(self.view.workers[index] for index in self.indices.neighbours(self.index_of[worker]))
+
+    def witnesses(self, worker: WorkerId) -> tuple[ViewMember, ...]:
+        """Return a few members on other hosts, other than neighbours, and spread evenly over the view."""
+        me, hosts = self.index_of[worker], self.view.hosts
+        neighbours = self.indices.neighbours(me)
+        others = [index for index, host in enumerate(hosts) if host != hosts[me] and index not in neighbours]
+        stride = max(1, -(-len(others) // WITNESSES))
+        return tuple(self.view.members[index] for index in others[me % stride :: stride])
 
     def parent(self, worker: WorkerId) -> WorkerId | None:
         """Return the member above `worker`, or None for a root."""

@@ -49,6 +49,7 @@ from orch_core.protocol.worker.member_events import (
     Greet,
     GroupClosed,
     Introduced,
+    Knock,
     Leave,
     LinkBroken,
     OpenGroup,
@@ -396,6 +397,8 @@ class ControlThread:
                         self._peers.relay(view, neighbours, wave)
                     case Dial(view, peer):
                         self._peers.dial(view, peer)
+                    case Knock(view, peer):
+                        self._peers.knock(view, peer)
                     case OpenGroup(plan):
                         self._open_group(plan)
                     case SendStatus():

@@ -153,6 +153,14 @@ class Peers:
         """Dial `peer` until it answers or until :meth:`drop`, and add the link to the open group."""
         self._spawn(self._add_link(view, peer), f"dial {peer.worker}", self._views[view])
 
+    def knock(self, view: ViewNumber, peer: ViewMember) -> None:
+        """Dial `peer` until its kernel accepts or until :meth:`drop`, only to learn whether the network works."""
+
+        async def knock() -> None:
+            (await self._connect(view, peer, b"", "")).close()
+
+        self._spawn(knock(), f"knock at {peer.worker}", self._views[view])
+
     def send_vote(self, vote: Vote, addresses: Iterable[str]) -> None:
         """Try once to send `vote` to each address, on a new connection."""
         frame = framed(codec.encode(Greeting(self._token, vote=vote)))
@@ -240,7 +248,7 @@ class Peers:
         while not waves.empty():  # in a small view, that is all
             wave, is_last = waves.get_nowait()
             frame += wave
-        sock = ours.dialled[peer.worker] = await self._connect(view, peer, frame)
+        sock = ours.dialled[peer.worker] = await self._connect(view, peer, frame, self._tls_token)
         self._watch.add(view, peer.worker, sock)
         failpoints.reach("hello-sent", view)
         self._listener.happened(LinkOpened(view, peer.worker))
@@ -258,7 +266,7 @@ class Peers:
         assert opened is not None
         plan, group = opened
         frame = framed(codec.encode(Greeting(self._token, link=(view, plan.me), memory=self._memory)))
-        sock = await self._connect(view, peer, frame)
+        sock = await self._connect(view, peer, frame, self._tls_token)
         try:
             answer = await exactly(sock, len(READS_MEMORY))
         except BaseException as error:
@@ -271,7 +279,7 @@ class Peers:
         group.ends.add_outgoing(plan.index_of(peer.worker), sock, is_reader=answer == READS_MEMORY)
         self._listener.happened(LinkOpened(view, peer.worker))
 
-    async def _connect(self, view: ViewNumber, peer: ViewMember, frame: bytes) -> socket.socket:
+    async def _connect(self, view: ViewNumber, peer: ViewMember, frame: bytes, tls_token: str) -> socket.socket:
         """Dial `peer` until `frame` has been sent to it, and return the socket.
 
         A timeout that is noticed late shows an overloaded host, so the next attempt gets that much longer.
@@ -280,7 +288,7 @@ class Peers:
         while True:
             due = time.monotonic() + timeout_s
             try:
-                return await self._greeted(peer.address, frame, timeout_s, accepted)
+                return await self._greeted(peer.address, frame, timeout_s, tls_token, accepted)
             except ConfigurationError as error:
                 logger.info("event=address-unknown peer=%s address=%s cause=%r", peer.worker, peer.address, str(error))
                 await asyncio.sleep(CONNECT_S)
@@ -291,16 +299,16 @@ class Peers:
     async def _deliver(self, address: str, frame: bytes) -> None:
         try:
             async with asyncio.timeout(VOTE_VALID_S):
-                with await self._greeted(address, frame, VOTE_VALID_S) as sock:
+                with await self._greeted(address, frame, VOTE_VALID_S, self._tls_token) as sock:
                     await asyncio.get_running_loop().sock_recv(sock, len(ANSWER))
         except (OSError, ConfigurationError) as error:
             logger.info("event=vote-unsent address=%s cause=%r", address, str(error) or type(error).__name__)
 
     async def _greeted(
-        self, address: str, frame: bytes, timeout_s: float, accepted: Callable[[], None] = lambda: None
+        self, address: str, frame: bytes, timeout_s: float, tls_token: str, accepted: Callable[[], None] = lambda: None
     ) -> socket.socket:
         """Connect to `address`, send `frame`, and return the socket. Raises the same errors as `links.dial`."""
-        sock = await links.dial(address, timeout_s, self._tls_token, spares_host=True, connected=accepted)
+        sock = await links.dial(address, timeout_s, tls_token, spares_host=True, connected=accepted)
         try:
             await asyncio.get_running_loop().sock_sendall(sock, frame)
         except BaseException:

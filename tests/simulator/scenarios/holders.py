@@ -79,6 +79,7 @@ def a_restart_parts_nobody_unheard(play: Play) -> None:
     """The same, but K reports J as unreachable before J counts as silent: a member that was not heard in the view
     stays."""
     _left_to_two_joiners(play, thawed_s=0.3)
+    play.when(play.passes("installed", "w1.2"), play.cut("w1", "w2"), play.later(6.0, play.mend("w1", "w2")))
 
 
 def _left_to_two_joiners(play: Play, *, thawed_s: float) -> None:
@@ -99,7 +100,10 @@ def _left_to_two_joiners(play: Play, *, thawed_s: float) -> None:
 def the_only_holder_stays_although_nobody_reaches_it(play: Play) -> None:
     """Two joining workers reach each other, but not it: it is in most of the broken pairs, and must stay."""
     _joined_by_two(play)
-    play.when(lambda: {"w1.2", "w2.2"} <= set(play.view()), play.cut("w0", "w1"), play.cut("w0", "w2"))
+    play.when(
+        lambda: play.has_members(3)() and "w1.2" in play.view() and play.cluster_state.formed_members == ("w0.1",),
+        *(play.cut("w0", "w1"), play.cut("w0", "w2")),
+    )
 
     def accused() -> bool:
         return all(play.living(w) and "w0.1" in play.worker(w).member.unreachable for w in ("w1.2", "w2.2"))
@@ -151,6 +155,7 @@ def the_only_holder_is_stale_when_accused(play: Play) -> None:
     """It must stay, and evicting the joining worker would not help: the one that could go on then does not answer."""
     play.when(play.applies("w0.1", 2), play.scale(2))
     play.when(play.has_members(2), play.stop("w0.1"), play.later(1.5, play.thaw("w0.1")))
+    play.when(play.has_members(2), play.cut("w0", "w1"), play.later(1.5, play.mend("w0", "w1")))
     _joined_in_its_absence(play)
 
 

@@ -63,7 +63,8 @@ def a_bare_reset_ends_nothing(play: Play) -> None:
 def what_vanishes_in_one_direction_costs_one_view(play: Play) -> None:
     """One end of the link notices silence, the other one only a reset. Which report comes first is chance."""
     becomes_slow = partial(setattr, play.simulation.world, "slow_share", 0.5)
-    play.when(play.applies("w0.1", 2), play.cut_ways(("w0", "w1")), becomes_slow, play.reached)
+    play.when(play.applies("w0.1", 2), play.cut_ways(("w0", "w1")), play.later(1.95, becomes_slow), play.reached)
+    play.when(play.applies("w0.1", 2), play.later(2.4, partial(setattr, play.simulation.world, "slow_share", 0.0)))
     play.expect("the first view after the cut lacks one of the two", lambda: not play.had_view(Cause.BROKEN))
 
 

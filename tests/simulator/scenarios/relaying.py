@@ -29,9 +29,19 @@ def a_branch_waits_for_a_slow_member_of_another(play: Play) -> None:
 @tree_scenario()
 def a_missing_link_deep_in_the_tree_costs_one_member(play: Play) -> None:
     """Every member lacks hellos, but only the two ends of the link know why."""
-    play.when(play.applies("w0.1", 1), play.reset("w2", "w3"), play.cut("w2", "w3"), play.reached)
-    stay = {f"w{number}.1" for number in (0, 1, 2, 4, 5, 6)}
+    play.when(play.applies("w0.1", 1), play.reset("w0", "w2"), play.cut("w0", "w2"), play.reached)
+    stay = {f"w{number}.1" for number in (0, 1, 3, 4, 5, 6)}
     play.expect("only the junior end is evicted", lambda: stay <= {*play.view()})
+
+
+@tree_scenario(machines=(0, 1, 1, 1, 1, 1, 1), commit_s=0.02)
+def the_smaller_side_of_a_cut_between_hosts_goes(play: Play) -> None:
+    """Only one link of the tree crosses the cut, and its junior end is on the larger side. Witnesses show that."""
+    cuts = [play.cut("w0", f"w{number}") for number in range(1, 7)]
+    play.when(play.applies("w0.1", 1), play.reset("w0", "w1"), *cuts, play.later(8.0, play.simulation.world.heal))
+    play.when(lambda: play.had_view(Cause.UNREACHABLE) > 0, play.reached)
+    larger = [f"w{number}.1" for number in range(1, 7)]
+    play.expect("few healthy ones go", lambda: sum(play.worker(name).exit_code != 0 for name in larger) <= 2)
 
 
 @tree_scenario()
