@@ -63,7 +63,7 @@ async def dial(
     token: str = "",
     *,
     spares_host: bool = False,
-    connected: Callable[[], None] = lambda: None,
+    connected: Callable[[socket.socket], None] = lambda sock: None,
 ) -> socket.socket:
     """Open a TCP connection, through the proxy in ORCH_PROXY if there is one.
 
@@ -74,7 +74,7 @@ async def dial(
             never encrypted.
         spares_host: Whether to skip encryption if the peer turns out to be on this host. The :class:`Server` must have
             this option, too.
-        connected: A function that is called when the peer's kernel has accepted, before any TLS handshake.
+        connected: A function that gets the socket when the peer's kernel has accepted, before any TLS handshake.
 
     Returns:
         A connected, non-blocking socket, which the caller must close.
@@ -85,7 +85,7 @@ async def dial(
     """
     via = network.proxy()
     sock = await (_dial_through(via, address, timeout_s) if via else dial_directly(address, timeout_s))
-    connected()
+    connected(sock)
     if not token or not leaves_host(address) or (spares_host and not via and stays_here(sock)):
         return sock
     return _tracked(await tls.seal(sock, token, accepted=False))  # a proxy forwards TLS unchanged

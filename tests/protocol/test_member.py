@@ -28,6 +28,7 @@ from orch_core.protocol.worker.member_events import (
     LinkAccepted,
     LinkBroken,
     LinkOpened,
+    LinkUnanswered,
     LinkWanted,
     OpenGroup,
     Relay,
@@ -244,6 +245,13 @@ def test_a_peer_whose_kernel_answers_is_only_slow():
     fed(member, LinkAccepted(1, B))
     assert waited(member, SLOW_PEER_S - 1) == []
     waited(member, SLOW_PEER_S)
+    assert member.unreachable == (B,)
+
+
+def test_a_peer_whose_kernel_stops_answering_is_not_slow_any_more():
+    member = greeting()
+    fed(member, LinkAccepted(1, B), LinkUnanswered(1, B))
+    waited(member, FORMING_DEADLINE_S)
     assert member.unreachable == (B,)
 
 

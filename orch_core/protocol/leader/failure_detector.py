@@ -9,7 +9,8 @@ A member is removed from the view for one of three reasons:
   period.
 * *unreachable*: a pair of members failed to exchange hellos, or their link has been quiet for seconds. A quiet link
   counts at once, without another hello, so a network partition costs one view change instead of two. For the same
-  reason, a worker asks the kernel which links are quiet before it closes them.
+  reason, a worker asks the kernel which links are quiet before it closes them. In larger views, `host_partitions` may
+  wait for more reports.
 
 All times are seconds on the judge's clock, which advances by at most 100 ms per wake-up. So a leader that was itself
 stalled does not mistake others for silent.
@@ -56,6 +57,7 @@ class Heard(Generic[S]):
     shrunk_at: float | None = None  # when a waiting worker last lost contact with one that it had reached
     moved_at: float = 0.0  # when a worker's script was last seen to make progress
     longest_s: float = 0.0  # the longest time without progress since the newest step was applied
+    accuses_since: float | None = None  # when it first reported a member of its present view as unreachable
 
 
 def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
@@ -63,9 +65,12 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
     broken = status.broken if isinstance(status, WorkerStatus) else None
     phase = status.phase if isinstance(status, WorkerStatus) else None
     leaving = isinstance(status, WorkerStatus) and status.leaving
+    accuses = now if isinstance(status, WorkerStatus) and status.unreachable else None
     if previous is None:
         since = now if leaving else None
-        return Heard(status, now, now, None if broken is None else now, leaving_since=since, moved_at=now)
+        return Heard(
+            status, now, now, None if broken is None else now, leaving_since=since, moved_at=now, accuses_since=accuses
+        )
     old: WorkerStatus | AgentStatus = previous.status
     if status.sequence <= old.sequence:
         return None
@@ -75,6 +80,8 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
     back_at = now if now - previous.at > MISSED_S else previous.back_at
     shrunk = isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and {*old.reached} - {*status.reached}
     moved_at, longest_s = _progress(previous, status, now)
+    if isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.view == status.view:
+        accuses = previous.accuses_since if old.unreachable and status.unreachable else accuses
     return Heard(
         status,
         now,
@@ -85,6 +92,7 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
         shrunk_at=now if shrunk else previous.shrunk_at,
         moved_at=moved_at,
         longest_s=longest_s,
+        accuses_since=accuses,
     )
 
 

@@ -75,6 +75,7 @@ from orch_core.protocol.leader.failure_detector import (
     training_point_of,
     without,
 )
+from orch_core.protocol.leader.host_partitions import conclusive, silence_judged_at
 from orch_core.protocol.leader.slot_assignment import without_device
 from orch_core.protocol.sharding.optimizer_state_holders import lost
 
@@ -287,7 +288,8 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
         if not survivors:
             restart, survivors = True, set(living)
     silent_from = {w: silent_at(w, observed) for w in living}
-    silent = [w for w, at in silent_from.items() if now >= at]
+    spared_until = silence_judged_at(view, silent_from, now)
+    silent = [w for w, at in silent_from.items() if now >= at and spared_until is None]
     # A member that reported in this view without state has none. The others may hold the last copy, so they stay.
     heard_in = {w for w in living if (s := observed.status(w)) and s.view == view.number}
     unheard = set(living) - heard_in if restarting else set()
@@ -297,7 +299,10 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
             out[worker] = f"{worker} was silent for {SILENCE_S:.0f} s"
             cause = cause or Cause.SILENCE
     survivors -= set(out)
-    links, judged_at = _decidable_pairs(broken_links(view, observed, {*out, *kept_silent, *unheard}), observed, now)
+    links = broken_links(view, observed, {*out, *kept_silent, *unheard})
+    links, reported_at = conclusive(links, view, observed, now) if spared_until is None else ({}, spared_until)
+    links, judged_at = _decidable_pairs(links, observed, now)
+    judged_at = judged_at or reported_at
     may_go = heard_in if restart else set(living)
     for loser, reason in _pair_losers(links, view, survivors, may_go, observed, now):
         out[loser] = reason

@@ -51,6 +51,10 @@ class LinkDeadlines:
             self._witnesses.discard(peer)
             self._progress(now)
 
+    def unanswered(self, peer: WorkerId) -> None:
+        """Record that the peer's kernel no longer accepts connections."""
+        self._accepted.discard(peer)
+
     def linked_to(self, peer: WorkerId, now: float) -> None:
         self._accepted.add(peer)
         self._outgoing.discard(peer)

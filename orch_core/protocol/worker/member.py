@@ -59,6 +59,7 @@ from orch_core.protocol.worker.member_events import (
     LinkAccepted,
     LinkBroken,
     LinkOpened,
+    LinkUnanswered,
     LinkWanted,
     OpenGroup,
     Relay,
@@ -174,7 +175,7 @@ class Member:
                 return self._greet(position, now)
             case Introduced(introduction):
                 return self._on_introduction(introduction, now)
-            case HellosReceived() | HellosDelivered() | LinkAccepted() | LinkOpened() | LinkWanted():
+            case HellosReceived() | HellosDelivered() | LinkAccepted() | LinkUnanswered() | LinkOpened() | LinkWanted():
                 is_current = self._hellos is not None and event.view == self.saw
                 return self._on_link(event, now) if is_current and self._state not in ("broken", "parting") else []
             case LinkBroken(number, peer, silent):
@@ -368,7 +369,9 @@ class Member:
         return effects + self._reached(theirs.sender)
 
     def _on_link(
-        self, event: HellosReceived | HellosDelivered | LinkAccepted | LinkOpened | LinkWanted, now: float
+        self,
+        event: HellosReceived | HellosDelivered | LinkAccepted | LinkUnanswered | LinkOpened | LinkWanted,
+        now: float,
     ) -> list[Effect]:
         match event:
             case HellosReceived(_, peer, wave):
@@ -379,6 +382,9 @@ class Member:
             case LinkAccepted(_, peer):
                 self._links.accepted(peer, now)
                 return self._reached(peer)
+            case LinkUnanswered(_, peer):
+                self._links.unanswered(peer)
+                return []
             case LinkOpened(_, peer):
                 self._links.linked_to(peer, now)
                 return self._reached(peer)

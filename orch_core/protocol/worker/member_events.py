@@ -87,6 +87,14 @@ class LinkAccepted:
 
 
 @dataclass(frozen=True, slots=True)
+class LinkUnanswered:
+    """The event that the kernel of `peer`, which had accepted a connection, accepts none any more."""
+
+    view: ViewNumber
+    peer: WorkerId
+
+
+@dataclass(frozen=True, slots=True)
 class LinkOpened:
     """The event that the link to `peer` is established and its first message has been written."""
 
@@ -157,6 +165,7 @@ Event: TypeAlias = (
     | HellosDelivered
     | LinkWanted
     | LinkAccepted
+    | LinkUnanswered
     | LinkOpened
     | LinkBroken
     | StateHeld

@@ -15,7 +15,6 @@ import socket
 import time
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 
 from orch_core import failpoints
@@ -26,7 +25,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import ViewNumber, WorkerId
 from orch_core.dataplane.wire.link_ends import Link
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
-from orch_core.dataplane.wire.tcp_framing import is_silent
+from orch_core.dataplane.wire.tcp_framing import SILENCE_MS, is_silent
 from orch_core.local.peer_memory import Neighbour, Window, reach
 from orch_core.network import links
 from orch_core.network.hosts import leaves_host, to_listen_on
@@ -40,6 +39,7 @@ from orch_core.protocol.worker.member_events import (
     Introduced,
     LinkAccepted,
     LinkOpened,
+    LinkUnanswered,
     LinkWanted,
 )
 from orch_core.protocol.worker.view_plan import Plan
@@ -266,7 +266,7 @@ class Peers:
         assert opened is not None
         plan, group = opened
         frame = framed(codec.encode(Greeting(self._token, link=(view, plan.me), memory=self._memory)))
-        sock = await self._connect(view, peer, frame, self._tls_token)
+        sock = await self._connect(view, peer, frame, self._tls_token, SILENCE_MS)
         try:
             answer = await exactly(sock, len(READS_MEMORY))
         except BaseException as error:
@@ -275,26 +275,40 @@ class Peers:
                 raise
             self._lost(view, peer.worker, error)
             return
+        _limit_silence(sock, 0)
         self._watch.add(view, peer.worker, sock)
         group.ends.add_outgoing(plan.index_of(peer.worker), sock, is_reader=answer == READS_MEMORY)
         self._listener.happened(LinkOpened(view, peer.worker))
 
-    async def _connect(self, view: ViewNumber, peer: ViewMember, frame: bytes, tls_token: str) -> socket.socket:
+    async def _connect(
+        self, view: ViewNumber, peer: ViewMember, frame: bytes, tls_token: str, silence_ms: int = 0
+    ) -> socket.socket:
         """Dial `peer` until `frame` has been sent to it, and return the socket.
 
-        A timeout that is noticed late shows an overloaded host, so the next attempt gets that much longer.
+        A timeout that is noticed late shows an overloaded host, so the next attempt gets that much longer. With
+        `silence_ms`, the connection fails if sent data stays unacknowledged for that long.
         """
-        accepted, timeout_s = partial(self._listener.happened, LinkAccepted(view, peer.worker)), CONNECT_S
+        timeout_s, is_accepted = CONNECT_S, False
+
+        def accepted(sock: socket.socket) -> None:
+            nonlocal is_accepted
+            is_accepted = True
+            _limit_silence(sock, silence_ms)
+            self._listener.happened(LinkAccepted(view, peer.worker))
+
         while True:
-            due = time.monotonic() + timeout_s
+            due, was_accepted, is_accepted = time.monotonic() + timeout_s, is_accepted, False
             try:
                 return await self._greeted(peer.address, frame, timeout_s, tls_token, accepted)
             except ConfigurationError as error:
                 logger.info("event=address-unknown peer=%s address=%s cause=%r", peer.worker, peer.address, str(error))
-                await asyncio.sleep(CONNECT_S)
+                pause_s = CONNECT_S
             except OSError:
-                timeout_s = min(CONNECT_S + 2 * max(0.0, time.monotonic() - due), SLOW_PEER_S)
-                await asyncio.sleep(REDIAL_S)
+                late_s = 0.0 if is_accepted else max(0.0, time.monotonic() - due)
+                timeout_s, pause_s = min(CONNECT_S + 2 * late_s, SLOW_PEER_S), REDIAL_S
+            if was_accepted and not is_accepted:
+                self._listener.happened(LinkUnanswered(view, peer.worker))
+            await asyncio.sleep(pause_s)
 
     async def _deliver(self, address: str, frame: bytes) -> None:
         try:
@@ -305,7 +319,12 @@ class Peers:
             logger.info("event=vote-unsent address=%s cause=%r", address, str(error) or type(error).__name__)
 
     async def _greeted(
-        self, address: str, frame: bytes, timeout_s: float, tls_token: str, accepted: Callable[[], None] = lambda: None
+        self,
+        address: str,
+        frame: bytes,
+        timeout_s: float,
+        tls_token: str,
+        accepted: Callable[[socket.socket], None] = lambda sock: None,
     ) -> socket.socket:
         """Connect to `address`, send `frame`, and return the socket. Raises the same errors as `links.dial`."""
         sock = await links.dial(address, timeout_s, tls_token, spares_host=True, connected=accepted)
@@ -338,6 +357,11 @@ def _answer(sock: socket.socket, answer: bytes) -> None:
         sock.send(answer)
     except OSError as error:
         logger.debug("event=greeting-unanswered cause=%r", str(error))
+
+
+def _limit_silence(sock: socket.socket, silence_ms: int) -> None:
+    """End the connection if data is unacknowledged for `silence_ms`, which keepalives do not. 0: never."""
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)
 
 
 def _close_in_use(sock: socket.socket) -> None:

@@ -34,14 +34,36 @@ def a_missing_link_deep_in_the_tree_costs_one_member(play: Play) -> None:
     play.expect("only the junior end is evicted", lambda: stay <= {*play.view()})
 
 
-@tree_scenario(machines=(0, 1, 1, 1, 1, 1, 1), commit_s=0.02)
+@tree_scenario(machines=(0, 1, 1, 1, 1, 1, 1))
 def the_smaller_side_of_a_cut_between_hosts_goes(play: Play) -> None:
     """Only one link of the tree crosses the cut, and its junior end is on the larger side. Witnesses show that."""
-    cuts = [play.cut("w0", f"w{number}") for number in range(1, 7)]
-    play.when(play.applies("w0.1", 1), play.reset("w0", "w1"), *cuts, play.later(8.0, play.simulation.world.heal))
-    play.when(lambda: play.had_view(Cause.UNREACHABLE) > 0, play.reached)
-    larger = [f"w{number}.1" for number in range(1, 7)]
-    play.expect("few healthy ones go", lambda: sum(play.worker(name).exit_code != 0 for name in larger) <= 2)
+    _cut_off(play, [0], [1, 2, 3, 4, 5, 6])
+
+
+@tree_scenario(workers=12, machines=(0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 2, 2), radix=4)
+def a_host_that_reaches_only_the_leader_goes_in_one_view(play: Play) -> None:
+    """Only the host's first member has links to other hosts, but its other members are cut off just as well."""
+    _cut_off(play, [4, 5, 6, 7], [0, 1, 2, 3, 8, 9, 10, 11])
+
+
+@tree_scenario(machines=(0, 0, 0, 0, 1, 1, 1), coordinators=1, pass_s=0.3)
+def a_silent_host_goes_in_one_view(play: Play) -> None:
+    """Its members have sent their last statuses at different times."""
+    play.when(play.applies("w0.1", 1), *(play.stop(f"w{number}.1") for number in (4, 5, 6)))
+    play.when(lambda: play.had_view(Cause.SILENCE) > 0, play.reached)
+    play.expect("one view removes them all", lambda: play.had_view(Cause.SILENCE) == 1)
+
+
+def _cut_off(play: Play, lost: list[int], others: list[int]) -> None:
+    play.when(play.applies("w0.1", 1), *(play.cut(f"w{one}", f"w{other}") for one in lost for other in others))
+    play.when(lambda: play.had_view(Cause.UNREACHABLE) > 0, play.reached, play.later(3.0, play.simulation.world.heal))
+
+    def only_they_went() -> bool:
+        return play.had_view(Cause.UNREACHABLE) == 1 and all(
+            play.worker(f"w{other}.1").exit_code == 0 for other in others
+        )
+
+    play.expect("one view removes the smaller side, and nobody else", only_they_went)
 
 
 @tree_scenario()
