@@ -1,6 +1,7 @@
 """Real jobs with more workers than a fully connected view has: roots, relays and leaves die, and their successors join.
 
 With seven workers on one host the roots are w0 and w4. w1, w2 and w3 hang below w0, and w5 and w6 below w4.
+Without w0, the roots are w1 and w5.
 """
 
 import json
@@ -20,8 +21,8 @@ pytestmark = pytest.mark.live
 thorough = pytest.mark.thorough
 
 KILLS = {
-    "a root in a barrier, the other during hellos": "barrier-sent:4:kill@w4.1,hello-sent:2:kill@w0.1",
-    "a leaf in a barrier, another during hellos": "barrier-sent:4:kill@w6.1,hello-sent:2:kill@w2.1",
+    "a root during hellos, another in a barrier": "hello-sent:1:kill@w0.1,barrier-sent:4:kill@w5.1",
+    "a leaf during hellos, another in a barrier": "hello-sent:1:kill@w2.1,barrier-sent:4:kill@w6.1",
     "a root that has passed the barrier": "applied:4:kill@w0.1",
 }
 FIRST, *OTHERS = KILLS
@@ -51,7 +52,7 @@ def is_whole(status, workers, armed):
     ],
 )
 def test_deaths_anywhere_in_the_tree_cost_no_step_and_no_bit(kills, width, tmp_path):
-    env = {"WIDTH": width, "GATE": str(tmp_path / "gate"), "ORCH_FAILPOINTS": KILLS[kills]}
+    env = {"WIDTH": width, "GATE": str(tmp_path / "gate"), "WORKERS": "7", "ORCH_FAILPOINTS": KILLS[kills]}
     with LiveJob(tmp_path, SCRIPT, workers=7, shards=SHARDS, env=env) as job:
         step = job.wait("all successors", lambda status: is_whole(status, 7, KILLS[kills]))["step"]
         job.wait_step(step + 3)
@@ -67,8 +68,8 @@ def test_deaths_anywhere_in_the_tree_cost_no_step_and_no_bit(kills, width, tmp_p
 @pytest.mark.parametrize("width", [SMALL, LARGE])
 def test_a_relay_between_hosts_dies_and_all_links_are_encrypted(width, tmp_path):
     """With five hosts, w0 and w8 are roots, and w2 relays between w0 and w3."""
-    armed, names = "barrier-sent:4:kill@w2.1,hello-sent:2:kill@w4.1", [f"h{number}" for number in range(5)]
-    env = {"WIDTH": width, "GATE": str(tmp_path / "gate"), "ORCH_FAILPOINTS": armed}
+    armed, names = "hello-sent:1:kill@w4.1,barrier-sent:4:kill@w2.1", [f"h{number}" for number in range(5)]
+    env = {"WIDTH": width, "GATE": str(tmp_path / "gate"), "WORKERS": "10", "ORCH_FAILPOINTS": armed}
     with netns.Hosts(names) as hosts, SeveralHosts(tmp_path, SCRIPT, env) as job:
         first, given = hosts["h0"], ["--workers", "10", "--shards", str(SHARDS)]
         join = first.call(lambda: job.start_coordinators(first.address, 1, *given))[:4]
