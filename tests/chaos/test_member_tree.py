@@ -77,7 +77,8 @@ def test_a_relay_between_hosts_dies_and_all_links_are_encrypted(width, tmp_path)
             places = f"w{2 * number},w{2 * number + 1}"
             own = ["--places", places, "--host", hosts[name].address, "--name", name, "--summary", f"{name}.json"]
             job.start(name, "agent", *join, *own, wrapper=["nsenter", f"--net={hosts[name].path}"])
-        first.call(lambda: job.wait_for("h0", join[1], lambda status: is_whole(status, 10, armed)))
+        for successor in ("w2.2", "w4.2"):
+            job.wait_until_told("h0", f"{successor} joins")
         (tmp_path / "gate").touch()
         assert [job.end(name) for name in names] == [0] * len(names), job.outputs()
     check(json.loads((tmp_path / "h0.json").read_text()), width, tmp_path, armed)

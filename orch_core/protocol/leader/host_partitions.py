@@ -38,7 +38,8 @@ def conclusive(links: BrokenLinks, view: View, observed: Observed, now: float) -
     host_of = _hosts(view) if links else {}
     if not host_of or all(host_of[one] == host_of[other] for one in links for other in links[one]):
         return links, None
-    reports = [heard for worker in links if (heard := observed.workers.get(worker)) and heard.accuses_since is not None]
+    reports = [heard for worker in links if (heard := observed.workers.get(worker)) and heard.status.unreachable]
+    reports = [heard for heard in reports if heard.status.view == view.number]
     if view.cause is not Cause.BROKEN and all(heard.status.broken == view.number for heard in reports):
         return {}, None
     due = min(heard.accuses_since or 0.0 for heard in reports) + REPORTS_S

@@ -127,17 +127,13 @@ def a_new_leader_hears_everybody_first(play: Play) -> None:
 def a_link_breaks_while_the_group_is_closed(play: Play) -> None:
     """A hello has come early, its link breaks, and only then is the position known."""
 
-    def early() -> bool:
-        return any(
-            connection.label[0] == 2
-            and connection.ends[0].name == "w0.1"
-            and connection in connection.ends[1].connections
-            for connection in play.simulation.world.connections
-            if isinstance(connection.label, tuple)
-        )
+    def early(name: str, other: str) -> bool:
+        worker = play.worker(name) if play.living(name) else None
+        is_closing = worker is not None and worker.member.saw == 2 and (2, name) not in play.checks.hellos
+        return is_closing and (2, other) in play.worker(name).links.incoming
 
     play.when(play.applies("w0.1", 1), play.reset("w0", "w1"))
-    play.when(early, play.later(0.005, play.reset("w0", "w1"), play.reached))
+    play.when(lambda: early("w0.1", "w1.1") or early("w1.1", "w0.1"), play.reset("w0", "w1"), play.reached)
 
 
 @scenario(workers=3, steps=20, follow=True, step_timeout_s=3.0)

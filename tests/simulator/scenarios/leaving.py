@@ -180,7 +180,9 @@ def one_stops_where_optimizer_state_changes_hands(play: Play) -> None:
     play.when(lambda: play.living("w0.1") and play.worker("w0.1").script.stops is not None, play.reached)
 
 
-@_stops_outside(steps=60, pass_s=0.01, outer_s=0.005, start_up_s=0.1, follow=True, commit_s=0.1, stop_slot=SlotId("w1"))
+@_stops_outside(
+    steps=60, pass_s=0.01, outer_s=0.005, start_up_s=0.1, follow=True, commit_s=0.08, stop_slot=SlotId("w1")
+)
 def who_follows_calls_run_stop_long_after_the_members(play: Play) -> None:
     """Only B would stop, and dies before that. Its next life does so while it follows, and is admitted just then, which
     takes a while. Training must not end with a step that all have left behind."""
