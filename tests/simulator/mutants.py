@@ -65,6 +65,7 @@ break-unsaid: a member that leaves a view because of a broken link reports it
     worker.member.Member._break: self._state, self.broken = "broken", number => self._state = "broken"
 complaint-not-withdrawn: a report is withdrawn when the hello comes
     worker.member.Member._reached: if peer not in self.unreachable or => if True or
+    worker.member.Member._open_if_complete: = self.unreachable, () => = (), self.unreachable
 no-complaint: after the forming deadline a member reports which links are missing
     worker.member.Member._on_deadline: self.unreachable += added => pass
 state-zero-forgotten: a member of view 1 holds State(0) even if it skipped view 1
@@ -76,6 +77,14 @@ relay-answers-early: a relay sends nothing down before it has the values of all 
 blames-beyond-its-neighbours: a member reports as unreachable only those to which it needs a link itself
     worker.member.Member._on_deadline: self._links.overdue(now) => (overdue := self._links.overdue(now)) and (*overdue,
         *(w for w in self.view.workers if w != self.me and w not in self.tree.neighbours(self.me)))
+no-witnesses: in a view that is slow to open, members test a few others to show which side is cut off
+    worker.view_plan.ViewTree.witnesses: if host != hosts[me] and => if False and
+first-report-decides: a cut between hosts is judged when the other members' reports have had time to arrive
+    leader.host_partitions.conclusive: + REPORTS_S =>
+judged-without-witnesses: if a link between hosts breaks in an open view, the next view shows which side is cut off
+    leader.host_partitions.conclusive: view.cause is not Cause.BROKEN and => False and
+silent-one-by-one: the members of a silent host are removed in one view
+    leader.host_partitions.silence_judged_at: if now < first or => if True or
 first-wave-waits-for-joiners: the first wave of hellos passes a joiner that waits for it
     worker.hello_exchange.HelloExchange.postpone: self._first.receive(self._me, ()) => pass
 result-not-relayed: a member that is a step behind passes the barrier's result on to those below it
@@ -93,8 +102,7 @@ wrong-step-fed: the donor feeds the results of the last applied step
 state-without-stop: a transferred state records whether it is the final one
     worker.stepper.Stepper.go_on_from: stateful, over => stateful, ""
 behind-not-fed: members that are a step behind receive that step's barrier result
-    worker.view_plan.make_plan: standing = Step(applied + 1), stand(positions)
-        => standing = Step(applied + 1), stand(positions)._replace(behind=())
+    worker.view_plan.Plan.indices_of: for worker in workers => for worker in workers if worker not in self.behind
 sums-that-nobody-keeps: a joiner gets the sums of a step from a member that has them
     worker.view_plan.stand: if p.keeps => if True
 leaves-with-strategy-state: a leaving member first hands over the strategy state of its shards

@@ -87,6 +87,14 @@ class LinkAccepted:
 
 
 @dataclass(frozen=True, slots=True)
+class LinkUnanswered:
+    """The event that the kernel of `peer`, which had accepted a connection, accepts none any more."""
+
+    view: ViewNumber
+    peer: WorkerId
+
+
+@dataclass(frozen=True, slots=True)
 class LinkOpened:
     """The event that the link to `peer` is established and its first message has been written."""
 
@@ -157,6 +165,7 @@ Event: TypeAlias = (
     | HellosDelivered
     | LinkWanted
     | LinkAccepted
+    | LinkUnanswered
     | LinkOpened
     | LinkBroken
     | StateHeld
@@ -201,6 +210,14 @@ class Dial:
 
 
 @dataclass(frozen=True, slots=True)
+class Knock:
+    """An instruction to dial `peer` until its kernel accepts, to send LinkAccepted, and to close the connection."""
+
+    view: ViewNumber
+    peer: ViewMember
+
+
+@dataclass(frozen=True, slots=True)
 class OpenGroup:
     plan: Plan
 
@@ -221,4 +238,4 @@ class Exit:
     reason: str
 
 
-Effect: TypeAlias = CloseGroup | Greet | Relay | Dial | OpenGroup | SendStatus | Rest | Exit
+Effect: TypeAlias = CloseGroup | Greet | Relay | Dial | Knock | OpenGroup | SendStatus | Rest | Exit

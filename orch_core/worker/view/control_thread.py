@@ -48,6 +48,7 @@ from orch_core.protocol.worker.member_events import (
     Greet,
     GroupClosed,
     Introduced,
+    Knock,
     Leave,
     LinkBroken,
     OpenGroup,
@@ -395,6 +396,8 @@ class ControlThread:
                         self._peers.relay(view, neighbours, wave)
                     case Dial(view, peer):
                         self._peers.dial(view, peer)
+                    case Knock(view, peer):
+                        self._peers.knock(view, peer)
                     case OpenGroup(plan):
                         self._open_group(plan)
                     case SendStatus():
