@@ -227,3 +227,24 @@ def the_last_holder_may_take_its_time(play: Play) -> None:
     """Nobody waits for a single member, however long its pass takes: it holds the state, and is not killed."""
     play.when(play.applies("w0.1", 4), play.busy("w0.1"), play.reached, play.later(8.0, play.thaw("w0.1")))
     play.expect("it is not killed", lambda: play.worker("w0.1").exit_code == 0)
+
+
+@scenario(shards=3, steps=4, pass_s=0.5, stateful=False)
+def a_member_dies_while_the_others_compute(play: Play) -> None:
+    """The passes that are under way stay with their workers, although they have not ended when the next view begins."""
+    play.when(play.applies("w0.1", 1), play.later(0.1, play.kill("w0.1"), play.reached))
+
+
+@scenario(workers=2, steps=6, stateful=False)
+def a_view_ends_between_a_barrier_and_its_step(play: Play) -> None:
+    """A member has all parts, and gets a core again only after its hello has said that it has not applied the step."""
+    ends = play.later(0.1, play.reset("w0", "w1"), play.reached)
+    play.at_point("w1.1", "barrier part sent", play.applies("w1.1", 1), play.stall("w1.1"), ends)
+
+
+@scenario(workers=2, shards=12, steps=10, pass_s=0.002, stateful=False)
+def changing_speeds_do_not_make_the_assignment_flap(play: Play) -> None:
+    """One member is slow, then the other, and then the first one again."""
+    slow = play.simulation.swarm.slow
+    for step, place in ((1, "w0"), (3, "w1"), (5, "w0")):
+        play.when(play.applies("w0.1", step), slow.clear, partial(slow.update, {SlotId(place): 8.0}), play.reached)

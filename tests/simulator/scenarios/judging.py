@@ -123,7 +123,7 @@ def a_new_leader_hears_everybody_first(play: Play) -> None:
     play.expect("nobody is evicted", lambda: len(play.checks.views) == 1)
 
 
-@scenario(workers=2, steps=8, freeze_s=0.2)
+@scenario(workers=2, steps=8, freeze_s=0.2, coordinators=1)
 def a_link_breaks_while_the_group_is_closed(play: Play) -> None:
     """A hello has come early, its link breaks, and only then is the position known."""
 
@@ -132,8 +132,9 @@ def a_link_breaks_while_the_group_is_closed(play: Play) -> None:
         is_closing = worker is not None and worker.member.saw == 2 and (2, name) not in play.checks.hellos
         return is_closing and (2, other) in play.worker(name).links.incoming
 
+    strike = play.reset("w0", "w1"), play.freeze_leader, play.later(0.3, play.thaw_leader), play.reached
     play.when(play.applies("w0.1", 1), play.reset("w0", "w1"))
-    play.when(lambda: early("w0.1", "w1.1") or early("w1.1", "w0.1"), play.reset("w0", "w1"), play.reached)
+    play.when(lambda: early("w0.1", "w1.1") or early("w1.1", "w0.1"), play.later(0.005, *strike))
 
 
 @scenario(workers=3, steps=20, follow=True, step_timeout_s=3.0)
