@@ -46,6 +46,11 @@ def configure(sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 2)
 
 
+def limit_silence(sock: socket.socket, silence_ms: int) -> None:
+    """End the connection if data is unacknowledged for `silence_ms`, which keepalives do not. 0: never."""
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)
+
+
 def opened() -> Sequence[socket.socket]:
     """Return the sockets that this process has dialled, accepted or bound, so that a forked child can close them.
 

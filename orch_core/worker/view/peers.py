@@ -275,7 +275,7 @@ class Peers:
                 raise
             self._lost(view, peer.worker, error)
             return
-        _limit_silence(sock, 0)
+        links.limit_silence(sock, 0)
         self._watch.add(view, peer.worker, sock)
         group.ends.add_outgoing(plan.index_of(peer.worker), sock, is_reader=answer == READS_MEMORY)
         self._listener.happened(LinkOpened(view, peer.worker))
@@ -293,7 +293,7 @@ class Peers:
         def accepted(sock: socket.socket) -> None:
             nonlocal is_accepted
             is_accepted = True
-            _limit_silence(sock, silence_ms)
+            links.limit_silence(sock, silence_ms)
             self._listener.happened(LinkAccepted(view, peer.worker))
 
         while True:
@@ -357,11 +357,6 @@ def _answer(sock: socket.socket, answer: bytes) -> None:
         sock.send(answer)
     except OSError as error:
         logger.debug("event=greeting-unanswered cause=%r", str(error))
-
-
-def _limit_silence(sock: socket.socket, silence_ms: int) -> None:
-    """End the connection if data is unacknowledged for `silence_ms`, which keepalives do not. 0: never."""
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)
 
 
 def _close_in_use(sock: socket.socket) -> None:
