@@ -9,7 +9,8 @@ A member is removed from the view for one of three reasons:
   period.
 * *unreachable*: a pair of members failed to exchange hellos, or their link has been quiet for seconds. A quiet link
   counts at once, without another hello, so a network partition costs one view change instead of two. For the same
-  reason, a worker asks the kernel which links are quiet before it closes them.
+  reason, a worker asks the kernel which links are quiet before it closes them. In larger views, `host_partitions` may
+  wait for more reports.
 
 All times are seconds on the judge's clock, which advances by at most 100 ms per wake-up. So a leader that was itself
 stalled does not mistake others for silent.
@@ -34,6 +35,7 @@ MISSED_S = 1.2 * HEARTBEAT_S
 STALE_S = 2 * HEARTBEAT_S
 GREET_S = HEARTBEAT_S  # a worker that is back exchanges hellos within this time, because peers keep redialing
 SILENCE_S = 2.0
+LARGE_JOB_SILENCE_S = 15.0  # for a large job's leader, which may be overloaded; keepalives find one that is gone in 4 s
 STALL_S = 30.0
 TICK_S = 0.001  # a deadline is checked this long after it expires
 
@@ -56,6 +58,7 @@ class Heard(Generic[S]):
     shrunk_at: float | None = None  # when a waiting worker last lost contact with one that it had reached
     moved_at: float = 0.0  # when a worker's script was last seen to make progress
     longest_s: float = 0.0  # the longest time without progress since the newest step was applied
+    accuses_since: float | None = None  # when it first reported a member of its present view as unreachable
 
 
 def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
@@ -63,9 +66,12 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
     broken = status.broken if isinstance(status, WorkerStatus) else None
     phase = status.phase if isinstance(status, WorkerStatus) else None
     leaving = isinstance(status, WorkerStatus) and status.leaving
+    accuses = now if isinstance(status, WorkerStatus) and status.unreachable else None
     if previous is None:
         since = now if leaving else None
-        return Heard(status, now, now, None if broken is None else now, leaving_since=since, moved_at=now)
+        return Heard(
+            status, now, now, None if broken is None else now, leaving_since=since, moved_at=now, accuses_since=accuses
+        )
     old: WorkerStatus | AgentStatus = previous.status
     if status.sequence <= old.sequence:
         return None
@@ -75,6 +81,8 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
     back_at = now if now - previous.at > MISSED_S else previous.back_at
     shrunk = isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and {*old.reached} - {*status.reached}
     moved_at, longest_s = _progress(previous, status, now)
+    if isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.view == status.view:
+        accuses = previous.accuses_since if old.unreachable and status.unreachable else accuses
     return Heard(
         status,
         now,
@@ -85,6 +93,7 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
         shrunk_at=now if shrunk else previous.shrunk_at,
         moved_at=moved_at,
         longest_s=longest_s,
+        accuses_since=accuses,
     )
 
 
@@ -171,7 +180,7 @@ def silent_at(worker: WorkerId, observed: Observed) -> float:
 
 def is_stale(worker: WorkerId, observed: Observed, now: float) -> bool:
     """Return whether the worker is reported as stopped or its status is older than two heartbeats."""
-    return is_stopped(worker, observed) or now - _last_status_at(worker, observed) > STALE_S
+    return is_stopped(worker, observed) or now - _heard_at(worker, observed) > STALE_S
 
 
 def doubtful_until(worker: WorkerId, observed: Observed, now: float) -> float | None:
@@ -183,7 +192,7 @@ def doubtful_until(worker: WorkerId, observed: Observed, now: float) -> float | 
     if is_stale(worker, observed, now):
         return None
     heard = observed.workers.get(worker)
-    last = _last_status_at(worker, observed)
+    last = _heard_at(worker, observed)
     if heard is None or now - last > MISSED_S:
         return last + STALE_S + TICK_S
     if heard.back_at is not None and now < heard.back_at + GREET_S:
@@ -195,6 +204,12 @@ def steady_since(worker: WorkerId, observed: Observed) -> float:
     """Return the last time the worker changed phase, came back from a missed heartbeat or lost a peer."""
     heard = observed.workers[worker]
     return max(t for t in (heard.phase_since, heard.back_at, heard.shrunk_at) if t is not None)
+
+
+def _heard_at(worker: WorkerId, observed: Observed) -> float:
+    """Return the time of the worker's last status. A new leader's grace applies only if there has been none."""
+    heard = observed.workers.get(worker)
+    return heard.at if heard else observed.leading_since
 
 
 def _last_status_at(worker: WorkerId, observed: Observed) -> float:

@@ -15,7 +15,6 @@ import socket
 import time
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 
 from orch_core import failpoints
@@ -26,7 +25,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import ViewNumber, WorkerId
 from orch_core.dataplane.wire.link_ends import Link
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
-from orch_core.dataplane.wire.tcp_framing import is_silent
+from orch_core.dataplane.wire.tcp_framing import SILENCE_MS, is_silent
 from orch_core.local.peer_memory import Neighbour, Window, reach
 from orch_core.network import links
 from orch_core.network.hosts import leaves_host, to_listen_on
@@ -40,6 +39,7 @@ from orch_core.protocol.worker.member_events import (
     Introduced,
     LinkAccepted,
     LinkOpened,
+    LinkUnanswered,
     LinkWanted,
 )
 from orch_core.protocol.worker.view_plan import Plan
@@ -172,6 +172,14 @@ class Peers:
         """Dial `peer` until it answers or until :meth:`drop`, and add the link to the open group."""
         self._spawn(self._add_link(view, peer), f"dial {peer.worker}", self._views[view])
 
+    def knock(self, view: ViewNumber, peer: ViewMember) -> None:
+        """Dial `peer` until its kernel accepts or until :meth:`drop`, only to learn whether the network works."""
+
+        async def knock() -> None:
+            (await self._connect(view, peer, b"", "")).close()
+
+        self._spawn(knock(), f"knock at {peer.worker}", self._views[view])
+
     def send_vote(self, vote: Vote, addresses: Iterable[str]) -> None:
         """Try once to send `vote` to each address, on a new connection."""
         frame = framed(codec.encode(Greeting(self._token, vote=vote)))
@@ -261,7 +269,7 @@ class Peers:
         while not waves.empty():  # in a small view, that is all
             wave, is_last = waves.get_nowait()
             frame += wave
-        sock = ours.dialled[peer.worker] = await self._connect(view, peer, frame)
+        sock = ours.dialled[peer.worker] = await self._connect(view, peer, frame, self._tls_token)
         self._watch.add(view, peer.worker, sock)
         failpoints.reach("hello-sent", view)
         self._listener.happened(LinkOpened(view, peer.worker))
@@ -279,7 +287,7 @@ class Peers:
         assert opened is not None
         plan, group = opened
         frame = framed(codec.encode(Greeting(self._token, link=(view, plan.me), memory=self._memory)))
-        sock = await self._connect(view, peer, frame)
+        sock = await self._connect(view, peer, frame, self._tls_token, SILENCE_MS)
         try:
             answer = await exactly(sock, len(READS_MEMORY))
         except BaseException as error:
@@ -288,40 +296,59 @@ class Peers:
                 raise
             self._lost(view, peer.worker, error)
             return
+        links.limit_silence(sock, 0)
         self._watch.add(view, peer.worker, sock)
         group.ends.add_outgoing(plan.index_of(peer.worker), sock, is_reader=answer == READS_MEMORY)
         self._listener.happened(LinkOpened(view, peer.worker))
 
-    async def _connect(self, view: ViewNumber, peer: ViewMember, frame: bytes) -> socket.socket:
+    async def _connect(
+        self, view: ViewNumber, peer: ViewMember, frame: bytes, tls_token: str, silence_ms: int = 0
+    ) -> socket.socket:
         """Dial `peer` until `frame` has been sent to it, and return the socket.
 
-        A timeout that is noticed late shows an overloaded host, so the next attempt gets that much longer.
+        A timeout that is noticed late shows an overloaded host, so the next attempt gets that much longer. With
+        `silence_ms`, the connection fails if sent data stays unacknowledged for that long.
         """
-        accepted, timeout_s = partial(self._listener.happened, LinkAccepted(view, peer.worker)), CONNECT_S
+        timeout_s, is_accepted = CONNECT_S, False
+
+        def accepted(sock: socket.socket) -> None:
+            nonlocal is_accepted
+            is_accepted = True
+            links.limit_silence(sock, silence_ms)
+            self._listener.happened(LinkAccepted(view, peer.worker))
+
         while True:
-            due = time.monotonic() + timeout_s
+            due, was_accepted, is_accepted = time.monotonic() + timeout_s, is_accepted, False
             try:
-                return await self._greeted(peer.address, frame, timeout_s, accepted)
+                return await self._greeted(peer.address, frame, timeout_s, tls_token, accepted)
             except ConfigurationError as error:
                 logger.info("event=address-unknown peer=%s address=%s cause=%r", peer.worker, peer.address, str(error))
-                await asyncio.sleep(CONNECT_S)
+                pause_s = CONNECT_S
             except OSError:
-                timeout_s = min(CONNECT_S + 2 * max(0.0, time.monotonic() - due), SLOW_PEER_S)
-                await asyncio.sleep(REDIAL_S)
+                late_s = 0.0 if is_accepted else max(0.0, time.monotonic() - due)
+                timeout_s, pause_s = min(CONNECT_S + 2 * late_s, SLOW_PEER_S), REDIAL_S
+            if was_accepted and not is_accepted:
+                self._listener.happened(LinkUnanswered(view, peer.worker))
+            await asyncio.sleep(pause_s)
 
     async def _deliver(self, address: str, frame: bytes) -> None:
         try:
             async with asyncio.timeout(VOTE_VALID_S):
-                with await self._greeted(address, frame, VOTE_VALID_S) as sock:
+                with await self._greeted(address, frame, VOTE_VALID_S, self._tls_token) as sock:
                     await asyncio.get_running_loop().sock_recv(sock, len(ANSWER))
         except (OSError, ConfigurationError) as error:
             logger.info("event=vote-unsent address=%s cause=%r", address, str(error) or type(error).__name__)
 
     async def _greeted(
-        self, address: str, frame: bytes, timeout_s: float, accepted: Callable[[], None] = lambda: None
+        self,
+        address: str,
+        frame: bytes,
+        timeout_s: float,
+        tls_token: str,
+        accepted: Callable[[socket.socket], None] = lambda sock: None,
     ) -> socket.socket:
         """Connect to `address`, send `frame`, and return the socket. Raises the same errors as `links.dial`."""
-        sock = await links.dial(address, timeout_s, self._tls_token, spares_host=True, connected=accepted)
+        sock = await links.dial(address, timeout_s, tls_token, spares_host=True, connected=accepted)
         try:
             await asyncio.get_running_loop().sock_sendall(sock, frame)
         except BaseException:

@@ -79,6 +79,7 @@ def a_restart_parts_nobody_unheard(play: Play) -> None:
     """The same, but K reports J as unreachable before J counts as silent: a member that was not heard in the view
     stays."""
     _left_to_two_joiners(play, thawed_s=0.3)
+    play.when(play.passes("installed", "w1.2"), play.cut("w1", "w2"), play.later(6.0, play.mend("w1", "w2")))
 
 
 def _left_to_two_joiners(play: Play, *, thawed_s: float) -> None:
@@ -99,7 +100,10 @@ def _left_to_two_joiners(play: Play, *, thawed_s: float) -> None:
 def the_only_holder_stays_although_nobody_reaches_it(play: Play) -> None:
     """Two joining workers reach each other, but not it: it is in most of the broken pairs, and must stay."""
     _joined_by_two(play)
-    play.when(lambda: {"w1.2", "w2.2"} <= set(play.view()), play.cut("w0", "w1"), play.cut("w0", "w2"))
+    play.when(
+        lambda: play.has_members(3)() and "w1.2" in play.view() and play.cluster_state.formed_members == ("w0.1",),
+        *(play.cut("w0", "w1"), play.cut("w0", "w2")),
+    )
 
     def accused() -> bool:
         return all(play.living(w) and "w0.1" in play.worker(w).member.unreachable for w in ("w1.2", "w2.2"))
@@ -151,6 +155,7 @@ def the_only_holder_is_stale_when_accused(play: Play) -> None:
     """It must stay, and evicting the joining worker would not help: the one that could go on then does not answer."""
     play.when(play.applies("w0.1", 2), play.scale(2))
     play.when(play.has_members(2), play.stop("w0.1"), play.later(1.5, play.thaw("w0.1")))
+    play.when(play.has_members(2), play.cut("w0", "w1"), play.later(1.5, play.mend("w0", "w1")))
     _joined_in_its_absence(play)
 
 
@@ -222,3 +227,24 @@ def the_last_holder_may_take_its_time(play: Play) -> None:
     """Nobody waits for a single member, however long its pass takes: it holds the state, and is not killed."""
     play.when(play.applies("w0.1", 4), play.busy("w0.1"), play.reached, play.later(8.0, play.thaw("w0.1")))
     play.expect("it is not killed", lambda: play.worker("w0.1").exit_code == 0)
+
+
+@scenario(shards=3, steps=4, pass_s=0.5, stateful=False)
+def a_member_dies_while_the_others_compute(play: Play) -> None:
+    """The passes that are under way stay with their workers, although they have not ended when the next view begins."""
+    play.when(play.applies("w0.1", 1), play.later(0.1, play.kill("w0.1"), play.reached))
+
+
+@scenario(workers=2, steps=6, stateful=False)
+def a_view_ends_between_a_barrier_and_its_step(play: Play) -> None:
+    """A member has all parts, and gets a core again only after its hello has said that it has not applied the step."""
+    ends = play.later(0.1, play.reset("w0", "w1"), play.reached)
+    play.at_point("w1.1", "barrier part sent", play.applies("w1.1", 1), play.stall("w1.1"), ends)
+
+
+@scenario(workers=2, shards=12, steps=10, pass_s=0.002, stateful=False)
+def changing_speeds_do_not_make_the_assignment_flap(play: Play) -> None:
+    """One member is slow, then the other, and then the first one again."""
+    slow = play.simulation.swarm.slow
+    for step, place in ((1, "w0"), (3, "w1"), (5, "w0")):
+        play.when(play.applies("w0.1", step), slow.clear, partial(slow.update, {SlotId(place): 8.0}), play.reached)
