@@ -35,7 +35,8 @@ def after_step(*_):
     arm()
     if rank == "1" and (controls / "stop").exists():
         run.stop()
-    time.sleep(0.15)  # keeps the number of steps small while processes start
+    if run._session.steps.work.passes:  # a joiner catches up without pauses
+        time.sleep(0.15)  # keeps the number of steps small while processes start
 
 
 (controls / f"{name}.pid").write_text(str(os.getpid()))

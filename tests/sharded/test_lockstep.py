@@ -7,6 +7,7 @@ expensive, so each suffers many faults.
 import json
 import os
 import random
+import secrets
 import signal
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_core.protocol.worker.catch_up import feeder_for
 from orch_core.testing import netns
 from orch_core.testing.live import HANG_S, LiveJob, members, run_job
 
@@ -45,6 +47,11 @@ class Job(LiveJob):
     def _is_whole(self, status):
         ids = {row["id"] for row in members(status)}
         return len(ids) == len(status["view"]["members"] if ids else ()) == self.count and is_formed(status)
+
+    def feeder_after(self, victim):
+        """Return the member that the successor of `victim` will ask for the state."""
+        view = self.wait_members(self.count)["view"]
+        return feeder_for(victim, [member["worker"] for member in view["members"]], ())
 
     def send(self, worker, rank, number=signal.SIGKILL):
         self.kill(int((self.controls / f"{worker}.{rank}.pid").read_text()), number)
@@ -114,7 +121,8 @@ def test_a_process_of_a_member_dies_at_every_failpoint(tmp_path, rank):
             job.arm(victim, rank, point)
             job.wait_replaced(victim)
         for point in ["state-half-sent", "hello-sent"]:
-            feeder, _, victim = job.whole()  # w2 asks w0 for the state
+            victim = job.whole()[2]
+            feeder = job.feeder_after(victim)
             job.arm(feeder, rank, point)
             job.until("it is armed", lambda: not any(job.controls.glob("*.failpoints")))
             job.send(victim, rank)
@@ -166,8 +174,8 @@ def test_processes_die_at_random_moments(tmp_path, kills, processes, args):
 def test_a_joiner_whose_feeder_dies_catches_up_from_another_member(tmp_path):
     with Job(tmp_path) as job:
         for rank in (0, 1):
-            feeder, _, victim = job.whole()
-            joiner = successor(victim)
+            victim = job.whole()[2]
+            feeder, joiner = job.feeder_after(victim), successor(victim)
             job.arm(joiner, 0, "applied", "sleep:5000")  # it goes on receiving, but cannot be admitted
             job.send(victim, rank)
             job.until("it follows", lambda joiner=joiner: job.logged(f"event=follows worker={joiner}"))
@@ -222,7 +230,7 @@ def test_an_exception_in_one_process_ends_the_job_with_its_own_message(tmp_path,
 def test_a_job_on_two_hosts_with_tls_survives_a_death_and_a_partition(tmp_path):
     controls = tmp_path / "controls"
     controls.mkdir()
-    (tmp_path / "token").write_text("secret of a test\n")
+    (tmp_path / "token").write_text(secrets.token_hex(16))
 
     def orch(host, home, *argv, **options):
         env = {**os.environ, "CONTROLS": str(controls), "OMP_NUM_THREADS": "1", "ORCH_HOME": str(tmp_path / home)}
