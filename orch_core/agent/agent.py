@@ -159,6 +159,7 @@ class Agent:
                 self._curves,
                 self,
                 () if part is None else inherited(part.cluster_state, self._reporter.agent, time.monotonic()),
+                shows_all_ranks=sends is not None,
             )
         self._closing = Closing(job.spec.grace_s, leaders.values(), part is not None, time.monotonic())
         events = EventLog(folder.path / "events.jsonl", display.announce)

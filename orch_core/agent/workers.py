@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, assert_never
 
-from orch_core.agent.cluster.launcher_factory import SUBMITTED_FROM
 from orch_core.agent.device_reports import DeviceReports, check_timeout_s
 from orch_core.agent.folder import JobFolder
 from orch_core.agent.report.curve_keeper import CurveKeeper
@@ -62,7 +61,8 @@ logger = logging.getLogger(__name__)
 class Workers:
     """The worker processes on this host. `processes` lists the incarnations that the agent already knows at startup.
 
-    This is the :class:`~orch_core.agent.worker_group.GroupOwner` of each worker.
+    This is the :class:`~orch_core.agent.worker_group.GroupOwner` of each worker. Only local rank 0's output is displayed,
+    except with `shows_all_ranks`: the submitting host takes all logs from the output of an agent that it has launched.
     """
 
     def __init__(
@@ -78,8 +78,10 @@ class Workers:
         curves: CurveKeeper,
         supervisor: Supervisor,
         processes: tuple[Process, ...] = (),
+        *,
+        shows_all_ranks: bool = False,
     ) -> None:
-        self.processes = processes
+        self.processes, self._shows_all_ranks = processes, shows_all_ranks
         self._folder, self._job, self._program, self._environment = folder, job, program, environment
         self._spawner, self._pump, self._fork_server = spawner, pump, fork_server
         self._reporter, self._curves, self._supervisor = reporter, curves, supervisor
@@ -255,8 +257,7 @@ class Workers:
         self._supervisor.failed(Failure(group.worker, "configuration", str(error), exit_code=2), own=True)
 
     def open_log(self, process: str) -> int:
-        # A launched agent's output is no terminal: the submitting host takes all logs from it.
-        shown = not worker_and_local_rank(process)[1] or SUBMITTED_FROM in self._environment
+        shown = self._shows_all_ranks or not worker_and_local_rank(process)[1]
         try:
             return self._pump.open(process, self._folder.log_of(process), shown=shown)
         except OSError as error:
