@@ -1,0 +1,36 @@
+"""The arithmetic of regions, compared with numpy's indexing."""
+
+import numpy as np
+from hypothesis import given
+from hypothesis import strategies as st
+
+from orch_core.checkpoints.regions import Box, is_partition, runs
+
+SIDE = 4
+RANGES = st.tuples(st.integers(0, SIDE), st.integers(0, SIDE)).map(sorted)
+
+
+def box(ranges):
+    return Box(tuple(low for low, _ in ranges), tuple(high - low for low, high in ranges))
+
+
+@given(st.lists(st.tuples(RANGES, RANGES), max_size=3))
+def test_runs_copy_exactly_the_common_elements(dimensions):
+    whole = np.arange(SIDE ** len(dimensions)).reshape([SIDE] * len(dimensions))
+    sides = [[pair[side] for pair in dimensions] for side in (0, 1)]
+    source, target = (whole[tuple(slice(*bounds) for bounds in side)].reshape(-1) for side in sides)
+    copied = np.full_like(target, -1)
+    for begin, to, length in runs(*map(box, sides)):
+        copied[to : to + length] = source[begin : begin + length]
+    assert copied.tolist() == np.where(np.isin(target, source), target, -1).tolist()
+
+
+def test_whole_rows_are_one_run():
+    assert [*runs(Box((2, 0), (3, 5)), Box.around((9, 5)))] == [(0, 10, 15)]
+
+
+def test_a_partition_has_no_gap_overlap_or_excess():
+    first = Box((0,), (2,))
+    assert is_partition([first, Box((2,), (2,))], (4,))
+    for other in (Box((2,), (1,)), Box((1,), (2,)), Box((3,), (2,)), Box((2, 0), (2, 1))):
+        assert not is_partition([first, other], (4,))

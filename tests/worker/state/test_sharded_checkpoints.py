@@ -1,0 +1,292 @@
+"""Checkpoints of workers with several processes, without a running job: the processes are objects in one program."""
+
+import errno
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing import Pipe
+from types import SimpleNamespace
+
+import pytest
+import safetensors.torch
+import torch
+
+from orch_core.checkpoints import exports, manifests, tensors
+from orch_core.contracts.cluster_state import Cause, Training, View, ViewMember
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_core.local import local_ranks
+from orch_core.protocol.checkpoint.part_writers import News, alone
+from orch_core.protocol.checkpoint.retention import Rule
+from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker.view_plan import make_plan
+from orch_core.testing.checkpoint import MemoryStore
+from orch_core.worker.checkpoint import part_writer, storage_format
+from orch_core.worker.checkpoint.storage_format import load
+from orch_core.worker.checkpoint.writer import Checkpoints, Policy
+from orch_core.worker.state.snapshot import Snapshot
+from orch_core.worker.state.training_progress import History
+
+FACTS = {"job": "test", "started_at": 1.5, "seed": 7}
+WORKERS = ("w0.1", "w1.1")
+WHOLE = {
+    "rows": torch.arange(1001.0 * 8).view(1001, 8),
+    "columns": torch.arange(30 * 7 * 2).view(30, 7, 2).to(torch.bfloat16),
+    "one": torch.tensor(
+        [3.0 + 1j], dtype=torch.complex128
+    ),  # later local shards are empty; safetensors lacks the dtype
+    "copied": torch.arange(6.0),  # every rank holds all of it
+    "buffer": torch.tensor(5),
+}
+DIMENSION = {"rows": 0, "columns": 1, "one": 0, "copied": None}
+HANG_S = 20
+
+
+class Sharded:
+    """As much of a DTensor as checkpoints use."""
+
+    full_tensor, placements, device_mesh = None, (), SimpleNamespace(shape=())
+
+    def __init__(self, whole, dimension, rank, size):
+        self.shape, self.offsets, self._local_tensor = whole.shape, [0] * whole.dim(), whole
+        if dimension is not None:
+            each = -(-whole.shape[dimension] // size)
+            start = self.offsets[dimension] = min(rank * each, whole.shape[dimension])
+            self._local_tensor = whole.narrow(dimension, start, min(each, whole.shape[dimension] - start))
+
+    def __create_chunk_list__(self):
+        return [self]
+
+
+class Store(MemoryStore):
+    """A store that counts the bytes read, and is full for keys that contain `refuses`."""
+
+    refuses, read = None, 0
+
+    def put(self, key, data):
+        if self.refuses is not None and self.refuses in key:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        super().put(key, data)
+
+    def get(self, key, start=0, stop=None):
+        data = super().get(key, start, stop)
+        self.read += len(data) * key.endswith(".safetensors")
+        return data
+
+
+class Process:
+    """One process of a worker, with a record of what it reports."""
+
+    def __init__(self, me, workers, ranks, store):
+        self.me, self.workers, self.news, self.saved, self.unsaved = me, workers, News(0, workers), [], []
+        self.parameters = {name: Sharded(WHOLE[name], at, ranks.rank, ranks.size) for name, at in DIMENSION.items()}
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(local_ranks, "_current", ranks)
+            self.checkpoints = Checkpoints(lambda: store, Policy(FACTS, Rule(2)), self.tell, lambda: self.news)
+
+    def tell(self, *, saved=None, unsaved=None, warnings=()):
+        self.saved += [saved] if saved else []
+        self.unsaved += [unsaved] if unsaved else []
+
+    def start(self):
+        self.checkpoints.open()
+        prepared = SimpleNamespace(names=[*self.parameters], parameters=[*self.parameters.values()])
+        self.checkpoints.start([*WHOLE], prepared, models=[{name: name for name in WHOLE}])
+        view = View(1, tuple(ViewMember(worker, "") for worker in self.workers), Cause.START, "", 0, 0.0)
+        self.checkpoints.enter_view(make_plan(view, self.me, dict.fromkeys(self.workers, Position(0)), 2))
+
+    def model(self, plus=0):
+        local = {name: value._local_tensor + plus for name, value in self.parameters.items()}
+        return {**local, "buffer": WHOLE["buffer"] + plus}
+
+    def snapshot(self, step, plus=0):
+        header = {"requires_grad": [True] * 4, "grads": [None] * 4, "optimizers": [], "others": {}, "others_from": 5}
+        history = History(Cursor(2, epoch=1, samples=40), ((0, 2),), Training(3, 20, 10))
+        state = Blob(header, [*self.model(plus).values()])
+        return Snapshot(step, history, 0, 0, None, "", "", {}, (), state, Blob({"kinds": []}))
+
+    def save(self, step, order):
+        self.checkpoints.decide(order, 1, step)
+        self.checkpoints.begin(step, lambda: self.snapshot(step), None)
+
+    def read(self):
+        return self.checkpoints.read([], self.model(), lambda *_: self.like())
+
+    def like(self):
+        return {f"model/{name}": value for name, value in self.parameters.items()}
+
+
+def together(act, processes):
+    with ThreadPoolExecutor(len(processes)) as pool:
+        return [*pool.map(act, processes)]
+
+
+def wait_until(truth):
+    deadline = time.monotonic() + HANG_S
+    while not truth():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
+
+
+@pytest.fixture
+def store(monkeypatch):
+    monkeypatch.setattr(storage_format, "PIECE", 512)
+    monkeypatch.setattr(part_writer, "POLL_S", 0.005)
+    return Store()
+
+
+@pytest.fixture
+def job(store):
+    """Yield a factory for the started processes of all workers, in the order of workers and local ranks."""
+    made, channels = [], []
+
+    def make(workers=2, size=2, change=lambda _: None):
+        processes = []
+        for me in WORKERS[:workers]:
+            pipes = [Pipe() for _ in range(size - 1)]
+            channels.extend(end for pipe in pipes for end in pipe)
+            for rank, ends in enumerate([[pipe[0] for pipe in pipes], *([pipe[1]] for pipe in pipes)]):
+                processes.append(Process(me, WORKERS[:workers], local_ranks.LocalRanks(rank, size, ends), store))
+        made.extend(processes)
+        change(processes)
+        together(Process.start, processes)
+        return processes
+
+    yield make
+    for process in made:
+        process.news = News(99, ())
+    together(lambda process: process.checkpoints.close(), made)
+    for channel in channels:
+        channel.close()
+
+
+def save(processes, step, order):
+    for process in processes:
+        process.save(step, order)
+    wait_until(lambda: len(processes[0].saved) == order and not any(len(p.checkpoints._queue) for p in processes))
+    return processes[0].saved[-1][0]
+
+
+def assert_same(one, other):
+    torch.testing.assert_close(dict(one), dict(other), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("writers", "readers"), [(2, 2), (2, 4), (3, 2), (3, 1), (1, 3)])
+def test_each_process_reads_its_local_shards_however_they_were_written(job, store, writers, readers):
+    name = save(job(size=writers), 5, 1)
+    assert manifests.read(store, name)["format"] == (1 if writers == 1 else 2)
+    assert_same(load(store, name).model, WHOLE)
+    processes = job(1, readers)
+    for process, stored in zip(processes, together(Process.read, processes), strict=True):
+        assert_same(stored.model, process.model())
+
+
+def test_nothing_is_written_twice_and_a_process_reads_about_its_share(job, store):
+    name = save(job(), 5, 1)
+    size = sum(tensor.nbytes for tensor in WHOLE.values())
+    assert sum(t.end - t.begin for _, part in tensors.parts(store, manifests.read(store, name)) for t in part) == size
+    for process in job(1, 4):
+        store.read = 0
+        load(store, name, lambda *_, process=process: process.like())
+        assert store.read < 0.4 * size
+
+
+def test_a_checkpoint_counts_only_with_the_files_of_all_ranks(job, store):
+    *others, late = job()
+    for process in others:
+        process.save(5, 1)
+    wait_until(lambda: sum(key.endswith(".json") for key in store.list("")) >= 3)
+    assert not manifests.found(store)
+    late.save(5, 1)
+    wait_until(lambda: others[0].saved)
+    assert_same(load(store, *manifests.found(store)).model, WHOLE)
+    assert not any(process.saved for process in (*others[1:], late))
+
+
+def test_a_full_disk_for_one_rank_is_reported_and_old_checkpoints_are_deleted(job, store):
+    processes = job(1)
+    store.refuses = "rank-1"
+    for process in processes:
+        process.save(4, 1)
+    wait_until(lambda: processes[1].unsaved)
+    processes[0].news = News(2, WORKERS)  # the leader orders the next one
+    wait_until(lambda: not any(len(process.checkpoints._queue) for process in processes))
+    assert not manifests.found(store)
+    store.refuses, processes[0].saved = None, [None]
+    names = [save(processes, step, step - 3) for step in (5, 6, 7)]
+    assert {key.partition("/")[0] for key in store.list("")} == {*names[1:]}
+
+
+@pytest.mark.parametrize("dead", [0, 1])
+def test_a_survivor_writes_what_a_dead_member_has_left_of_the_last_checkpoint(job, store, dead):
+    processes = job()
+    half_done = processes[2 * dead + 1]  # its rank 0 has died first
+    half_done.checkpoints.end(1, lambda: half_done.snapshot(9))
+    wait_until(lambda: any(key.endswith(".json") for key in store.list("")))
+    half_done.checkpoints.close(0)
+    survivors = [process for process in processes if process.me != WORKERS[dead]]
+    for process in survivors:
+        process.news = News(0, (process.me,))
+        process.checkpoints.end(1, lambda process=process: process.snapshot(9))
+    together(lambda process: process.checkpoints.close(), survivors)
+    assert_same(load(store, survivors[0].saved[0][0]).model, WHOLE)
+    assert not any(process.unsaved for process in survivors)
+
+
+def test_two_states_under_one_name_are_not_mixed(job, store):
+    first, second = processes = job(1)
+    name = save(processes, 5, 1)
+    first.checkpoints.end(1, lambda: first.snapshot(5, plus=1))
+    wait_until(lambda: any(key.endswith("save-2.rank-0.json") for key in store.list("")))
+    assert_same(load(store, name).model, WHOLE)
+    second.checkpoints.end(1, lambda: second.snapshot(5, plus=1))
+    first.checkpoints.close()
+    assert_same(load(store, name).model, {key: value + 1 for key, value in WHOLE.items()})
+    assert not any("save-1" in key for key in store.list(""))
+
+
+def test_a_worker_that_must_exit_saves_alone(job, store):
+    def save_alone(process):
+        return process.checkpoints.save_alone(alone(process.me, 1), lambda: process.snapshot(5))
+
+    name, _ = together(save_alone, job()[2:])
+    assert_same(load(store, name).model, WHOLE)
+
+
+@pytest.mark.parametrize("where", [20, -1])
+def test_all_ranks_skip_a_checkpoint_that_is_damaged_for_one(job, store, where):
+    processes = job(1)
+    older, newer = save(processes, 5, 1), save(processes, 6, 2)
+    data = bytearray(store.objects[key := f"{newer}/part-0-of-1.save-2.rank-1.safetensors"])
+    data[where] ^= 1
+    store.objects[key] = bytes(data)
+    assert [stored.name for stored in together(Process.read, processes)] == [older, older]
+    with pytest.raises(MalformedMessage, match="damaged"):
+        tensors.check(store, manifests.read(store, newer))
+
+
+def test_a_manifest_that_lacks_a_local_shard_is_refused(job, store):
+    name = save(job(1), 5, 1)
+    manifest = manifests.read(store, name)
+    store.put(f"{name}/manifest.json", json.dumps({**manifest, "parts": manifest["parts"][:1]}).encode())
+    with pytest.raises(MalformedMessage, match="do not add up"):
+        load(store, name)
+
+
+def test_a_sharding_with_gaps_is_refused_before_training(job):
+    def change(processes):
+        processes[1].parameters["rows"].offsets[0] -= 1
+
+    with pytest.raises(ConfigurationError, match="parameter rows is sharded in a way"):
+        job(1, change=change)
+
+
+def test_exports_have_whole_tensors(job, store, tmp_path):
+    manifest = manifests.read(store, save(job(size=3), 5, 1))
+    exports.write_file(store, manifest, tmp_path / "file", lambda _: None)
+    exports.write_folder(store, manifest, tmp_path / "hf", lambda _: None, shard_bytes=900)
+    files = [*map(safetensors.torch.load_file, (tmp_path / "hf").glob("*.safetensors"))]
+    assert len(files) > 1
+    for found in (safetensors.torch.load_file(tmp_path / "file"), {k: v for file in files for k, v in file.items()}):
+        assert_same(found, {**WHOLE, "one": torch.view_as_real(WHOLE["one"])})
