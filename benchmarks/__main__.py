@@ -99,6 +99,7 @@ BENCHMARKS = (
     Benchmark("scale-64", "scale.py", "--only jobs --workers 64", None),
     Benchmark("scale-1024", "scale.py", "--only decide stand-ins displays", None),
     Benchmark("scale-calculated", "scale.py", "--only calculated", None),
+    Benchmark("sharded_exports", "sharded_exports.py", "", None),
     Benchmark("raft_commit", "raft_commit.py", "--deaths 10", "--deaths 3"),
     Benchmark("telemetry", "telemetry.py", "--rounds 4", "--rounds 1 --seconds 5 --limit 5"),
     Benchmark("dashboard_overhead", "telemetry.py", "--dashboard --workers 2 --rounds 4", None),

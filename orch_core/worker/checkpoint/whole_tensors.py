@@ -7,6 +7,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+import torch
+
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.local.local_ranks import LocalRanks
 from orch_core.worker.state import local_shards
@@ -72,7 +74,8 @@ class _PlainPickler(pickle.Pickler):
 
 
 def _may_exist() -> bool:
-    return "torch.distributed.tensor" in sys.modules
+    """Return whether the script may have DTensors. Otherwise its objects are not inspected at all."""
+    return "torch.distributed.tensor" in sys.modules and torch.distributed.is_initialized()
 
 
 def _firsts(sharded: list[Any]) -> list[int]:

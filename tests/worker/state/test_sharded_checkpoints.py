@@ -14,7 +14,7 @@ import torch
 from orch_core.checkpoints import exports, manifests, tensors
 from orch_core.contracts.cluster_state import Cause, Training, View, ViewMember
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.errors import ConfigurationError, LoopError, MalformedMessage
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.local import local_ranks
 from orch_core.protocol.checkpoint.part_writers import News, alone
@@ -22,7 +22,8 @@ from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.sharding.shard_assignment import Position
 from orch_core.protocol.worker.view_plan import make_plan
 from orch_core.testing.checkpoint import MemoryStore
-from orch_core.worker.checkpoint import part_writer, storage_format
+from orch_core.worker.checkpoint import part_writer, storage_format, whole_tensors
+from orch_core.worker.checkpoint.save_file_once import FileSaver
 from orch_core.worker.checkpoint.storage_format import load
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
 from orch_core.worker.state.snapshot import Snapshot
@@ -290,3 +291,17 @@ def test_exports_have_whole_tensors(job, store, tmp_path):
     assert len(files) > 1
     for found in (safetensors.torch.load_file(tmp_path / "file"), {k: v for file in files for k, v in file.items()}):
         assert_same(found, {**WHOLE, "one": torch.view_as_real(WHOLE["one"])})
+
+
+def test_run_save_refuses_a_sharded_tensor_that_it_cannot_gather(tmp_path, monkeypatch):
+    monkeypatch.setattr(whole_tensors, "_may_exist", lambda: True)
+    with pytest.raises(ConfigurationError, match=r"save model\.state_dict\(\)"):
+        FileSaver(None).save(tmp_path / "model.pt", SimpleNamespace(weight=Sharded(WHOLE["rows"], 0, 0, 2)), 0)
+    assert not any(tmp_path.iterdir())
+
+
+def test_run_save_does_not_wait_forever_for_a_rank_that_is_elsewhere(monkeypatch):
+    monkeypatch.setattr(whole_tensors, "OTHERS_WITHIN_S", 0.01)
+    mine, theirs = Pipe()
+    with mine, theirs, pytest.raises(LoopError, match="all processes of a worker must call it"):
+        whole_tensors.meet(local_ranks.LocalRanks(0, 2, [mine]), "model.pt", [])
