@@ -105,17 +105,18 @@ def test_a_plain_fsdp_script_loads_the_export(tmp_path):
 @pytest.mark.thorough
 def test_a_job_survives_the_death_of_all_workers_and_saves_its_state_on_sigterm(tmp_path):
     with job(tmp_path, workers=2, options=["--checkpoint-every", "5"]) as running:
-        running.wait_members(2)
         running.until("a checkpoint", lambda: any((tmp_path / "store").rglob("manifest.json")))
         for number in (signal.SIGKILL, signal.SIGTERM):
-            before = running.wait_settled(2)
-            running.wait_step(running.wait("a status", bool)["step"] + 7)
+            before = {row["id"] for row in members(running.wait_members(2))}
+            running.wait_step(running.wait("a status", bool)["step"] + 2)
+            lost = running.wait("a status", bool)["lost_steps"]
             for worker in before:
                 running.kill_worker(worker, number)
             running.wait("new workers", lambda status, before=before: is_replaced(status, before))
         running.wait_step(running.wait("a status", bool)["step"] + 2)
         running.orch("stop")
         stopped = summary_of(running)
+    assert stopped["lost_steps"] == lost, "SIGTERM has cost steps"
     steps = stopped["steps"] + 5
     resumed = train(tmp_path, steps, options=["--resume"])
     assert resumed["resumed_at"] == stopped["steps"]

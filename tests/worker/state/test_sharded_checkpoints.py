@@ -26,6 +26,7 @@ from orch_core.worker.checkpoint import part_writer, storage_format, whole_tenso
 from orch_core.worker.checkpoint.save_file_once import FileSaver
 from orch_core.worker.checkpoint.storage_format import load
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
+from orch_core.worker.state import local_shards
 from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.state.training_progress import History
 
@@ -55,9 +56,6 @@ class Sharded:
             each = -(-whole.shape[dimension] // size)
             start = self.offsets[dimension] = min(rank * each, whole.shape[dimension])
             self._local_tensor = whole.narrow(dimension, start, min(each, whole.shape[dimension] - start))
-
-    def __create_chunk_list__(self):
-        return [self]
 
 
 class Store(MemoryStore):
@@ -132,6 +130,7 @@ def wait_until(truth):
 
 @pytest.fixture
 def store(monkeypatch):
+    monkeypatch.setattr(local_shards, "local_offsets", lambda tensor: tuple(tensor.offsets))
     monkeypatch.setattr(storage_format, "PIECE", 512)
     monkeypatch.setattr(part_writer, "POLL_S", 0.005)
     return Store()
