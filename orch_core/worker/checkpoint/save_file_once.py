@@ -55,8 +55,8 @@ class FileSaver:
         if sharded := whole_tensors.sharded_in(obj):
             whole_tensors.meet(ranks, str(target), sharded)
         with nullcontext() if sharded and ranks.rank else self._turn(target, call) as mark:
-            if sharded and ranks.decided("run.save() of whole tensors", lambda: mark is not None):
-                obj = whole_tensors.gathered(ranks, obj, sharded)
+            if sharded:
+                obj = whole_tensors.gathered(ranks, obj, sharded, is_wanted=mark is not None)
             if mark is not None:
                 _write(target, obj, mark)
 

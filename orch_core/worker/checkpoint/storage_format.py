@@ -78,6 +78,7 @@ class Part:
     rank: int = 0  # the local rank of the process that writes `tensors`
     ranks: int = 1  # the processes of each member
     offsets: Mapping[str, Sequence[int]] = field(default_factory=dict)  # of each local shard in its whole tensor
+    alone: int = 0  # counts a worker's attempts to save the state by itself before it exits; 0: this is not one
 
     @property
     def is_first(self) -> bool:
@@ -101,7 +102,8 @@ class Part:
 
     def key(self, index: int, kind: str, rank: int | None = None) -> str:
         """Return the store key of part `index` with the file extension `kind`, for local rank `rank` or this one."""
-        process = f".save-{self.save_number}.rank-{self.rank if rank is None else rank}" if self.ranks > 1 else ""
+        save = f"alone-{self.alone}" if self.alone else f"save-{self.save_number}"
+        process = f".{save}.rank-{self.rank if rank is None else rank}" if self.ranks > 1 else ""
         return f"{self.name}/part-{index}-of-{self.writers.count}{process}.{kind}"
 
 

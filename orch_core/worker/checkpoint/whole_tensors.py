@@ -39,13 +39,15 @@ def meet(ranks: LocalRanks, path: str, sharded: list[Any]) -> None:
         raise LoopError(ALL_MUST_CALL)
 
 
-def gathered(ranks: LocalRanks, obj: Any, sharded: list[Any]) -> Any:
+def gathered(ranks: LocalRanks, obj: Any, sharded: list[Any], *, is_wanted: bool) -> Any:
     """On rank 0, return `obj` with whole CPU tensors in place of the DTensors `sharded`. All ranks must call this.
 
-    The device holds one whole tensor at a time. Tied weights stay tied.
+    The device holds one whole tensor at a time. Tied weights stay tied. Returns None unless rank 0 passes `is_wanted`.
     """
     # Rank 0 decides which are tied: the empty local shards of later ranks all have the same address.
-    firsts = ranks.decided("run.save() of tied weights", lambda: _firsts(sharded))
+    firsts = ranks.decided("run.save() of whole tensors", lambda: _firsts(sharded) if is_wanted else [])
+    if not firsts:
+        return None
     whole = {}
     for index in sorted({*firsts}):
         tensor = local_shards.whole(sharded[index])

@@ -103,6 +103,7 @@ class Checkpoints:
         self._newest: tuple[int, Part] | None = None  # the global step of the newest part, and the part without tensors
         self._stopped = False
         self._is_mean = False
+        self._times_alone = 0  # calls of `save_alone` that have built a part
 
     def open(self) -> int:
         """Start the writer thread. Return an id that is equal for members with the same store, or 0 if none works."""
@@ -168,6 +169,8 @@ class Checkpoints:
             awaits_epoch: The next state that can be saved is the start of an epoch. A stopped job resumes there, so
                 such a state is saved, too, if that is cheap.
         """
+        if self._ranks.rank:  # rank 0 decides, since it may be the only one that logs; the others can only refuse
+            return self._agreement.willing(heard, free=self._queue.is_free, wants=True)
         measured = self.measures.waits or (ends_epoch and self.measures.after_epochs)
         measured = measured or (evaluates and self._policy.keep.best is not None and self._part_at(steps) is None)
         due = self._schedule.is_due(steps, ends_epoch=ends_epoch, awaits_epoch=awaits_epoch)
@@ -303,7 +306,8 @@ class Checkpoints:
             assert self._connection.store is not None
             return "" if self._newest is None else _stored(self._connection.store, self._newest[1].name)
         part, size = self._part_of(writers, snapshot())
-        part = replace(part, last=True)
+        self._times_alone += 1
+        part = replace(part, last=True, alone=self._times_alone)
         assert self._connection.store is not None
         if shares and _is_written_by_another(self._connection.store, part.name):
             return part.name

@@ -59,9 +59,13 @@ class Sharded:
 
 
 class Store(MemoryStore):
-    """A store that counts the bytes read, and is full for keys that contain `refuses`."""
+    """A store that counts listings and the bytes read, and is full for keys that contain `refuses`."""
 
-    refuses, read = None, 0
+    refuses, read, listed = None, 0, 0
+
+    def list(self, prefix):
+        self.listed += 1
+        return super().list(prefix)
 
     def put(self, key, data):
         if self.refuses is not None and self.refuses in key:
@@ -252,6 +256,28 @@ def test_a_worker_that_must_exit_saves_alone(job, store):
 
     name, _ = together(save_alone, job()[2:])
     assert_same(load(store, name).model, WHOLE)
+
+
+def test_what_a_failed_attempt_to_save_alone_has_left_does_not_complete_the_last_checkpoint(job, store):
+    first, second = processes = job(1)
+    store.refuses = "rank-0"
+    together(
+        lambda process: process.checkpoints.save_alone(alone(process.me, 1), lambda: process.snapshot(5)), processes
+    )
+    store.refuses, listed = None, store.listed
+    first.checkpoints.end(1, lambda: first.snapshot(5, plus=1))
+    wait_until(lambda: store.listed > listed + 5 or first.saved)  # it is polling for the other file
+    assert not manifests.found(store)
+    second.checkpoints.end(1, lambda: second.snapshot(5, plus=1))
+    first.checkpoints.close()
+    assert_same(load(store, first.saved[0][0]).model, {key: value + 1 for key, value in WHOLE.items()})
+
+
+def test_rank_0_decides_whether_a_checkpoint_is_wanted(job):
+    first, second = (process.checkpoints for process in job(1))
+    assert min(first.willing(0), second.willing(0)) == 0
+    first.measures.waits = True  # only rank 0 has logged the metric of --keep-best
+    assert min(first.willing(0), second.willing(0)) == 1
 
 
 @pytest.mark.parametrize("where", [20, -1])
