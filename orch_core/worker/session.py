@@ -98,6 +98,7 @@ class Session:
         self._summary = SummaryFile(setting)
         self._announced = False
         self._begun = False
+        self._agreed_start: tuple[tuple[str, ...], GlobalStep] | None = None
         self.at_script_end: list[Callable[[], None]] = []  # called if the script ends without an exception
 
     @classmethod
@@ -130,6 +131,8 @@ class Session:
                 self.guard.check()
             if seeds:
                 self.seed_all()
+            if (ranks := local_ranks.current()).size > 1:  # `run.step` must be equal on all, and may be read on one
+                self._agreed_start = ranks.decided("orch.init()", self._read_start)
             self._bridge.tell(doing="building the model")
 
     def seed_all(self) -> None:
@@ -161,11 +164,15 @@ class Session:
 
     def _begins_with(self) -> GlobalStep:
         """Return the job's step before this worker has received any state, so that progress bars can start there."""
+        names, step = self._agreed_start or self._read_start()
+        return self._checkpoints.first_step(names) if names else step
+
+    def _read_start(self) -> tuple[tuple[str, ...], GlobalStep]:
+        """Return the checkpoints from which the job resumes, if any, and otherwise the step at which it stands."""
         if not self._bridge.job_runs():
-            return GlobalStep(0)
+            return (), GlobalStep(0)
         with self._bridge as stepper:
-            names = stepper.restore
-        return self._checkpoints.first_step(names) if names else self._bridge.stands_at
+            return stepper.restore, self._bridge.stands_at
 
     @property
     def is_main(self) -> bool:

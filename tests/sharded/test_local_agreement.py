@@ -8,12 +8,16 @@ from multiprocessing import Pipe
 import pytest
 
 from orch_core.contracts.errors import LoopError, ViewBroken
+from orch_core.contracts.job import JobSpec
 from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.step.barrier import BarrierPart
+from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.wire.peer_links_poll_loop import LinkLost
 from orch_core.local import local_ranks
 from orch_core.local.local_ranks import LocalRanks
 from orch_core.worker.step.local_agreement import LocalAgreement, merged
+from orch_core.worker.view.lockstep_bridges import OtherRankBridge
+from orch_core.worker.view.shared_thread_state import ARRIVED_BYTES
 
 PART = BarrierPart(0, (0,))
 
@@ -91,6 +95,22 @@ def test_a_barrier_part_shows_what_only_another_rank_knows():
     part = merged([first, same])
     assert (part.presence, part.saves, part.inexact) == (0b11, 4, "why")
     assert [a == b for a, b in zip(part.digests, merged([first, drifted]).digests, strict=True)] == [True, False]
+
+
+def test_the_data_checksum_covers_all_slices():
+    def taste(*checksums):
+        return merged([BarrierPart(0, (0,), taste=one) for one in checksums]).taste
+
+    assert (taste(7), taste(7, 0)) == (7, 0)
+    assert len({0, taste(7, 8), taste(7, 9)}) == 3
+
+
+def test_results_that_rank_0_has_not_accepted_take_no_room_in_the_next_attempt():
+    bridge = OtherRankBridge(JobSpec("job"), LocalRanks(1, 2))
+    for step, size in [(4, 1), (5, ARRIVED_BYTES)]:
+        bridge.keep_received(Results(step, 1, (), 1, (), {}), size)
+    bridge.drop_received_after(4)
+    bridge.await_room_unless(lambda: pytest.fail("there is no room"))
 
 
 def test_ranks_that_wait_for_each_other_at_different_places_fail(monkeypatch):

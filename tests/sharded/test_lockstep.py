@@ -109,6 +109,7 @@ def test_a_worker_that_loses_a_process_is_replaced_without_losing_a_step_or_a_bi
         job.whole()
         job.check()
         assert job.logged("event=follows worker=w1.2")
+        assert not job.logged("event=held-back")
 
 
 @pytest.mark.thorough

@@ -247,9 +247,10 @@ class StepDriver:
         A call in any process of this worker counts. After one, this waits for the other members. If one of them is
         already in the next step, training ends with that step.
         """
-        if self._ranks.size > 1:
-            self.stop_wanted = self._ranks.combined("the end of a batch", self.stop_wanted, any)
-        if not self.stop_wanted or self.applied is None or self.applied < 0 or self.epoch.is_fast_forwarding:
+        wanted = self.stop_wanted  # read once: a signal handler may set it at any time
+        if self._ranks.size > 1 and (wanted := self._ranks.combined("the end of a batch", wanted, any)):
+            self.stop_wanted = True
+        if not wanted or self.applied is None or self.applied < 0 or self.epoch.is_fast_forwarding:
             return False
         if self._ranks.decided("run.stop()", lambda: self._stepper.end_at is not None):
             return False

@@ -78,7 +78,9 @@ class LocalAgreement:
 
         def decide(outcomes: Sequence[BarrierPart | _Broken]) -> Parts | _Broken:
             parts = [outcome for outcome in outcomes if isinstance(outcome, BarrierPart)]
-            return _cause(outcomes) or self._attempt(lambda: run_barrier(merged(parts)))
+            if (broken := _cause(outcomes)) is not None:
+                return broken
+            return self._attempt(lambda: run_barrier(merged(parts)))
 
         own = self._attempt(run_rounds)
         if self._ranks.rank:
@@ -107,9 +109,15 @@ def merged(parts: Sequence[BarrierPart]) -> BarrierPart:
         presence=reduce(operator.or_, (part.presence for part in parts)),
         stop=any(part.stop for part in parts),
         digests=digests,
+        taste=combined_checksum([part.taste for part in parts]),
         saves=min(part.saves for part in parts),
         inexact=next((part.inexact for part in parts if part.inexact), ""),
     )
+
+
+def combined_checksum(checksums: Sequence[int]) -> int:
+    """Return one checksum for the data that all ranks have read, or 0 if that of any rank is unknown."""
+    return reduce(lambda total, one: zlib.crc32(str((total, one)).encode()) or 1, checksums) if all(checksums) else 0
 
 
 def _cause(outcomes: Sequence[object]) -> _Broken | None:

@@ -25,6 +25,7 @@ from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.step import state_transfers
 from orch_core.worker.step.current_step_record import Work
 from orch_core.worker.step.gradient_collection import Gradients
+from orch_core.worker.step.local_agreement import combined_checksum
 from orch_core.worker.step.logged_means import Totals
 from orch_core.worker.step.member_connections import Links
 from orch_core.worker.step.training_state_manager import HeldState
@@ -133,7 +134,7 @@ class StepEnd:
 
     def apply_received(self, results: Results, work: Work) -> None:
         """Apply the results that a member has sent to this joiner outside the view."""
-        if work.rehearsed and not local_ranks.current().rank:  # a barrier carries only rank 0's checksums
+        if work.rehearsed:
             self._compare_rehearsal(results, work)
         keep = self._state.wants_results
         self._apply(self._state.reducer.finish_from(results), work, keep=keep, beside=True)
@@ -144,7 +145,11 @@ class StepEnd:
         A joiner that reads other data must not compute shards; its script may have derived them from what it had before
         the state arrived. It is held back until it has begun an epoch itself.
         """
-        if work.data_checksum and results.taste not in (0, work.data_checksum):
+        ranks = local_ranks.current()
+        data_checksum = ranks.combined("comparing a trial pass", work.data_checksum, combined_checksum)
+        if ranks.rank:
+            return  # a barrier carries only rank 0's gradient checksum
+        if data_checksum and results.taste not in (0, data_checksum):
             logger.info("event=held-back step=%d why='reads other data than the members'", self._stepper.next_step)
             with self._bridge as stepper:
                 stepper.held_back = True

@@ -58,6 +58,7 @@ class LocalRankReceiver:
         carry_data()
         if previous is not None:
             previous.join()  # or its last item could replace one of this attempt
+        self._bridge.drop_received_after(order.had)
         outpaced = False
         try:
             outpaced = self._connect(order)

@@ -163,9 +163,17 @@ class OtherRankBridge(ControlBridge):
             if self._is_member:
                 return
             if isinstance(item, Snapshot):
-                self._states = {item.step: item}  # rank 0 did not accept any earlier one, or it would not ask again
+                self._states[item.step] = item
             else:
                 self._results[item.step], self._sizes[item.step] = item, size
+
+    def drop_received_after(self, had: Step | None) -> None:
+        """Drop what rank 0 has not accepted, before a new attempt. No task would ever free the room that it takes."""
+        with self:
+            for step in [step for step in self._results if had is None or step > had]:
+                del self._results[step], self._sizes[step]
+            if had is None:
+                self._states.clear()
 
     def await_room_unless(self, is_cancelled: Callable[[], bool]) -> None:
         """Wait until the results that the script has not consumed yet fit into their limit, or `is_cancelled()`."""
