@@ -61,8 +61,8 @@ logger = logging.getLogger(__name__)
 class Workers:
     """The worker processes on this host. `processes` lists the incarnations that the agent already knows at startup.
 
-    This is the :class:`~orch_core.agent.worker_group.GroupOwner` of each worker. Only local rank 0's output is displayed,
-    except with `shows_all_ranks`: the submitting host takes all logs from the output of an agent that it has launched.
+    This is the :class:`~orch_core.agent.worker_group.GroupOwner` of each worker. Only local rank 0's output is
+    displayed, except with `shows_all_ranks`: a submitting host takes all logs from the output of its agents.
     """
 
     def __init__(
