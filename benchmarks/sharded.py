@@ -3,7 +3,8 @@
     python benchmarks/sharded.py [--only memory speed kills] [--pairs 10] [--seconds 1] [--kills 5] [--json]
 
 memory  A model of 50 M parameters is built on the meta device and trained by 2 workers of 1, 2 and 4 processes. The
-        figure is the largest peak of any process above its imports, as a fraction of that with one process.
+        figure is the largest peak of any process above its imports, as a fraction of that with one process. All
+        use the malloc settings of sharded jobs: with the usual ones, FSDP in one process would need much more.
 speed   2 workers of 2 processes take turns (`take_turns.py`) with `fully_shard` on a 2 x 2 mesh under torchrun. A speed
         of 1.1 means 1.1 times HSDP's steps per second: the median over the pairs of turns, each judged by its median.
 kills   A random process of 2 workers of 2 is killed. The figure is the longest time between two steps of the survivor,
@@ -26,10 +27,12 @@ from recovery import longest_gap
 from take_turns import Gate, Turn
 from throughput import HANG_S, TORCHRUN, started
 
+from orch_core.agent.spawn.environment import SHARDED_MODELS
 from orch_core.testing.live import LiveJob, members
 
 SCRIPT = Path(__file__).parent / "workloads" / "sharded_orch_or_hsdp.py"
 MODELS = {"0.3m": (128, 2, 32), "9m": (512, 4, 32), "50m": (1024, 6, 8)}  # width, layers and batch size
+MALLOC = {"GLIBC_TUNABLES": SHARDED_MODELS}  # what orch sets with several processes per worker
 WINDOW_S = 1.0  # after a kill; the status is not polled meanwhile, because that would slow the workers
 
 
@@ -37,7 +40,7 @@ def orch_job(folder: Path, model: str, mode: str, processes: int, workers: int =
     folder.mkdir()
     arguments = ("orch", *map(str, MODELS[model]), mode, str(folder))
     options = ("--procs-per-worker", str(processes), "--max-restarts", "1000")
-    return LiveJob(folder, SCRIPT, *arguments, workers=workers, shards=2, options=options)
+    return LiveJob(folder, SCRIPT, *arguments, workers=workers, shards=2, options=options, env=MALLOC)
 
 
 def finish(job: LiveJob) -> None:

@@ -25,7 +25,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import TensorDataset
 
 WORDS, LENGTH, BATCHES = 256, 16, 500
-WARM_STEPS, MEMORY_STEPS = 12, 4
+WARM_STEPS, MEMORY_STEPS = 12, 3
 
 loop, width, layers, batch_size, mode = sys.argv[1], *map(int, sys.argv[2:5]), sys.argv[5]
 folder = Path(sys.argv[6])
