@@ -392,7 +392,7 @@ class Run:
 
         Args:
             dataset: The data set to evaluate on.
-            batch_size: The number of samples that a worker gets at a time.
+            batch_size: The number of samples that a worker gets at a time, or at most each of its processes.
             collate_fn: As for :meth:`loader`.
             num_workers: As for :meth:`loader`.
             pin_memory: As for :meth:`loader`.
@@ -432,7 +432,7 @@ class Run:
         """Return the sum of one number over all workers. The result is equal on all of them.
 
         Call this on all workers, in post-backward code or between the loops over batches. A worker's own count is lost
-        if the worker dies, so use :meth:`log` for results.
+        if the worker dies, so use :meth:`log` for results. With ``--procs-per-worker``, each slice adds its number.
 
         Args:
             value: This worker's number.
@@ -449,7 +449,8 @@ class Run:
     def gather(self, value: Any) -> list[Any]:
         """Collect one value from each worker and return all of them to every worker.
 
-        Call this on all workers, in post-backward code or between the loops over batches.
+        Call this on all workers, in post-backward code or between the loops over batches. With ``--procs-per-worker``,
+        each slice gives a value.
 
         Args:
             value: A number, string or tensor, or a list or dict of these. Tensors arrive on the CPU.
@@ -489,7 +490,7 @@ class Run:
         """Call a function on one worker while the others wait, for example to write a folder.
 
         Call this on all workers, in post-backward code or between the loops over batches. If the chosen worker dies
-        before it has finished, another worker calls the function.
+        before it has finished, another worker calls the function. Of a worker's processes, local rank 0 calls it.
 
         Args:
             act: The function to call. It must return what :meth:`gather` accepts.
@@ -505,6 +506,8 @@ class Run:
 
     def weigh(self, count: Any) -> None:
         """Set the weight of the current pass in the batch's mean gradient and in the means of logged values.
+
+        With ``--procs-per-worker``, call this before ``loss.backward()``, with the count of this process's samples.
 
         Args:
             count: The weight, which by default is the pass's number of samples. Give the number of tokens if the loss
