@@ -5,6 +5,7 @@ takes a second. A case asserts what it expects. The output has a line for each p
 """
 
 import copy
+import io
 import json
 import os
 import sys
@@ -17,6 +18,7 @@ import torch._dynamo  # optimizers import it, slowly; here that is done once for
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
+from torch.distributed import all_reduce
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.utils.checkpoint import checkpoint
@@ -174,6 +176,7 @@ def clipping_and_loss_scaling(run):
             if run.step < 2:
                 reference.compare(model)
                 norm = torch.cat([one.grad.full_tensor().flatten() for one in model.parameters()]).norm()
+                assert abs(sum(one.grad.norm().item() ** 2 for one in model.parameters()) - norm**2) < 1e-4
                 run.log(norm=nn.utils.clip_grad_norm_(model.parameters(), 100.0))
                 assert abs(run._session.steps.history.outer["norm"] - norm) < 1e-5
             scaler.step(optimizer)
@@ -191,9 +194,10 @@ def meta_device(run):
         return model
 
     with torch.device("meta"):
-        model = network()
+        model = network().append(nn.Embedding(5, 2, padding_idx=3))
+    whole = initialized(network().append(nn.Embedding(5, 2, padding_idx=3)))
     model, _ = sharded(run, model, tp=2)
-    assert weights_sha256([initialized(model.to_empty(device="cpu"))]) == weights_sha256([initialized(network())])
+    assert weights_sha256([initialized(model.to_empty(device="cpu"))]) == weights_sha256([whole])
 
 
 def evaluation_and_exchanges(run):
@@ -273,6 +277,33 @@ def equal_local_shards(run):
     train(run, model, optimizer)
 
 
+def not_initialized(run):
+    model = fully_shard(network().to("meta"), mesh=run.mesh()["dp"])
+    model.to_empty(device="cpu")[0].reset_parameters()
+    run.prepare(model, optimizer := torch.optim.SGD(model.parameters()))
+    train(run, model, optimizer)
+
+
+def two_stages(run):
+    model, optimizer = sharded(run)
+
+    def backward(x, _):
+        cut = (hidden := model(x)).detach().requires_grad_()
+        cut.square().mean().backward()
+        hidden.backward(cut.grad)
+
+    train(run, model, optimizer, backward)
+
+
+def step_on_one_rank(run):
+    model, optimizer = sharded(run)
+    train(run, model, optimizer, after=lambda: dist.get_rank() and optimizer.step())
+
+
+def pickled(run):
+    torch.save(sharded(run)[0].state_dict(), io.BytesIO())
+
+
 def withheld_gradients(run):
     model, optimizer = sharded(run)
     model.set_requires_gradient_sync(False)
@@ -310,7 +341,7 @@ def whole_tensor_on_one_rank(run):
 
 
 def own_all_reduce(run):
-    train(run, *sharded(run), after=lambda: dist.all_reduce(torch.ones(())))
+    train(run, *sharded(run), after=lambda: all_reduce(torch.ones(())))
 
 
 def own_process_group(run):
@@ -328,7 +359,7 @@ def stream_split_by_rank(run):
 
 
 def data_split_by_rank(run):
-    train(run, *sharded(run), data=torch.utils.data.Subset(DATA, range(dist.get_rank(), 22, 2)))
+    train(run, *sharded(run), data=TensorDataset(*DATA[dist.get_rank() : 22 : 2]))
 
 
 def carried(run):

@@ -67,6 +67,10 @@ def test_a_sharded_model_gives_the_results_of_the_whole_one(case, processes):
         ("outside_of_fsdp", "ConfigurationError: 2.weight is outside of FSDP"),
         thorough("tensor_parallelism_over_slices", "ConfigurationError: 0.weight is sharded, but not by FSDP"),
         ("equal_local_shards", "ConfigurationError: the local shards of 0.weight hold the same numbers"),
+        thorough("not_initialized", "ConfigurationError: 2.weight has not been initialized"),
+        thorough("two_stages", "LoopError: .* weight would be applied twice"),
+        thorough("step_on_one_rank", r"LoopError: .* different paths: .* step\(\) of optimizer 0"),
+        thorough("pickled", "LoopError: .* only this process's local shard"),
         ("withheld_gradients", "LoopError: .* gradients that FSDP has not reduced"),
         ("weighed_late", r"LoopError: run.weigh\(\) has changed the weight"),
         thorough("unseen_backward", "LoopError: .* a backward pass that orch has not seen"),
@@ -75,7 +79,7 @@ def test_a_sharded_model_gives_the_results_of_the_whole_one(case, processes):
         thorough("whole_tensor_on_one_rank", r"LoopError: .* different paths: local rank 0 is at full_tensor\(\)"),
         ("own_all_reduce", "LoopError: .*all_reduce.* only the processes of this worker"),
         thorough("own_process_group", "ConfigurationError: .* leave out init_process_group"),
-        thorough("learning_rate_by_rank", "LoopError: the processes of a worker differ in .* learning rate"),
+        thorough("learning_rate_by_rank", "LoopError: .* different paths: .* learning rates .0.1.,"),
         ("stream_split_by_rank", "ConfigurationError: .* read different samples from"),
         thorough("data_split_by_rank", "LoopError: .* different data sets"),
         thorough("carried", r"NeedsTorchrun: run.carry\(hidden\)"),
@@ -99,7 +103,7 @@ def sharded_job(folder, processes, *arguments):
 @pytest.mark.parametrize(
     ("processes", "options"),
     [
-        (2, "--meta --weigh --recompute"),
+        thorough(2, "--meta --weigh --recompute"),
         thorough(3, "--stream --explicit --average"),
         thorough(4, "--tp 2 --no-clipping --meta"),
     ],

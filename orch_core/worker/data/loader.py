@@ -174,6 +174,15 @@ class Loader:
         self.load(replace(self.task(start, shards, shard), slice=Slice(0, slices)))
         return self.taste
 
+    def first_sample(self) -> Any:
+        """Return the loop's first sample, uncollated, in a list. The list is empty if the loop has no samples."""
+        generators = Generators.now()
+        try:
+            task = self.task(0, 1, Shard(0)) if self.order.batch(0) else None
+            return self._samples.read(replace(task, samples=task.samples[:1], slice=UNSLICED)) if task else []
+        finally:
+            generators.put_back()
+
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
         """Load samples for an iteration whose gradient does not count.
 

@@ -40,6 +40,12 @@ def check_setup(spec: JobSpec, mesh: LocalMesh, prepared: Prepared, carried: Seq
     for buffer in prepared.buffers:
         if local_shards.is_sharded(buffer.tensor):
             raise NeedsTorchrun(f"buffer {buffer.name} is a DTensor, which orch cannot recover yet: keep it whole")
+    for name, tensor in prepared.model.items():
+        if tensor.is_floating_point() and tensor.numel() and tensor.isnan().all():
+            raise ConfigurationError(
+                f"{name} has not been initialized since to_empty(): reset_parameters() does not cover bare "
+                f"parameters, buffers and nn.MultiheadAttention. {DOCS}"
+            )
     if mesh.slices > 1:
         if carried:
             raise NeedsTorchrun(f"run.carry({carried[0]}) does not work with --procs-per-worker and FSDP yet")

@@ -6,14 +6,19 @@ import sys
 import sysconfig
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import nn
 
 from orch_core.contracts.errors import LoopError
 from orch_core.worker.internals.torch_private import local_offsets
+
+Function = Callable[..., Any]
 
 COMBINING = (
     *("all_reduce", "reduce", "all_gather", "all_gather_into_tensor"),
@@ -22,6 +27,10 @@ COMBINING = (
 ONE_WORKER = (
     "torch.distributed.{name}() would combine only the processes of this worker, not those of the job: use run.log(), "
     'run.sum() or run.gather(). If you mean this worker\'s processes, give it group=run.mesh()["dp"].get_group()'
+)
+ONE_SHARD = (
+    "torch.save() or pickle would write only this process's local shard of a DTensor: call "
+    "run.save(path, model.state_dict()) in all processes"
 )
 _LIBRARIES = (f"{Path(torch.__file__).parents[1]}/", f"{sysconfig.get_path('purelib')}/")
 
@@ -35,9 +44,67 @@ def install(meet: Callable[[str], object]) -> None:
         DTensor._op_dispatcher._custom_op_handlers[operator] = _fill_randomly
     for operator in (aten.rand_like.default, aten.randn_like.default):
         DTensor._op_dispatcher._custom_op_handlers[operator] = _draw_like
-    DTensor.full_tensor = _after_meeting(DTensor.full_tensor, meet)
+    _replace(DTensor, "full_tensor", functools.partial(_after_meeting, meet=meet))
+    DTensor._op_dispatcher._custom_op_handlers[aten._local_scalar_dense.default] = _whole_item
+    _replace(DTensor, "__reduce_ex__", _refusing_local_shards)
+    _replace(nn.Module, "to_empty", _leaving_nan)
+    _replace(nn.utils, "clip_grad_norm_", functools.partial(_after_meeting, meet=meet))
+    for kind in (nn.Embedding, nn.EmbeddingBag):
+        _replace(kind, "_fill_padding_idx_with_zero", _zeroing_the_local_row)
     for name in COMBINING:
-        setattr(dist, name, _refusing_the_world(getattr(dist, name)))
+        _replace(dist, name, _refusing_the_world)
+
+
+def _replace(owner: Any, name: str, wrap: Callable[[Function], Function]) -> None:
+    """Wrap an attribute of `owner`, also in those of the script's modules that have imported it by name."""
+    original = getattr(owner, name)
+    setattr(owner, name, wrapped := wrap(original))
+    for names in [vars(module) for module in [*sys.modules.values()] if type(module) is ModuleType]:
+        if names.get(name) is original and not str(names.get("__file__")).startswith(_LIBRARIES):
+            names[name] = wrapped
+
+
+def _whole_item(operator: Any, args: Sequence[Any], _: Mapping[str, Any]) -> Any:
+    """Return ``tensor.item()`` of the whole tensor. For a sum or a norm, PyTorch returns this process's part."""
+    (tensor,) = args
+    is_whole = all(placement.is_replicate() for placement in tensor.placements)
+    return operator(tensor._local_tensor if is_whole else tensor.detach().full_tensor())
+
+
+def _refusing_local_shards(reduce: Function) -> Function:
+    def checked(tensor: Any, protocol: int) -> Any:
+        if tensor._local_tensor.shape != tensor.shape:
+            raise LoopError(ONE_SHARD)
+        return reduce(tensor, protocol)
+
+    return checked
+
+
+def _leaving_nan(to_empty: Function) -> Function:
+    """Return a ``to_empty`` that fills tensors with NaN, so that one that is never initialized can be refused."""
+
+    @functools.wraps(to_empty)
+    def filled(module: nn.Module, *, device: Any, recurse: bool = True) -> nn.Module:
+        to_empty(module, device=device, recurse=recurse)
+        for tensor in chain(module.parameters(recurse), module.buffers(recurse)):
+            if tensor.is_floating_point():
+                getattr(tensor, "_local_tensor", tensor).detach().fill_(torch.nan)
+        return module
+
+    return filled
+
+
+def _zeroing_the_local_row(fill: Function) -> Function:
+    """Return an embedding's function that zeroes its padding row. Indexing a DTensor would write to a copy."""
+
+    def zero(embedding: Any) -> None:
+        shard = getattr(embedding.weight, "_local_tensor", None)
+        if shard is None or embedding.padding_idx is None:
+            fill(embedding)
+        elif 0 <= (row := embedding.padding_idx - local_offsets(embedding.weight)[0]) < len(shard):
+            shard.detach()[row] = 0
+
+    return zero
 
 
 def _fill_randomly(operator: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
@@ -59,19 +126,19 @@ def _draw_like(operator: Any, args: Sequence[Any], options: Mapping[str, Any]) -
     return made.normal_() if operator is torch.ops.aten.randn_like.default else made.uniform_()
 
 
-def _after_meeting(full_tensor: Callable[..., Any], meet: Callable[[str], object]) -> Callable[..., Any]:
-    """Return a ``full_tensor`` that fails instead of hanging if only some processes call it."""
+def _after_meeting(collective: Function, meet: Callable[[str], object]) -> Function:
+    """Return `collective`, changed to fail instead of hanging if only some processes call it."""
 
-    @functools.wraps(full_tensor)
+    @functools.wraps(collective)
     def gather(*args: Any, **options: Any) -> Any:
         if not torch.compiler.is_compiling() and threading.current_thread() is threading.main_thread():
-            meet("full_tensor()")
-        return full_tensor(*args, **options)
+            meet(f"{collective.__name__}()")
+        return collective(*args, **options)
 
     return gather
 
 
-def _refusing_the_world(collective: Callable[..., Any]) -> Callable[..., Any]:
+def _refusing_the_world(collective: Function) -> Function:
     """Return `collective`, changed to raise LoopError if the script itself calls it without a group."""
     position = [*inspect.signature(collective).parameters].index("group")
 

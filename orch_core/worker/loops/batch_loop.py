@@ -32,10 +32,6 @@ LEFT_EARLY = (
     "the inner loop was left early (by break, return, an exception or next()): it must run to its end, because only "
     "then .grad holds the mean gradient; use `continue` to skip a bad batch, and run.stop() to end training"
 )
-OTHER_DATA_ON_RANKS = (
-    "the processes of one worker have different data sets or samplers: give all of them the whole data set, because "
-    "orch gives each process its slice"
-)
 
 
 class BatchLoop:
@@ -116,11 +112,8 @@ class BatchLoop:
         self._has_several_loops = self._has_several_loops or position.loops_begun > 0
         position.begin_loop(loader)
         loader.slice = self.context.slice
-        if (
-            len({*self.context.mesh.ranks.gather("the start of a loop", (loader.order.checksum, loader.order.span))})
-            > 1
-        ):
-            raise self._guard.wrong(OTHER_DATA_ON_RANKS)
+        if self.context.sliced is not None and isinstance(loader, Loader):
+            self.context.sliced.check_data(loader)
         if steps.history.training is None or steps.applied is None:
             self._session.get_ready(self._training(loader))
         if steps.applied is None:

@@ -103,6 +103,8 @@ class EvaluationLoop:
         steps, before, before_there = context.steps, Generators.now(), accelerator.generator_state()
         loader.begin(0)
         try:
+            if context.sliced is not None:
+                context.sliced.check_data(loader)
             known = steps.epoch.recall()
             if (
                 known is None

@@ -7,12 +7,14 @@ logged, and take the buffers of local rank 0. From then on they differ only in t
 
 import functools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from orch_core.worker.data.loader import Loader
 from orch_core.worker.internals.backward_patch import Losses, wrap_backward
 from orch_core.worker.internals.torch_private import is_in_backward, leaves_of
 from orch_core.worker.local_mesh import LocalMesh
@@ -20,6 +22,7 @@ from orch_core.worker.loops.reraise_caught_error import LoopGuard
 from orch_core.worker.state.digests import digests_of
 from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.step.logged_means import Totals
+from orch_core.worker.streams.checksums import checksum
 
 if TYPE_CHECKING:
     from orch_core.worker.loops.forward_backward_passes import CurrentPass, PassReport
@@ -31,6 +34,14 @@ UNWEIGHED = (
 WEIGHED_LATE = (
     "run.weigh() has changed the weight after loss.backward(), in which FSDP has already averaged the gradients of the "
     "worker's processes: call it once, before the pass's first backward()"
+)
+OTHER_DATA_ON_RANKS = (
+    "the processes of one worker have different data sets or samplers: give all of them the whole data set, because "
+    "orch gives each process its slice"
+)
+TWO_STAGES = (
+    "backward() was given a gradient after an earlier backward() of the same pass, so the slice's weight would be "
+    "applied twice: compute that gradient with torch.autograd.grad(), and call backward() once"
 )
 OTHER_PARAMETERS = (
     "{name} got a gradient on some of a worker's processes only, so FSDP has added up different parameters: let every "
@@ -67,6 +78,21 @@ class SlicedPasses:
             place = f"the forward pass of {names[id(module)] or 'the model'} ({type(module).__name__})"
             meet: Any = torch.compiler.disable(functools.partial(self._meet, place))
             module.register_forward_pre_hook(meet, prepend=True)
+        for index, optimizer in enumerate(self._prepared.optimizers):
+            optimizer.register_step_pre_hook(torch.compiler.disable(functools.partial(self._meet_to_step, index)))
+
+    def check_data(self, loader: Loader) -> None:
+        """Raise LoopError if the processes differ in their order of samples, or in a repeatable first sample."""
+        first, again = (checksum(loader.first_sample(), 0) for _ in range(2))
+        own = (loader.order.checksum, loader.order.span), first if first == again else None
+        orders, firsts = zip(*self._ranks.gather("the start of a loop", own), strict=True)
+        if len({*orders}) > 1 or (None not in firsts and len({*firsts}) > 1):
+            raise self._guard.wrong(OTHER_DATA_ON_RANKS)
+
+    def _meet_to_step(self, index: int, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Fail if only some processes update their local shards, or if they use different learning rates."""
+        rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
+        self._ranks.gather(f"step() of optimizer {index} with the learning rates {rates}", None)
 
     def _meet(self, place: str, *_: object) -> None:
         """Fail if the processes run different modules. FSDP would hang, or gather a mixture of their weights."""
@@ -77,26 +103,28 @@ class SlicedPasses:
 
     def _backward(self, losses: Losses, run: Callable[[Losses], None]) -> None:
         report = self._pass.report
-        if report is None or self._is_in_backward:  # reentrant checkpointing passes on a gradient that is weighed
+        listed = [losses] if isinstance(losses, Tensor) else losses
+        if report is None:
             run(losses)
             return
+        if self._is_in_backward:  # reentrant checkpointing passes on a gradient that is weighed already
+            with _zeroed(listed if report.backward_weight == 0 else ()):
+                run(losses)
+            return
+        if self._mesh.slices > 1 and report.backward_weight is not None and any(one.numel() > 1 for one in listed):
+            raise self._guard.wrong(TWO_STAGES)
         weight = self._weight(report)
         weights = self._mesh.gather_slices("loss.backward()", weight)
         report.backward_weight = weight
-        handles = []
         if len({*weights}) > 1:
-            listed = [losses] if isinstance(losses, Tensor) else losses
-            if not weight:  # a mean over no tokens is NaN, and so is 0 times its gradient
-                handles = [leaf.register_hook(torch.zeros_like) for leaf in leaves_of(listed)]
             with torch.enable_grad():
                 losses = [loss * (weight * len(weights) / math.fsum(weights)) for loss in listed]
         self._is_in_backward = True
         try:
-            run(losses)
+            with _zeroed(() if weight else listed):
+                run(losses)
         finally:
             self._is_in_backward = False
-            for handle in handles:
-                handle.remove()
 
     def _weight(self, report: "PassReport") -> float:
         """Return the weight of this process's slice. Raises LoopError if a backward pass has used another one."""
@@ -147,3 +175,12 @@ class SlicedPasses:
             values = self._ranks.decided("the buffers", lambda: [one.tensor.detach().cpu() for one in differing])
             for buffer, value in zip(differing, values, strict=True) if self._ranks.rank else ():
                 buffer.put(value)
+
+
+@contextmanager
+def _zeroed(losses: Sequence[Tensor]) -> Iterator[None]:
+    """Replace the gradients of `losses` with zeros. A mean over no tokens is NaN, and so is 0 times its gradient."""
+    with ExitStack() as hooks:
+        for leaf in leaves_of(losses):
+            hooks.enter_context(leaf.register_hook(torch.zeros_like))
+        yield
