@@ -83,6 +83,8 @@ first-report-decides: a cut between hosts is judged when the other members' repo
     leader.host_partitions.conclusive: + REPORTS_S =>
 judged-without-witnesses: if a link between hosts breaks in an open view, the next view shows which side is cut off
     leader.host_partitions.conclusive: view.cause is not Cause.BROKEN and => False and
+both-sides-lose: of a cut between hosts, only the smaller side is removed
+    leader.views._pair_losers: worker in spared, => False,
 silent-one-by-one: the members of a silent host are removed in one view
     leader.host_partitions.silence_judged_at: if now < first or => if True or
 first-wave-waits-for-joiners: the first wave of hellos passes a joiner that waits for it

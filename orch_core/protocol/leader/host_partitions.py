@@ -46,6 +46,27 @@ def conclusive(links: BrokenLinks, view: View, observed: Observed, now: float) -
     return (links, None) if now >= due else ({}, due)
 
 
+def larger_sides(links: BrokenLinks, view: View) -> set[WorkerId]:
+    """Return the members on the larger side of each cut between hosts; of equal sides, the one with the senior member.
+
+    The known broken links are sparse, so removing whoever has the most of them would alternate between the sides.
+    Connected broken links that do not all run between two sides are no cut, and have no larger side.
+    """
+    larger: set[WorkerId] = set()
+    seen: set[WorkerId] = set()
+    for senior in _hosts(view) if links else ():
+        if senior in seen or senior not in links:
+            continue
+        side, other, layer = set[WorkerId](), set[WorkerId](), {senior}
+        while layer:
+            seen |= layer
+            side, other = other, side | layer
+            layer = set[WorkerId]().union(*(links[worker] for worker in layer)) - seen
+        if all(links[worker].isdisjoint(one) for one in (side, other) for worker in one):
+            larger |= max(side, other, key=lambda one: (len(one), senior in one))
+    return larger
+
+
 def _hosts(view: View) -> Mapping[WorkerId, str]:
     """Return the host of each member, or nothing if the view has one host or is fully connected."""
     hosts = view.hosts if len(view.members) > RADIX else ()

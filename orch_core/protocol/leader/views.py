@@ -75,7 +75,7 @@ from orch_core.protocol.leader.failure_detector import (
     training_point_of,
     without,
 )
-from orch_core.protocol.leader.host_partitions import conclusive, silence_judged_at
+from orch_core.protocol.leader.host_partitions import conclusive, larger_sides, silence_judged_at
 from orch_core.protocol.leader.slot_assignment import without_device
 from orch_core.protocol.sharding.optimizer_state_holders import lost
 
@@ -388,17 +388,19 @@ def _pair_losers(
 ) -> Iterable[tuple[WorkerId, str]]:
     """Yield one member to remove, with the reason, from each pair that cannot reach each other.
 
-    A stopped or stale member goes first, then the one in the most broken pairs, then the most junior. The last of the
-    `survivors` always stays, and the next candidate goes instead. But if that member is stale, its pairs wait until
-    it reports or becomes silent, because removing its peer would not help.
+    A stopped or stale member goes first, then one that is not on the larger side of a cut between hosts, then the one
+    in the most broken pairs, then the most junior. The last of the `survivors` always stays, and the next candidate
+    goes instead. But if that member is stale, its pairs wait until it reports or becomes silent, because removing its
+    peer would not help.
     """
     survivors, stale = set(survivors), {w for w in links if is_stale(w, observed, now)}
     links = without(links, {w for w in stale if not _has_other(survivors, w)})
     seniority, gone = {w: i for i, w in enumerate(view.workers) if w in links}, set[WorkerId]()
     order = {w: i for i, w in enumerate(sorted(links, key=worker_order))}
+    spared = larger_sides(links, view)
 
-    def rank(worker: WorkerId, pairs: int) -> tuple[bool, int, int, WorkerId]:
-        return worker not in stale, -pairs, -seniority[worker], worker
+    def rank(worker: WorkerId, pairs: int) -> tuple[bool, bool, int, int, WorkerId]:
+        return worker not in stale, worker in spared, -pairs, -seniority[worker], worker
 
     candidates = sorted(rank(w, len(links[w])) for w in links)  # a heap; removals only move a candidate further back
     while candidates:

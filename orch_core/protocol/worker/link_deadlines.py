@@ -52,8 +52,10 @@ class LinkDeadlines:
             self._progress(now)
 
     def unanswered(self, peer: WorkerId) -> None:
-        """Record that the peer's kernel no longer accepts connections."""
-        self._accepted.discard(peer)
+        """Record that the peer's kernel no longer accepts connections. The short deadline starts only now."""
+        if peer in self._accepted:
+            self._accepted.remove(peer)
+            self._waited_s = 0.0
 
     def linked_to(self, peer: WorkerId, now: float) -> None:
         self._accepted.add(peer)

@@ -46,6 +46,12 @@ def a_host_that_reaches_only_the_leader_goes_in_one_view(play: Play) -> None:
     _cut_off(play, [4, 5, 6, 7], [0, 1, 2, 3, 8, 9, 10, 11])
 
 
+@tree_scenario(workers=11, machines=tuple(range(11)), radix=4)
+def a_cut_between_racks_removes_one_side_only(play: Play) -> None:
+    """Each side has members with many broken links, and members with few."""
+    _cut_off(play, [*range(1, 11, 2)], [*range(0, 11, 2)])
+
+
 @tree_scenario(machines=(0, 0, 0, 0, 1, 1, 1), coordinators=1, pass_s=0.3)
 def a_silent_host_goes_in_one_view(play: Play) -> None:
     """Its members have sent their last statuses at different times."""
