@@ -36,7 +36,7 @@ paragraphs = [*dict.fromkeys(" ".join(part.split()) for part in text.split("\n\n
 held_out, training = paragraphs[:16], paragraphs[16:]
 
 
-def collate(texts):
+def collate(texts: list[str]) -> dict[str, torch.Tensor]:
     batch = tokenizer(texts, padding=True, truncation=True, max_length=args.tokens, return_tensors="pt")
     return {**batch, "labels": batch["input_ids"].masked_fill(batch["attention_mask"] == 0, IGNORED)}
 
@@ -54,12 +54,13 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr)
 run.prepare(model, optimizer)
 
 
-def loss_of(batch):
+def loss_of(batch: dict[str, torch.Tensor]) -> torch.Tensor:
     run.weigh((batch["labels"][:, 1:] != IGNORED).sum())  # the loss is a mean over tokens, not over paragraphs
-    return model(**batch, use_cache=False).loss
+    loss: torch.Tensor = model(**batch, use_cache=False).loss
+    return loss
 
 
-def report(when):
+def report(when: str) -> None:
     model.eval()
     evaluation = run.evaluate(held_out, batch_size=8, collate_fn=collate)
     with torch.no_grad():

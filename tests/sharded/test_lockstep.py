@@ -21,14 +21,14 @@ from orch_core.testing import netns
 from orch_core.testing.live import HANG_S, LiveJob, members, run_job
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
-MODEL, UNDER_TEST = SCRIPTS / "sharded_language_model.py", SCRIPTS / "sharded_under_test.py"
+MODEL, UNDER_TEST = SCRIPTS / "sharded_language_model.py", SCRIPTS / "sharded_with_controls.py"
 SHARDS = 3
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(1800)]
 
 
 class Job(LiveJob):
-    """A job of `sharded_under_test.py`, whose processes a test addresses by worker and local rank."""
+    """A job of `sharded_with_controls.py`, whose processes a test addresses by worker and local rank."""
 
     def __init__(self, folder, *args, workers=3, processes=2, options=()):
         self.controls, self.args, self.count, self.size = folder / "controls", args, workers, processes
