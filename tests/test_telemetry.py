@@ -122,7 +122,7 @@ def test_the_page_tells_of_every_span_and_who_sends_it() -> None:
 def test_the_page_tells_of_every_event() -> None:
     folders = (TREE / "orch_core" / name for name in ("protocol", "coordinator"))
     code = "".join(path.read_text() for folder in folders for path in folder.rglob("*.py"))
-    literal = set(re.findall(r"\.told\(\s*wall,\s*\"(\w+)\"", code))
+    literal = set(re.findall(r"(?:\.told|\bEvent)\(\s*wall,\s*\"(\w+)\"", code))
     assert len(literal) > 5
     variable = {"scale", "drain", "evict", "died", "exited", "checkpoint-failed", "checkpoint-warning"}
     assert all(f'"{kind}"' in code for kind in variable)
@@ -152,7 +152,8 @@ def test_without_an_exporter_everything_is_a_no_op() -> None:
 def test_nothing_is_named_that_is_never_measured() -> None:
     """A metric that is declared but never recorded would show as an empty chart."""
     tree = Path(telemetry.__file__).parent
-    code = "".join(path.read_text() for path in tree.rglob("*.py") if path != Path(telemetry.__file__))
+    sources = [*tree.rglob("*.py"), *TREE.glob("plugins/torchrun/orch_torchrun/**/*.py")]  # a mode replaces core parts
+    code = "".join(path.read_text() for path in sources if path != Path(telemetry.__file__))
     instruments = {name for name, value in vars(telemetry).items() if name.isupper() and hasattr(value, "_name")}
     assert "RAFT_TERM" in instruments
     assert {name for name in instruments | set(constants()) if f"telemetry.{name}" not in code} == set()

@@ -18,6 +18,9 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     "plugins/check/orch_check/sandbox/overlay.py": {"socket"},  # brings up the loopback interface of a sandbox
     "orch_core/worker/internals/disable_split_by_rank.py": {"bind"},  # inspect.Signature.bind
     "plugins/integration_lightning/orch_integration_lightning/log_replay.py": {"bind"},  # inspect.Signature.bind
+    # the processes of one worker, through a Unix socket that checks the user, and PyTorch's store on loopback
+    "orch_core/local/local_ranks.py": {"create_server", "socket"},
+    "orch_core/worker/local_mesh.py": {"create_server"},
     "orch_core/testing/netns.py": {"socket"},  # asks the kernel for its interfaces
 }
 OPENS = {

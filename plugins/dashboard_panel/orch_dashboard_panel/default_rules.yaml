@@ -35,21 +35,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.orch_worker }} needs {{ $value | humanizeDuration }} for a pass, more than 1.5 times as long as the others'
-      - alert: ViewChurn # by default, the fourth death in one slot within ten minutes ends the job
+      - alert: ViewChurn # by default, the fourth death in one slot within ten minutes ends the job; orch torchrun restarts all slots together
         expr: >-
           count by (orch_place) (count by (orch_place, orch_worker)
           (count_over_time(process_uptime_seconds{orch_role="worker"}[10m]))) > 3
           unless on () orch_restarts_recent
+          or max(orch_restarts_recent) + 1 > 3
         keep_firing_for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.orch_place }} has had {{ $value }} workers in ten minutes: they die again and again'
-      - alert: ScriptRestarts # for orch torchrun, where each restart replaces all workers and loads a checkpoint
-        expr: max(orch_restarts_recent) > 2
-        keep_firing_for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: 'The script has been restarted after {{ $value }} failures in ten minutes'
+          summary: 'Workers die again and again: {{ $value }} in ten minutes in the same slot {{ $labels.orch_place }}'
       - alert: RecoverySlow # the median of at least three recoveries, not counting the time of two steps; in a large job only a sample reports them
         expr: >-
           histogram_quantile(0.5, sum by (le) (increase(orch_recovery_duration_seconds_bucket[10m])))

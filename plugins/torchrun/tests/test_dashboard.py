@@ -41,8 +41,8 @@ def test_an_incident_names_only_the_rank_that_died_and_repeated_deaths_raise_an_
         job.begin("--nproc-per-node", "2", "--max-restarts", "9", "--dashboard", "--dashboard-port", "0", DDP, *FOREVER)
         for view in (1, 2, 3):
             kill_rank(job, 1, view)
-        job.until(lambda: ("ScriptRestarts", None) in fired(job))
-        assert not {"ViewChurn", "RecoverySlow", "FewerWorkers"} & {name for name, _ in fired(job)}
+        job.until(lambda: ("ViewChurn", None) in fired(job))
+        assert not {"RecoverySlow", "FewerWorkers"} & {name for name, _ in fired(job)}
         job.until(lambda: [bool(one["lost"]) for one in ask(job, "incidents")["incidents"]] == [True] * 3)
         assert [one["lost"] for one in ask(job, "incidents")["incidents"]] == [["w1.3"], ["w1.2"], ["w1.1"]]
 

@@ -5,8 +5,10 @@ import torch
 from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.ids import Step
 from orch_core.dataplane.step.step_results import Decision, Results
+from orch_core.local.local_ranks import LocalRanks
 from orch_core.protocol.worker.stepper import Fetch
 from orch_core.worker.step.current_step_record import Work
+from orch_core.worker.step.local_agreement import LocalAgreement
 from orch_core.worker.step.step_end import VALUES, StepEnd
 
 
@@ -19,7 +21,8 @@ def test_who_is_a_step_behind_passes_the_new_values_of_an_update_on_to_a_followe
 
     end = object.__new__(StepEnd)
     end._apply = lambda *_, **__: None
-    end._links = SimpleNamespace(to_others=SimpleNamespace(exchange_blobs=exchange_blobs))
+    agreement = LocalAgreement(LocalRanks(), lambda error: None)
+    end._links = SimpleNamespace(to_others=SimpleNamespace(exchange_blobs=exchange_blobs), agreement=agreement)
     end._state = SimpleNamespace(
         cursor=Cursor(1, trip=ExchangeKind.UPDATE),
         wants_results=False,

@@ -72,7 +72,7 @@ DEATHS = [
          {"RecoverySlow": "each of them", "slow-recovery": "each of them"},
          {"view-churn": "they cost a tenth of the time"},
          minutes=18, deaths=[Death(300.0 + 100 * k, f"w{k % 3}", recovery_s=20) for k in range(4)]),
-    made("script-restarts", "a script under orch torchrun fails three times", {"ScriptRestarts": "in ten minutes"},
+    made("script-restarts", "a script under orch torchrun fails three times", {"ViewChurn": "in ten minutes"},
          minutes=8, others=[(Metric("orch.restarts.recent", Kind.GAUGE), {}, after(300, 2, 3))]),
     made("one-slow-recovery", "one recovery of many takes 20 s",
          minutes=18, deaths=[Death(300.0 + 100 * k, f"w{k % 3}", recovery_s=20 * (k == 1)) for k in range(4)]),
