@@ -344,6 +344,12 @@ def own_all_reduce(run):
     train(run, *sharded(run), after=lambda: all_reduce(torch.ones(())))
 
 
+def metric_of_a_library(run):
+    from torchmetrics.utilities.distributed import gather_all_tensors
+
+    train(run, *sharded(run), after=lambda: gather_all_tensors(torch.ones(())))
+
+
 def own_process_group(run):
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     run.mesh()

@@ -77,6 +77,7 @@ def test_a_sharded_model_gives_the_results_of_the_whole_one(case, processes):
         ("other_parameters", "LoopError: 1.0.weight got a gradient on some"),
         ("other_modules", "LoopError: .* different paths: .* the forward pass of 1.0 .* the forward pass of 1.1"),
         thorough("whole_tensor_on_one_rank", r"LoopError: .* different paths: local rank 0 is at full_tensor\(\)"),
+        thorough("metric_of_a_library", "LoopError: a library has called"),
         ("own_all_reduce", "LoopError: .*all_reduce.* only the processes of this worker"),
         thorough("own_process_group", "ConfigurationError: .* leave out init_process_group"),
         thorough("learning_rate_by_rank", "LoopError: .* different paths: .* learning rates .0.1.,"),

@@ -32,6 +32,11 @@ ONE_SHARD = (
     "torch.save() or pickle would write only this process's local shard of a DTensor: call "
     "run.save(path, model.state_dict()) in all processes"
 )
+IN_A_LIBRARY = (
+    "a library has called torch.distributed.{name}(), which would combine only the processes of this worker, not those "
+    "of the job: switch its synchronization off (torchmetrics: sync_on_compute=False), and use run.log() or run.sum()"
+)
+_TORCH = f"{Path(torch.__file__).parent}/"
 _LIBRARIES = (f"{Path(torch.__file__).parents[1]}/", f"{sysconfig.get_path('purelib')}/")
 
 
@@ -139,14 +144,20 @@ def _after_meeting(collective: Function, meet: Callable[[str], object]) -> Funct
 
 
 def _refusing_the_world(collective: Function) -> Function:
-    """Return `collective`, changed to raise LoopError if the script itself calls it without a group."""
+    """Return `collective`, changed to raise LoopError if a caller outside of PyTorch takes the world for the job.
+
+    The script may name the world's group, because the mesh's "dp" group can be the same object.
+    """
     position = [*inspect.signature(collective).parameters].index("group")
 
     @functools.wraps(collective)
     def checked(*args: Any, **options: Any) -> Any:
         group = args[position] if len(args) > position else options.get("group")
-        if group is None and not sys._getframe(1).f_code.co_filename.startswith(_LIBRARIES):
+        caller = sys._getframe(1).f_code.co_filename
+        if group is None and not caller.startswith(_LIBRARIES):
             raise LoopError(ONE_WORKER.format(name=collective.__name__))
+        if group in (None, dist.group.WORLD) and caller.startswith(_LIBRARIES) and not caller.startswith(_TORCH):
+            raise LoopError(IN_A_LIBRARY.format(name=collective.__name__))
         return collective(*args, **options)
 
     return checked
