@@ -44,7 +44,7 @@ class Groups(Trainer):
     ],
 )
 def test_what_cannot_work_is_refused_in_a_sentence(made, trial, why):
-    with pytest.raises(ConfigurationError, match=f"^the Trainer cannot train on orch: {why}[^.]*$"):
+    with pytest.raises(ConfigurationError, match=rf"^the Trainer cannot train on orch: {why}([^.]|\.\w)*$"):
         unsupported_settings.check(made, trial)
 
 
