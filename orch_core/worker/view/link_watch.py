@@ -45,10 +45,21 @@ class LinkWatch:
 
     def _ended(self) -> None:
         for fd, _ in self._epoll.poll(0):
-            if (watched := self._watched.pop(fd, None)) is not None:
-                view, peer, sock = watched
+            if fd in self._watched and _has_ended(fd):
+                view, peer, sock = self._watched.pop(fd)
                 # The script may have consumed the error already. Then only the kernel's timers reveal a silent peer.
                 self._broken(view, peer, _error(sock) in SILENT or is_quiet(sock))
+
+
+def _has_ended(fd: int) -> bool:
+    """Return whether the socket that has the descriptor now has ended or is closed.
+
+    Another thread that is closing an old view's socket frees the number first. Until it continues, the epoll still
+    reports that socket's end, under a number that may belong to a link of the next view.
+    """
+    poll = select.poll()
+    poll.register(fd, select.POLLRDHUP)
+    return bool(poll.poll(0))
 
 
 def _error(sock: socket.socket) -> int:
