@@ -6,6 +6,7 @@ With ``--read-ahead``, it does most of the work for the first visit of ``/all`` 
 """
 
 import asyncio
+import ctypes
 import gc
 import html
 import logging
@@ -89,7 +90,19 @@ async def _serve(folder: Path, socket: Path, *, reads_ahead: bool) -> None:
     )
     server.start()
     bound.rename(socket)  # only now does it accept connections
-    await asyncio.Event().wait()
+    await _release_memory_of_visits(server)
+
+
+async def _release_memory_of_visits(server: Any) -> None:
+    """Return memory to the system whenever a session has ended. glibc would keep what a long curve has needed."""
+    trim, before = getattr(ctypes.CDLL(None), "malloc_trim", lambda _: 0), set[str]()
+    while True:
+        await asyncio.sleep(CHECK_MS / 1000)
+        present = {session.id for session in server.get_sessions()}
+        if before - present:
+            gc.collect()
+            trim(0)
+        before = present
 
 
 def _exit_with_parent(socket: Path) -> None:
