@@ -9,7 +9,7 @@
     calculated   calculated   the times of a step's exchange and of a recovery (scale_calculated.py)
 
 Each part has its own sizes, which `--workers` replaces, and its own script with more options. All of it takes about
-ten minutes on two cores, and the job of 64 workers needs 8 GB of memory.
+ten minutes on two cores.
 """
 
 import argparse
