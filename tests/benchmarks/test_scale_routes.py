@@ -9,8 +9,13 @@ ROUTES = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks" / "scale_ro
 SIZES = [(80, 10**8), *(pytest.param(workers, 10**9, marks=pytest.mark.thorough) for workers in (256, 1024))]
 
 
-@pytest.mark.parametrize("transport", ["links", "islands"])
-@pytest.mark.parametrize(("dead", "interrupted"), [((), False), ((77,), False), ((77,), True)])
+@pytest.mark.parametrize(
+    ("dead", "interrupted", "transport"),
+    [
+        *((dead, False, transport) for dead in ((), (77,)) for transport in ("links", "islands")),
+        ((77,), True, "links"),  # an interrupted step is the first of its view, which has no collective yet
+    ],
+)
 @pytest.mark.parametrize(("workers", "parameters"), SIZES)
 def test_no_worker_moves_twice_the_mean_or_has_many_links(workers, parameters, dead, interrupted, transport):
     job = ROUTES["Job"](workers, dead, interrupted=interrupted)
