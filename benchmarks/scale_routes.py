@@ -21,7 +21,7 @@ Transport = Literal["links", "islands"]  # islands: the workers of a host use a 
 
 @dataclass
 class Traffic:
-    """What one worker moves over its links in one exchange."""
+    """The bytes that one worker moves over its links in one gradient exchange."""
 
     local_bytes: int = 0  # sent and received within the host
     sent_bytes: int = 0  # to other hosts

@@ -103,7 +103,7 @@ class LocalRanks:
         return any(proc.is_ending(pid) for rank, pid in enumerate(self.pids) if rank != self.rank)
 
     def await_exits(self) -> None:
-        """On rank 0, wait until the other ranks have exited. Call this after the last meeting."""
+        """Wait, on rank 0, until the other ranks have exited. Call this after the last meeting."""
         for channel in () if self.rank else self._scripts:
             channel.poll(None)
 

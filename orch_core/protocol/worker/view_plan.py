@@ -33,7 +33,7 @@ class ViewTree:
 
     @cached_property
     def indices(self) -> MemberTree:
-        """The same tree in terms of indices in the view."""
+        """The member tree in terms of indices in the view."""
         return member_tree(together(self.view.hosts), self.radix)
 
     @cached_property

@@ -50,7 +50,7 @@ OTHER_PARAMETERS = (
 
 
 class SliceReport(NamedTuple):
-    """What one process tells the others at the end of a pass."""
+    """The report that each process of a worker sends to the others at the end of a pass."""
 
     logged: Mapping[str, float]
     weight: float
