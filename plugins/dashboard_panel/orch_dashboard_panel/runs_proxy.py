@@ -16,6 +16,7 @@ from websockets.asyncio.client import ClientConnection, unix_connect
 from websockets.exceptions import WebSocketException
 from websockets.typing import Subprotocol
 
+from orch_dashboard_panel import freed_memory
 from orch_dashboard_panel.access_control import IS_OWNER
 from orch_dashboard_panel.pages.static_routes import HEADERS
 from orch_dashboard_panel.runs_process import LOG, RunsProcess
@@ -74,7 +75,9 @@ class RunsProxy:
         self.viewers += 1
         try:
             path, url = str(await self._started()), f"ws://localhost{_app(viewer)}/ws"
-            async with unix_connect(path, url, subprotocols=protocols, max_size=None, ping_interval=None) as server:
+            async with unix_connect(
+                path, url, subprotocols=protocols, compression=None, max_size=None, ping_interval=None
+            ) as server:
                 await viewer.accept(server.subprotocol)
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(_to_server(viewer, server))
@@ -84,6 +87,7 @@ class RunsProxy:
                 await viewer.close()
         finally:
             self.viewers -= 1
+            freed_memory.release()  # a visit also loads several MiB of scripts, which threads compress
 
 
 def _is_embedded_elsewhere(request: Request) -> bool:

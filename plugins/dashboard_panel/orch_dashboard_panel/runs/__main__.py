@@ -6,7 +6,6 @@ With ``--read-ahead``, it does most of the work for the first visit of ``/all`` 
 """
 
 import asyncio
-import ctypes
 import gc
 import html
 import logging
@@ -20,6 +19,7 @@ from typing import Any, Final
 import panel as pn
 from bokeh.settings import settings
 
+from orch_dashboard_panel import freed_memory
 from orch_dashboard_panel.runs import plugin_tabs, style
 from orch_dashboard_panel.runs.job_table import JobTable
 from orch_dashboard_panel.runs.page import RunsPage
@@ -94,14 +94,13 @@ async def _serve(folder: Path, socket: Path, *, reads_ahead: bool) -> None:
 
 
 async def _release_memory_of_visits(server: Any) -> None:
-    """Return memory to the system whenever a session has ended. glibc would keep what a long curve has needed."""
-    trim, before = getattr(ctypes.CDLL(None), "malloc_trim", lambda _: 0), set[str]()
+    """Return memory to the system whenever a session has ended."""
+    before = set[str]()
     while True:
         await asyncio.sleep(CHECK_MS / 1000)
         present = {session.id for session in server.get_sessions()}
         if before - present:
-            gc.collect()
-            trim(0)
+            freed_memory.release()
         before = present
 
 
