@@ -135,7 +135,7 @@ async def serve_board(
     )
     page = ReverseProxyMiddleware(guarded, settings.url)
     web = _Web(uvicorn.Config(page, log_config=None, access_log=False, lifespan="off", ws_max_size=MESSAGE_LIMIT,
-                              timeout_graceful_shutdown=END_S))  # fmt: skip
+                              timeout_graceful_shutdown=END_S), ended, priority)  # fmt: skip
     tasks = [
         asyncio.create_task(board.run(), name="board"),
         asyncio.create_task(board.job.watch(), name="watch"),
@@ -155,9 +155,6 @@ async def serve_board(
         announce(addresses)
         sharing = priority.run(lambda: _waiting(board) + runs.viewers)
         tasks.append(asyncio.create_task(sharing, name="share"))  # training starts now
-        await _first(serving, ended)
-        priority.hurry()
-        web.should_exit = True
         await serving
     finally:
         await otlp.close()
@@ -182,6 +179,20 @@ async def _first(serving: asyncio.Task[None], ended: asyncio.Event) -> None:
 
 
 class _Web(uvicorn.Server):
+    """A web server that runs until `ended` is set."""
+
+    def __init__(self, config: uvicorn.Config, ended: asyncio.Event, priority: CpuPriority) -> None:
+        super().__init__(config)
+        self._ended, self._priority = ended, priority
+
+    async def main_loop(self) -> None:
+        """Wait for the end. uvicorn would look ten times a second, on a core that training needs."""
+        while not self._ended.is_set():
+            await self.on_tick(0)  # renews the Date header
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._ended.wait(), 1.0)
+        self._priority.hurry()
+
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
         """Disable uvicorn's signal handlers, because the process has more to shut down than the web server."""

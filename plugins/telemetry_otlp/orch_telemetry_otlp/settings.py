@@ -1,6 +1,6 @@
 """The exporter's settings, parsed from the standard ``OTEL_*`` variables. The SDK reads all other variables itself.
 
-Two defaults differ from the specification, to keep the dashboard live: exports are half a second apart, and they time
+Two defaults differ from the specification, to keep the dashboard live: exports are a second apart, and they time
 out after 2 s. A process's own metrics are sent less often unless it has an event to report, because collecting them
 takes CPU time from training. A variable that is set always overrides these defaults.
 
@@ -23,7 +23,7 @@ Protocol = Literal["grpc", "http/protobuf"]
 SIGNALS: tuple[Signal, ...] = ("metrics", "traces", "logs")
 PROTOCOLS: tuple[Protocol, ...] = ("grpc", "http/protobuf")
 
-INTERVAL_MS = 500
+INTERVAL_MS = 1000
 CALM_METRICS_MS = 3000  # collecting takes milliseconds from training, but a silent process must be noticed
 TIMEOUT_S = 2.0
 ENDLESS_S = (2**31 - 1) / 1000  # what a timeout of 0 means

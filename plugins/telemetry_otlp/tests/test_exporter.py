@@ -16,7 +16,9 @@ logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
 from orch_core import plugins, telemetry
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.ids import JobName
+from orch_telemetry_otlp import settings
 
+settings.INTERVAL_MS = 500  # tests wait for rounds of exports
 random.seed(5)
 before = random.getstate()
 spec = JobSpec(JobName("digits"), telemetry="otlp")

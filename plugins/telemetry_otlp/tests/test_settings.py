@@ -15,7 +15,7 @@ def each(settings, fact):
 def test_without_any_variable_everything_goes_by_grpc_every_half_second():
     settings = read_settings({})
     assert each(settings, "protocol") == dict.fromkeys(SIGNALS, "grpc")
-    assert settings.intervals_s == dict.fromkeys(SIGNALS, 0.5)
+    assert settings.intervals_s == dict.fromkeys(SIGNALS, 1.0)
     assert each(settings, "timeout_s") == dict.fromkeys(SIGNALS, 2.0)
     assert each(settings, "insecure") == dict.fromkeys(SIGNALS, True)
 
