@@ -7,11 +7,12 @@ from typing import TypeVar
 
 import torch
 import torch.distributed as dist
-from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.local.local_ranks import LocalRanks
 from orch_core.worker.internals import distributed_patches
+from orch_core.worker.internals.dtensor_write_watch import WriteWatch
 from orch_core.worker.settings import LOOPBACK
 
 T = TypeVar("T")
@@ -28,6 +29,7 @@ class LocalMesh:
         self.ranks = ranks
         self._mesh: DeviceMesh | None = None
         self.tp = 1
+        self.writes = WriteWatch()
         self.unaveraged: Sequence[str] = ()  # the frozen parameters whose gradients FSDP would not average
 
     @property
@@ -65,8 +67,8 @@ class LocalMesh:
                 raise ConfigurationError("run.mesh() creates the process group itself: leave out init_process_group()")
             self._init_process_group(device)
             distributed_patches.install(lambda place: self.ranks.gather(place, None))
-            self.tp = tp
-            self._mesh = init_device_mesh(device.type, (self.slices, tp), mesh_dim_names=("dp", "tp"))
+            self.writes.install()
+            self.tp, self._mesh = tp, _mesh_of(torch.arange(self.ranks.size, device="cpu").view(-1, tp), device)
         if tp != self.tp:
             raise ConfigurationError(f"run.mesh(tp={tp}) after run.mesh(tp={self.tp}): a job has only one mesh")
         return self._mesh
@@ -89,3 +91,9 @@ class LocalMesh:
         dist.init_process_group(
             backend, store=store or dist.TCPStore(LOOPBACK, port), rank=ranks.rank, world_size=ranks.size
         )
+
+
+def _mesh_of(ranks: torch.Tensor, device: torch.device) -> DeviceMesh:
+    """Return a mesh with process groups of its own. ``init_device_mesh`` may use WORLD, which a script must not."""
+    groups = [dist.new_subgroups_by_enumeration(rows.tolist())[0] for rows in (ranks.T, ranks)]
+    return DeviceMesh.from_group(groups, device.type, ranks, mesh_dim_names=("dp", "tp"))

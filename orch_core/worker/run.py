@@ -508,6 +508,7 @@ class Run:
         """Set the weight of the current pass in the batch's mean gradient and in the means of logged values.
 
         With ``--procs-per-worker``, call this before ``loss.backward()``, with the count of this process's samples.
+        A constant then weighs slices equally, not shards.
 
         Args:
             count: The weight, which by default is the pass's number of samples. Give the number of tokens if the loss

@@ -20,6 +20,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.distributed import all_reduce
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import IterableDataset, TensorDataset
@@ -147,6 +148,51 @@ def several_backward_calls(run):
     train(run, model, optimizer, backward, after=lambda: reference.compare(model))
 
 
+def two_stages(run):
+    reference = Reference(model := network())
+    model, optimizer = sharded(run, model)
+
+    def backward(x, y):
+        cut = (hidden := model(x)).detach().requires_grad_()
+        F.mse_loss(cut.squeeze(1), y.float()).backward()
+        hidden.backward(cut.grad) if run.step else (hidden * cut.grad).sum().backward()
+
+    train(run, model, optimizer, backward, after=lambda: reference.compare(model))
+
+
+def prefetched(run):
+    reference = Reference(model := network())
+    model, optimizer = sharded(run, model)
+    train(run, model, optimizer, after=lambda: (reference.compare(model), model[0].unshard(async_op=True)))
+
+
+def harmless_writes(run):
+    reference = Reference(model := network())
+    model, optimizer = sharded(run, model)
+    group, weight = run.mesh()["dp"].get_group(), model[0].weight
+    with torch.no_grad():
+        (whole := weight.full_tensor())[7] = reference.model[0].weight[7] = 0
+        weight.copy_(distribute_tensor(whole, weight.device_mesh, weight.placements))
+        for one in (weight, reference.model[0].weight):
+            one[:, 0].zero_()
+
+    def after():
+        all_reduce(count := torch.ones(()), group=group)
+        weight.grad.data *= count
+        weight.grad /= dist.get_world_size()
+        torch.testing.assert_close(weight[1].full_tensor(), reference.model[0].weight[1])
+        reference.compare(model)
+
+    train(run, model, optimizer, after=after)
+
+
+def indexed_write_in_one_process(run):
+    model, optimizer = sharded(run)
+    model[0].weight.data[1].zero_()
+    assert not model[0].weight.full_tensor()[1].any()
+    train(run, model, optimizer)
+
+
 class Stream(IterableDataset):
     def __init__(self, first=0, every=1):
         self.indices = range(first, SAMPLES, every)
@@ -191,6 +237,10 @@ def meta_device(run):
         for layer in model:
             getattr(layer, "reset_parameters", lambda: None)()
         nn.init.trunc_normal_(model[2].weight)
+        with torch.no_grad():
+            nn.init.zeros_(model[0].weight[7])
+            for part in model[2].weight.chunk(3):
+                nn.init.xavier_uniform_(part)
         return model
 
     with torch.device("meta"):
@@ -214,6 +264,10 @@ def evaluation_and_exchanges(run):
                 assert len(x) <= 3
             assert abs(evaluation.means["error"] - error(model, X, Y)) < 1e-5
             assert run.map(lambda count: len(model(X[:count])), [1, 2]) == [1, 2]
+        assert all(map(local_shards.is_sharded, model.parameters()))
+        for _, _, index in (evaluation := run.evaluate(TensorDataset(X, Y, torch.arange(SAMPLES)), 1)):
+            run.log(**{"small" if index < 4 else "large": index})
+        assert evaluation.means == {"small": 1.5, "large": 13.0}
         assert run.sum(len(seen)) == SAMPLES
         assert sorted(index for part in run.gather(seen) for index in part) == [*range(SAMPLES)]
         run.once(lambda: calls.append(1))
@@ -284,15 +338,51 @@ def not_initialized(run):
     train(run, model, optimizer)
 
 
-def two_stages(run):
+def integers_not_initialized(run):
+    (model := network()).register_buffer("positions", torch.arange(5))
+    model = fully_shard(model.to("meta"), mesh=run.mesh()["dp"]).to_empty(device="cpu")
+    model.apply(lambda layer: getattr(layer, "reset_parameters", lambda: None)())
+    run.prepare(model, optimizer := torch.optim.SGD(model.parameters()))
+    train(run, model, optimizer)
+
+
+def indexed_initialization(run):
     model, optimizer = sharded(run)
+    first, second = model[0].weight.data.chunk(2)[0], model[2].weight.data[1]
+    first.add_(second.sum())
+    train(run, model, optimizer)
 
-    def backward(x, _):
-        cut = (hidden := model(x)).detach().requires_grad_()
-        cut.square().mean().backward()
-        hidden.backward(cut.grad)
 
-    train(run, model, optimizer, backward)
+def outdated_part(run):
+    weight = sharded(run)[0][0].weight.data
+    first, second = weight[::5], weight[1::5]
+    first.zero_()
+    second.zero_()
+
+
+def indexed_gradient(run):
+    model, optimizer = sharded(run)
+    train(run, model, optimizer, after=lambda: model[0].weight.grad[:3].mul_(0))
+
+
+def assigned_data(run):
+    weight = sharded(run)[0][0].weight
+    weight.data = 0.5 * weight.data
+
+
+def divided_by_own_count(run):
+    model, optimizer = sharded(run)
+    train(run, model, optimizer, after=lambda: model[0].weight.grad.div_(torch.tensor(5 + dist.get_rank())))
+
+
+def weighed_by_some(run):
+    model, optimizer = sharded(run)
+    train(run, model, optimizer, lambda x, y: (dist.get_rank() and run.weigh(9), error(model, x, y).backward()))
+
+
+def weighed_equally(run):
+    model, optimizer = sharded(run)
+    train(run, model, optimizer, lambda x, y: (run.weigh(1), error(model, x, y).backward()))
 
 
 def step_on_one_rank(run):
@@ -342,6 +432,10 @@ def whole_tensor_on_one_rank(run):
 
 def own_all_reduce(run):
     train(run, *sharded(run), after=lambda: all_reduce(torch.ones(())))
+
+
+def broadcast_to_the_world(run):
+    train(run, *sharded(run), after=lambda: dist.broadcast(torch.ones(()), 0, group=dist.group.WORLD))
 
 
 def metric_of_a_library(run):

@@ -44,6 +44,10 @@ def test_slices_cover_a_shard_once_and_every_process_loads_something(samples, sl
         ("tensor_parallelism", 4),
         ("weighed", 3),
         ("several_backward_calls", 2),
+        ("two_stages", 2),
+        thorough("prefetched", 2),
+        ("harmless_writes", 2),
+        thorough("indexed_write_in_one_process", 1),
         ("stream", 2),
         ("clipping_and_loss_scaling", 2),
         ("meta_device", 4),
@@ -68,7 +72,14 @@ def test_a_sharded_model_gives_the_results_of_the_whole_one(case, processes):
         thorough("tensor_parallelism_over_slices", "ConfigurationError: 0.weight is sharded, but not by FSDP"),
         ("equal_local_shards", "ConfigurationError: the local shards of 0.weight hold the same numbers"),
         thorough("not_initialized", "ConfigurationError: 2.weight has not been initialized"),
-        thorough("two_stages", "LoopError: .* weight would be applied twice"),
+        thorough("integers_not_initialized", "ConfigurationError: positions has not been initialized"),
+        ("indexed_initialization", r"LoopError: .* written to a part of a sharded tensor of shape \(10, 6\)"),
+        thorough("outdated_part", "LoopError: .* written to a part of a sharded tensor"),
+        thorough("indexed_gradient", "LoopError: .* written to a part of a sharded tensor"),
+        thorough("assigned_data", "LoopError: an assignment to .data has no effect"),
+        ("divided_by_own_count", "LoopError: .* by different numbers, 5.0 and 6.0"),
+        thorough("weighed_by_some", r"LoopError: only some .* have called run.weigh\(\)"),
+        thorough("broadcast_to_the_world", "LoopError: .*broadcast.* only the processes of this worker"),
         thorough("step_on_one_rank", r"LoopError: .* different paths: .* step\(\) of optimizer 0"),
         thorough("pickled", "LoopError: .* only this process's local shard"),
         ("withheld_gradients", "LoopError: .* gradients that FSDP has not reduced"),
@@ -92,6 +103,13 @@ def test_a_script_that_would_get_a_wrong_result_or_hang_is_refused(case, message
     found, errors = outcomes(case, 2)
     assert re.match(message, found[0]), errors
     assert "ok" not in found
+
+
+@pytest.mark.live
+@pytest.mark.thorough
+def test_a_constant_weight_for_unequal_slices_is_warned_of_once():
+    found, errors = outcomes("weighed_equally", 2)
+    assert (found, errors.count("run.weigh(1) gives the same weight")) == (["ok", "ok"], 1), errors
 
 
 def sharded_job(folder, processes, *arguments):

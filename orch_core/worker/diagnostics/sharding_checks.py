@@ -12,6 +12,7 @@ from orch_core.contracts.errors import ConfigurationError, LoopError, NeedsTorch
 from orch_core.contracts.job import JobSpec
 from orch_core.worker import accelerator
 from orch_core.worker.internals import fsdp_state
+from orch_core.worker.internals.distributed_patches import is_uninitialized
 from orch_core.worker.local_mesh import LocalMesh
 from orch_core.worker.state import local_shards
 from orch_core.worker.state.capture import Start, capture
@@ -40,8 +41,9 @@ def check_setup(spec: JobSpec, mesh: LocalMesh, prepared: Prepared, carried: Seq
     for buffer in prepared.buffers:
         if local_shards.is_sharded(buffer.tensor):
             raise NeedsTorchrun(f"buffer {buffer.name} is a DTensor, which orch cannot recover yet: keep it whole")
+    mesh.writes.check()
     for name, tensor in prepared.model.items():
-        if tensor.is_floating_point() and tensor.numel() and tensor.isnan().all():
+        if is_uninitialized(tensor):
             raise ConfigurationError(
                 f"{name} has not been initialized since to_empty(): reset_parameters() does not cover bare "
                 f"parameters, buffers and nn.MultiheadAttention. {DOCS}"

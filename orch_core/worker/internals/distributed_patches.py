@@ -21,8 +21,9 @@ from orch_core.worker.internals.torch_private import local_offsets
 Function = Callable[..., Any]
 
 COMBINING = (
-    *("all_reduce", "reduce", "all_gather", "all_gather_into_tensor"),
-    *("all_gather_object", "gather", "gather_object"),
+    *("all_reduce", "reduce", "reduce_scatter", "reduce_scatter_tensor", "all_to_all", "all_to_all_single"),
+    *("all_gather", "all_gather_into_tensor", "all_gather_object", "gather", "gather_object"),
+    *("broadcast", "broadcast_object_list", "scatter", "scatter_object_list"),
 )
 ONE_WORKER = (
     "torch.distributed.{name}() would combine only the processes of this worker, not those of the job: use run.log(), "
@@ -36,7 +37,8 @@ IN_A_LIBRARY = (
     "a library has called torch.distributed.{name}(), which would combine only the processes of this worker, not those "
     "of the job: switch its synchronization off (torchmetrics: sync_on_compute=False), and use run.log() or run.sum()"
 )
-_TORCH = f"{Path(torch.__file__).parent}/"
+UNINITIALIZED = 0xA5  # each byte of a tensor of integers or booleans after to_empty(); other tensors hold NaN
+TORCH = f"{Path(torch.__file__).parent}/"
 _LIBRARIES = (f"{Path(torch.__file__).parents[1]}/", f"{sysconfig.get_path('purelib')}/")
 
 
@@ -49,18 +51,18 @@ def install(meet: Callable[[str], object]) -> None:
         DTensor._op_dispatcher._custom_op_handlers[operator] = _fill_randomly
     for operator in (aten.rand_like.default, aten.randn_like.default):
         DTensor._op_dispatcher._custom_op_handlers[operator] = _draw_like
-    _replace(DTensor, "full_tensor", functools.partial(_after_meeting, meet=meet))
+    replace(DTensor, "full_tensor", functools.partial(_after_meeting, meet=meet))
     DTensor._op_dispatcher._custom_op_handlers[aten._local_scalar_dense.default] = _whole_item
-    _replace(DTensor, "__reduce_ex__", _refusing_local_shards)
-    _replace(nn.Module, "to_empty", _leaving_nan)
-    _replace(nn.utils, "clip_grad_norm_", functools.partial(_after_meeting, meet=meet))
+    replace(DTensor, "__reduce_ex__", _refusing_local_shards)
+    replace(nn.Module, "to_empty", _marking_uninitialized)
+    replace(nn.utils, "clip_grad_norm_", functools.partial(_after_meeting, meet=meet))
     for kind in (nn.Embedding, nn.EmbeddingBag):
-        _replace(kind, "_fill_padding_idx_with_zero", _zeroing_the_local_row)
+        replace(kind, "_fill_padding_idx_with_zero", _zeroing_the_local_row)
     for name in COMBINING:
-        _replace(dist, name, _refusing_the_world)
+        replace(dist, name, _refusing_the_world)
 
 
-def _replace(owner: Any, name: str, wrap: Callable[[Function], Function]) -> None:
+def replace(owner: Any, name: str, wrap: Callable[[Function], Function]) -> None:
     """Wrap an attribute of `owner`, also in those of the script's modules that have imported it by name."""
     original = getattr(owner, name)
     setattr(owner, name, wrapped := wrap(original))
@@ -85,18 +87,28 @@ def _refusing_local_shards(reduce: Function) -> Function:
     return checked
 
 
-def _leaving_nan(to_empty: Function) -> Function:
-    """Return a ``to_empty`` that fills tensors with NaN, so that one that is never initialized can be refused."""
+def _marking_uninitialized(to_empty: Function) -> Function:
+    """Return a ``to_empty`` that fills tensors with a mark, so that one that is never initialized can be refused."""
 
     @functools.wraps(to_empty)
     def filled(module: nn.Module, *, device: Any, recurse: bool = True) -> nn.Module:
         to_empty(module, device=device, recurse=recurse)
         for tensor in chain(module.parameters(recurse), module.buffers(recurse)):
-            if tensor.is_floating_point():
-                getattr(tensor, "_local_tensor", tensor).detach().fill_(torch.nan)
+            shard = getattr(tensor, "_local_tensor", tensor).detach()
+            if shard.is_floating_point() or shard.is_complex():
+                shard.fill_(torch.nan)
+            elif shard.is_contiguous():
+                shard.view(-1).view(torch.uint8).fill_(UNINITIALIZED)
         return module
 
     return filled
+
+
+def is_uninitialized(tensor: torch.Tensor) -> bool:
+    """Return whether a plain tensor still holds what ``to_empty`` has filled it with."""
+    if tensor.is_floating_point() or tensor.is_complex():
+        return bool(tensor.numel() and tensor.isnan().all())
+    return tensor.nbytes > 1 and bool((tensor.contiguous().view(-1).view(torch.uint8) == UNINITIALIZED).all())
 
 
 def _zeroing_the_local_row(fill: Function) -> Function:
@@ -144,20 +156,16 @@ def _after_meeting(collective: Function, meet: Callable[[str], object]) -> Funct
 
 
 def _refusing_the_world(collective: Function) -> Function:
-    """Return `collective`, changed to raise LoopError if a caller outside of PyTorch takes the world for the job.
-
-    The script may name the world's group, because the mesh's "dp" group can be the same object.
-    """
+    """Return `collective`, changed to raise LoopError if a caller outside of PyTorch takes the world for the job."""
     position = [*inspect.signature(collective).parameters].index("group")
 
     @functools.wraps(collective)
     def checked(*args: Any, **options: Any) -> Any:
         group = args[position] if len(args) > position else options.get("group")
         caller = sys._getframe(1).f_code.co_filename
-        if group is None and not caller.startswith(_LIBRARIES):
-            raise LoopError(ONE_WORKER.format(name=collective.__name__))
-        if group in (None, dist.group.WORLD) and caller.startswith(_LIBRARIES) and not caller.startswith(_TORCH):
-            raise LoopError(IN_A_LIBRARY.format(name=collective.__name__))
+        if group in (None, dist.group.WORLD) and not caller.startswith(TORCH):
+            advice = IN_A_LIBRARY if caller.startswith(_LIBRARIES) else ONE_WORKER
+            raise LoopError(advice.format(name=collective.__name__))
         return collective(*args, **options)
 
     return checked

@@ -23,6 +23,14 @@ def averaged_over(modules: Iterable[Any]) -> dict[int, set[int]]:
     return found
 
 
+def reshard(modules: Sequence[Any]) -> None:
+    """Drop the whole weights of the FSDP `modules`, also those of a prefetch, which ``reshard()`` would keep."""
+    for group in _groups(modules):
+        group.wait_for_unshard()
+    for module in modules:
+        module.reshard()
+
+
 def has_own_divisor(modules: Iterable[Any]) -> bool:
     """Return whether ``set_gradient_divide_factor`` has replaced the mean of any of the FSDP `modules`."""
     return any(getattr(group, "gradient_divide_factor", None) is not None for group in _groups(modules))

@@ -149,8 +149,10 @@ class BatchLoop:
                 if not (loader.order.batch(corrected) and self._open(corrected)):
                     return None
         context = self.context
-        if context.sliced is not None and is_watched(self._steps.made):
-            sharding_checks.check_replicas(context.mesh, context.prepared)
+        if context.sliced is not None:
+            context.mesh.writes.check()
+            if is_watched(self._steps.made):
+                sharding_checks.check_replicas(context.mesh, context.prepared)
         self._watch.begin(self._steps.made)
         position.prefetch()
         return self._steps.made

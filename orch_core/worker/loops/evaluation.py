@@ -152,6 +152,7 @@ class EvaluationLoop:
             context.guard.check()
             values = {**values, **carried.end()}
             if context.sliced is not None and task.slice.of > 1:
-                context.sliced.merge(report)
-            totals.log(report.logged, len(task.samples) if report.weight is None else report.weight)
+                totals.add(context.sliced.merge(report).rows)  # a name weighs only as much as the slices that log it
+            else:
+                totals.log(report.logged, len(task.samples) if report.weight is None else report.weight)
             context.current_pass.end()

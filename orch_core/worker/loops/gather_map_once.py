@@ -96,6 +96,7 @@ class Gathering:
             seed_all(seed_of("map", self._loops.context.seed, self._steps.made, index))
             return act(item)
         finally:
+            self._loops.context.prepared.reshard()  # so that this worker does not differ from one without an item
             before.put_back()
             accelerator.set_generator_state(before_there)
 

@@ -7,12 +7,14 @@ logged, and take the buffers of local rank 0. From then on they differ only in t
 
 import functools
 import math
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from orch_core.worker.data.loader import Loader
 from orch_core.worker.internals.backward_patch import Losses, wrap_backward
@@ -39,9 +41,17 @@ OTHER_DATA_ON_RANKS = (
     "the processes of one worker have different data sets or samplers: give all of them the whole data set, because "
     "orch gives each process its slice"
 )
-TWO_STAGES = (
-    "backward() was given a gradient after an earlier backward() of the same pass, so the slice's weight would be "
-    "applied twice: compute that gradient with torch.autograd.grad(), and call backward() once"
+WEIGHED_BY_SOME = (
+    "only some of a worker's processes have called run.weigh() in this pass, so its counts would be mixed with counts "
+    "of samples: call it in every pass, with 0 if there is nothing to count"
+)
+OWN_FACTORS = (
+    "the processes of a worker have scaled their local shards by different numbers, {factors}: do not divide gradients "
+    "by a count of the process's own tokens; let the loss be a mean, and give the count to run.weigh()"
+)
+WEIGHED_EQUALLY = (
+    "orch: run.weigh(1) gives the same weight to slices with different numbers of samples, so the result depends on "
+    "--procs-per-worker: give it a count of samples or tokens"
 )
 OTHER_PARAMETERS = (
     "{name} got a gradient on some of a worker's processes only, so FSDP has added up different parameters: let every "
@@ -54,6 +64,7 @@ class SliceReport(NamedTuple):
 
     logged: Mapping[str, float]
     weight: float
+    samples: int
     is_weighed: bool  # the weight is from ``run.weigh``
     has_gradient: bytes  # for each parameter
     buffers: Sequence[int]  # checksums
@@ -65,11 +76,12 @@ class SlicedPasses:
     def __init__(self, mesh: LocalMesh, prepared: Prepared, current_pass: "CurrentPass", guard: LoopGuard) -> None:
         self._mesh, self._ranks, self._prepared = mesh, mesh.ranks, prepared
         self._pass, self._guard = current_pass, guard
-        self._is_in_backward = False
+        self._is_in_backward = self._has_warned = False
 
     def start(self) -> None:
         """Install the hooks, once the prepared objects are fixed."""
         wrap_backward(self._backward)
+        self._mesh.writes.is_in_pass = self._is_computing
         for parameter in self._prepared.parameters:
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(self._check_weighed)
@@ -89,10 +101,18 @@ class SlicedPasses:
         if len({*orders}) > 1 or (None not in firsts and len({*firsts}) > 1):
             raise self._guard.wrong(OTHER_DATA_ON_RANKS)
 
+    def _is_computing(self) -> bool:
+        """Return whether the script is in a backward pass, or in a pass that has not had one yet."""
+        report = self._pass.report
+        return report is not None and (report.backward_weight is None or self._is_in_backward)
+
     def _meet_to_step(self, index: int, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """Fail if only some processes update their local shards, or if they use different learning rates."""
+        """Fail if only some processes update their local shards, or if they do so with different factors."""
         rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
-        self._ranks.gather(f"step() of optimizer {index} with the learning rates {rates}", None)
+        place = f"step() of optimizer {index} with the learning rates {rates}"
+        for factors in zip(*self._ranks.gather(place, self._mesh.writes.take_factors()), strict=False):
+            if not np.allclose(factors, factors[0], rtol=1e-5, atol=0, equal_nan=True):
+                raise self._guard.wrong(OWN_FACTORS.format(factors=" and ".join(map(str, dict.fromkeys(factors)))))
 
     def _meet(self, place: str, *_: object) -> None:
         """Fail if the processes run different modules. FSDP would hang, or gather a mixture of their weights."""
@@ -108,20 +128,19 @@ class SlicedPasses:
             run(losses)
             return
         if self._is_in_backward:  # reentrant checkpointing passes on a gradient that is weighed already
-            with _zeroed(listed if report.backward_weight == 0 else ()):
+            with _corrected(listed, 1.0 if report.backward_weight else 0.0):
                 run(losses)
             return
-        if self._mesh.slices > 1 and report.backward_weight is not None and any(one.numel() > 1 for one in listed):
-            raise self._guard.wrong(TWO_STAGES)
         weight = self._weight(report)
         weights = self._mesh.gather_slices("loss.backward()", weight)
         report.backward_weight = weight
-        if len({*weights}) > 1:
+        factor = weight * len(weights) / math.fsum(weights) if len({*weights}) > 1 else float(weight > 0)
+        if factor != 1:
             with torch.enable_grad():
-                losses = [loss * (weight * len(weights) / math.fsum(weights)) for loss in listed]
+                losses = [loss * factor for loss in listed]
         self._is_in_backward = True
         try:
-            with _zeroed(() if weight else listed):
+            with _corrected(listed, factor):
                 run(losses)
         finally:
             self._is_in_backward = False
@@ -139,22 +158,36 @@ class SlicedPasses:
 
     # ---------------------------------------------------------------- the end of a pass
 
-    def merge(self, report: "PassReport", gradients: Sequence[Tensor | None] | None = None) -> None:
-        """Make `report` that of the whole shard, equal on all processes. An evaluation has no `gradients`."""
+    def merge(self, report: "PassReport", gradients: Sequence[Tensor | None] | None = None) -> Totals:
+        """Make `report` that of the whole shard, equal on all processes, and return the totals of its logged values.
+
+        An evaluation has no `gradients`.
+        """
         has_gradient = bytes(gradient is not None for gradient in gradients or ())
         buffers = [] if gradients is None else digests_of(self._prepared.buffer_tensors())
-        own = SliceReport(report.logged, self._weight(report), report.weight is not None, has_gradient, buffers)
+        is_weighed = report.weight is not None
+        own = SliceReport(report.logged, self._weight(report), report.counted, is_weighed, has_gradient, buffers)
         everyone = self._ranks.gather("the end of a pass", own)
         if gradients is not None:
             self._check_gradients(report, everyone)
             self._share_buffers(everyone)
         slices, totals = everyone[:: self._mesh.tp], Totals()
+        self._check_weights([one for one in slices if one.samples])
         total = math.fsum(one.weight for one in slices)
         for one in slices:
             if one.weight:
                 totals.log(one.logged, one.weight)
         report.logged = totals.means if total else dict(slices[0].logged)
         report.weight = total if any(one.is_weighed for one in slices) else None
+        return totals if total else Totals(dict.fromkeys(report.logged, (0.0, 0.0)))
+
+    def _check_weights(self, slices: Sequence[SliceReport]) -> None:
+        if len({one.is_weighed for one in slices}) > 1:
+            raise self._guard.wrong(WEIGHED_BY_SOME)
+        is_constant = all(one.weight == 1 for one in slices) and len({one.samples for one in slices}) > 1
+        if is_constant and not (self._has_warned or self._ranks.rank):
+            self._has_warned = True
+            print(WEIGHED_EQUALLY, file=sys.stderr, flush=True)
 
     def _check_gradients(self, report: "PassReport", everyone: Sequence[SliceReport]) -> None:
         if len({one.has_gradient for one in everyone}) > 1:
@@ -178,9 +211,16 @@ class SlicedPasses:
 
 
 @contextmanager
-def _zeroed(losses: Sequence[Tensor]) -> Iterator[None]:
-    """Replace the gradients of `losses` with zeros. A mean over no tokens is NaN, and so is 0 times its gradient."""
+def _corrected(losses: Sequence[Tensor], factor: float) -> Iterator[None]:
+    """Correct the gradients of a backward pass from `losses` that have been multiplied by `factor`.
+
+    Only parameters keep the factor: the script may pass the gradient of an activation to a second backward pass, which
+    is weighed again. A factor of 0 gives zeros, even for a mean over no tokens, which is NaN.
+    """
     with ExitStack() as hooks:
-        for leaf in leaves_of(losses):
-            hooks.enter_context(leaf.register_hook(torch.zeros_like))
+        for leaf in leaves_of(losses) if factor != 1 else ():
+            if not factor:
+                hooks.enter_context(leaf.register_hook(torch.zeros_like))
+            elif not isinstance(leaf, nn.Parameter):
+                hooks.enter_context(leaf.register_hook(lambda gradient: gradient / factor))
         yield

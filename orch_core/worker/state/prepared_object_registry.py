@@ -190,8 +190,8 @@ class Prepared:
         After a forward pass without a backward pass FSDP keeps them in place of the parameters, and would still use
         them after the next update.
         """
-        for module in self.fsdp_modules:
-            module.reshard()
+        if self.fsdp_modules:
+            fsdp_state.reshard(self.fsdp_modules)
 
     def _numbered(self) -> Iterator[tuple[str, nn.Module]]:
         """Yield each model with the prefix for the names of its tensors."""

@@ -1,0 +1,155 @@
+"""The handling of writes to DTensors that PyTorch accepts, but that do not do what they would do to a whole tensor.
+
+* A view along a sharded dimension, such as ``weight[0]``, is a gathered copy, so a write to it is lost. The writes
+  that initialize a model are passed on to the local shard, and others are refused.
+* An assignment to ``.data`` does not reach the local shard.
+* ``grad /= count`` scales each local shard by its own process's `count`.
+
+In a forward or backward pass, views and factors belong to activations, so nothing is recorded there.
+"""
+
+import functools
+import sys
+import zlib
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import LoopError
+from orch_core.worker.internals.distributed_patches import TORCH, Function, replace
+
+SCALING = ("mul_", "div_", "__imul__", "__itruediv__")
+INITIALIZING = ("zero_", "fill_", "copy_", "normal_", "uniform_")
+FACTORS_KEPT = 4096
+LOST = (
+    "the script has written to a part of a sharded tensor of shape {shape}, such as weight[0] or a chunk, but PyTorch "
+    "returns such a part as a copy. Change whole = weight.full_tensor() instead, and then call "
+    "weight.copy_(distribute_tensor(whole, weight.device_mesh, weight.placements))"
+)
+ASSIGNED = "an assignment to .data has no effect on a sharded tensor: call tensor.data.copy_(value)"
+
+
+class _Copy:
+    """The gathered copy `tensor` of a local shard, of which the script got a view. `specs` has the layout of both."""
+
+    def __init__(self, tensor: Tensor, shard: Tensor, specs: tuple[Any, Any]) -> None:
+        self.tensor, self._shard, self._specs = tensor, shard, specs
+        self._checksums, self._users = (_checksum(tensor), _checksum(shard)), _users(tensor)
+
+    @property
+    def has_views(self) -> bool:
+        return _users(self.tensor) > self._users
+
+    def check(self) -> None:
+        """Raise LoopError if the copy has been written to."""
+        if _checksum(self.tensor) != self._checksums[0]:
+            raise LoopError(LOST.format(shape=tuple(self._specs[1].shape)))
+
+    def write_back(self) -> None:
+        """Give the local shard its part of the copy. Raises LoopError if that would undo another write."""
+        from torch.distributed.tensor._redistribute import redistribute_local_tensor
+
+        if _checksum(self._shard) != self._checksums[1]:
+            raise LoopError(LOST.format(shape=tuple(self._specs[1].shape)))
+        self._shard.detach().copy_(redistribute_local_tensor(self.tensor.detach(), *self._specs))
+        self._checksums = _checksum(self.tensor), _checksum(self._shard)
+
+
+class WriteWatch:
+    """The record of what a script has done to DTensors outside of forward and backward passes."""
+
+    def __init__(self) -> None:
+        self.is_in_pass: Callable[[], bool] = lambda: False
+        self._copies: list[_Copy] = []
+        self._factors: deque[Any] = deque(maxlen=FACTORS_KEPT)
+
+    def install(self) -> None:
+        from torch.distributed.tensor import DTensor
+
+        replace(DTensor._op_dispatcher, "redistribute_local_args", self._noting_copies)
+        for owner, names in ((DTensor, SCALING), (torch, ("_foreach_mul_", "_foreach_div_"))):
+            for name in names:
+                replace(owner, name, self._noting_factors)
+        for name in INITIALIZING:
+            replace(DTensor, name, self._writing_back)
+        DTensor.data = property(Tensor.data.__get__, _assign_data)  # type: ignore[attr-defined]
+
+    def check(self) -> None:
+        """Raise LoopError if the script has written to a copy since the last call."""
+        copies, self._copies = self._copies, []
+        for copy in copies:
+            copy.check()
+
+    def take_factors(self) -> list[float]:
+        """Return the numbers by which the script has multiplied or divided DTensors in place since the last call."""
+        return [float(self._factors.popleft()) for _ in range(len(self._factors))]
+
+    def _is_watching(self) -> bool:
+        return not (torch.compiler.is_compiling() or self.is_in_pass())
+
+    def _noting_copies(self, redistribute: Function) -> Function:
+        def noted(call: Any, wanted: Any, *args: Any, **options: Any) -> None:
+            shard = call.local_args[0]
+            redistribute(call, wanted, *args, **options)
+            if wanted.op.is_view and self._is_watching():
+                gathered = call.local_args[0]
+                gathered = gathered.wait() if hasattr(gathered, "wait") else gathered
+                if not (gathered.is_meta or _is_alias(gathered, shard)):  # one process needs no copy
+                    self._note(_Copy(gathered, shard, (wanted.args_schema[0], call.flat_args_schema[0])))
+
+        return noted
+
+    def _note(self, new: _Copy) -> None:
+        """Remember a copy, and free the earlier copies of which no view is left."""
+        in_use = [copy for copy in self._copies if copy.has_views]
+        self.check()
+        self._copies = [*in_use, new]
+
+    def _writing_back(self, write: Function) -> Function:
+        @functools.wraps(write)
+        def written(view: Any, *args: Any, **options: Any) -> Any:
+            result = write(view, *args, **options)
+            for copy in self._copies if self._is_watching() else ():
+                if _is_alias(copy.tensor, view._local_tensor):
+                    copy.write_back()
+            return result
+
+        return written
+
+    def _noting_factors(self, scale: Function) -> Function:
+        @functools.wraps(scale)
+        def noted(*args: Any, **options: Any) -> Any:
+            if len(args) > 1 and self._is_watching() and not sys._getframe(1).f_code.co_filename.startswith(TORCH):
+                targets, factor = [args[0]] if isinstance(args[0], Tensor) else args[0], args[1]
+                is_number = isinstance(factor, int | float) or (type(factor) is Tensor and factor.numel() == 1)
+                if is_number and any(hasattr(target, "full_tensor") for target in targets):
+                    self._factors.append(factor.detach().clone() if isinstance(factor, Tensor) else factor)
+            return scale(*args, **options)
+
+        return noted
+
+
+def _assign_data(tensor: Tensor, value: Tensor) -> None:
+    if not sys._getframe(1).f_code.co_filename.startswith(TORCH) and not _is_same(tensor, value):
+        raise LoopError(ASSIGNED)
+    Tensor.data.__set__(tensor, value)  # type: ignore[attr-defined]
+
+
+def _is_same(tensor: Any, value: Any) -> bool:
+    """Return whether `value` is the DTensor's own data, which ``tensor.data *= 2`` assigns after changing it."""
+    return hasattr(value, "_local_tensor") and bool(tensor._local_tensor.is_set_to(value._local_tensor))
+
+
+def _checksum(tensor: Tensor) -> int:
+    return zlib.crc32(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+
+
+def _is_alias(one: Tensor, other: Tensor) -> bool:
+    return torch._C._is_alias_of(one, other)  # type: ignore[attr-defined,no-any-return]
+
+
+def _users(tensor: Tensor) -> int:
+    return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
