@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.dataplane.device.backends import HOST_ONLY
 from orch_core.local.local_ranks import LocalRanks
 from orch_core.worker.internals import distributed_patches
 from orch_core.worker.internals.dtensor_write_watch import WriteWatch
@@ -69,6 +70,7 @@ class LocalMesh:
             distributed_patches.install(lambda place: self.ranks.gather(place, None))
             self.writes.install()
             self.tp, self._mesh = tp, _mesh_of(torch.arange(self.ranks.size, device="cpu").view(-1, tp), device)
+            distributed_patches.track_random_numbers(self._mesh, device)
         if tp != self.tp:
             raise ConfigurationError(f"run.mesh(tp={tp}) after run.mesh(tp={self.tp}): a job has only one mesh")
         return self._mesh
@@ -76,6 +78,8 @@ class LocalMesh:
     def _init_process_group(self, device: torch.device) -> None:
         ranks, store = self.ranks, None
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        if device.type == "cuda" and ranks.size > 1:
+            os.environ.update({name: value for name, value in HOST_ONLY.items() if name not in os.environ})
 
         def serve() -> int:
             nonlocal store
@@ -88,6 +92,8 @@ class LocalMesh:
 
         port = ranks.decided("run.mesh()", serve)
         backend = dist.Backend.default_device_backend_map[device.type]
+        if device.type != "cpu":  # gloo serves offloaded local shards, and barriers, for which NCCL guesses the device
+            backend = f"cpu:gloo,{device.type}:{backend}"
         dist.init_process_group(
             backend, store=store or dist.TCPStore(LOOPBACK, port), rank=ranks.rank, world_size=ranks.size
         )

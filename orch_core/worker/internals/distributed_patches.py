@@ -62,6 +62,19 @@ def install(meet: Callable[[str], object]) -> None:
         replace(dist, name, _refusing_the_world)
 
 
+def track_random_numbers(mesh: Any, device: torch.device) -> None:
+    """Create the tracker that gives each local shard its own random numbers on an accelerator, as in dropout.
+
+    PyTorch would create it inside a pass, and there copy the generator of local rank 0 to all slices. It would also use
+    the device whose index is the local rank, which here belongs to another process.
+    """
+    from torch.distributed.tensor import _random
+
+    if device.type != "cpu" and hasattr(_random, "_resolve_device"):  # PyTorch 2.7
+        _random._rng_tracker = _random.OffsetBasedRNGTracker(mesh, run_state_sync=False)
+        _random._rng_tracker._device = device
+
+
 def replace(owner: Any, name: str, wrap: Callable[[Function], Function]) -> None:
     """Wrap an attribute of `owner`, also in those of the script's modules that have imported it by name."""
     original = getattr(owner, name)

@@ -43,6 +43,16 @@ def local_offsets(tensor: Any) -> tuple[int, ...]:
     return tuple(compute_local_shape_and_global_offset(tensor.shape, tensor.device_mesh, tensor.placements)[1])
 
 
+def with_local_shard(tensor: Any, shard: torch.Tensor) -> torch.Tensor:
+    """Return a DTensor that is sharded like `tensor`. ``from_local`` would move `shard` to the mesh's device."""
+    from torch.distributed.tensor import DTensor
+    from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
+
+    spec = DTensorSpec(tensor.device_mesh, tensor.placements, TensorMeta(tensor.shape, tensor.stride(), shard.dtype))
+    made: torch.Tensor = DTensor(shard, spec, requires_grad=False)
+    return made
+
+
 def has_used_compile() -> bool:
     """Return whether `torch.compile` has traced any function in this process."""
     dynamo = sys.modules.get("torch._dynamo.convert_frame")

@@ -8,10 +8,9 @@ if the script has created one.
 from dataclasses import dataclass
 from typing import Any
 
-import torch
 from torch import Tensor
 
-from orch_core.worker.internals.torch_private import local_offsets
+from orch_core.worker.internals.torch_private import local_offsets, with_local_shard
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,18 +62,13 @@ def fits(value: Tensor, parameter: Tensor) -> bool:
 def sharded_like(value: Tensor, parameter: Any) -> Tensor:
     """Return `value`, a local shard or a whole tensor, as a DTensor that is sharded like `parameter`.
 
-    The result shares memory with `value` if that is on the right device. If `parameter` is plain, `value` is returned.
+    The result shares memory with `value`, so it may be on another device. If `parameter` is plain, `value` is returned.
     """
     if not is_sharded(parameter) or is_sharded(value):
         return value
-    from torch.distributed.tensor import DTensor
-
     if value.shape != local(parameter).shape:
         value = value[region(parameter).index]
-    mesh, placements = parameter.device_mesh, parameter.placements
-    with torch.no_grad():
-        made: Tensor = DTensor.from_local(value, mesh, placements, shape=parameter.shape, stride=parameter.stride())
-    return made
+    return with_local_shard(parameter, value.detach())
 
 
 def local_gradient(gradient: Any, parameter: Any) -> Tensor | None:
