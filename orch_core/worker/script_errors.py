@@ -181,8 +181,9 @@ def _is_for_torchrun(error: BaseException) -> bool:
 
 
 def _wants_process_group(error: BaseException) -> bool:
-    frames = traceback.walk_tb(error.__traceback__)
-    return bool(_WANTS_GROUP.search(str(error))) or any(f.f_code.co_name == "init_process_group" for f, _ in frames)
+    names = {frame.f_code.co_qualname for frame, _ in traceback.walk_tb(error.__traceback__)}
+    is_of_mesh = "LocalMesh.device_mesh" in names
+    return not is_of_mesh and ("init_process_group" in names or bool(_WANTS_GROUP.search(str(error))))
 
 
 def _missing_variable(error: BaseException) -> str:

@@ -56,8 +56,6 @@ def install(meet: Callable[[str], object]) -> None:
     replace(DTensor, "__reduce_ex__", _refusing_local_shards)
     replace(nn.Module, "to_empty", _marking_uninitialized)
     replace(nn.utils, "clip_grad_norm_", functools.partial(_after_meeting, meet=meet))
-    for kind in (nn.Embedding, nn.EmbeddingBag):
-        replace(kind, "_fill_padding_idx_with_zero", _zeroing_the_local_row)
     for name in COMBINING:
         replace(dist, name, _refusing_the_world)
 
@@ -122,19 +120,6 @@ def is_uninitialized(tensor: torch.Tensor) -> bool:
     if tensor.is_floating_point() or tensor.is_complex():
         return bool(tensor.numel() and tensor.isnan().all())
     return tensor.nbytes > 1 and bool((tensor.contiguous().view(-1).view(torch.uint8) == UNINITIALIZED).all())
-
-
-def _zeroing_the_local_row(fill: Function) -> Function:
-    """Return an embedding's function that zeroes its padding row. Indexing a DTensor would write to a copy."""
-
-    def zero(embedding: Any) -> None:
-        shard = getattr(embedding.weight, "_local_tensor", None)
-        if shard is None or embedding.padding_idx is None:
-            fill(embedding)
-        elif 0 <= (row := embedding.padding_idx - local_offsets(embedding.weight)[0]) < len(shard):
-            shard.detach()[row] = 0
-
-    return zero
 
 
 def _fill_randomly(operator: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
