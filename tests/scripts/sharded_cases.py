@@ -184,6 +184,7 @@ def harmless_writes(run):
         reference.compare(model)
 
     train(run, model, optimizer, after=after)
+    assert len(run._session.mesh.writes._copies) < 3, "copies without a view are freed"
 
 
 def indexed_write_in_one_process(run):

@@ -36,12 +36,13 @@ class _Copy:
     """The gathered copy `tensor` of a local shard, of which the script got a view. `specs` has the layout of both."""
 
     def __init__(self, tensor: Tensor, shard: Tensor, specs: tuple[Any, Any]) -> None:
-        self.tensor, self._shard, self._specs = tensor, shard, specs
-        self._checksums, self._users = (_checksum(tensor), _checksum(shard)), _users(tensor)
+        self.tensor, self._shard, self._specs = tensor.data, shard, specs  # .data, because a view keeps its base alive
+        self._checksums = _checksum(tensor), _checksum(shard)
 
     @property
     def has_views(self) -> bool:
-        return _users(self.tensor) > self._users
+        """Whether anything else refers to the copy's memory. A collective may, for a moment after it has finished."""
+        return _users(self.tensor) > _users(torch.empty(1, device="cpu"))
 
     def check(self) -> None:
         """Raise LoopError if the copy has been written to."""
@@ -78,10 +79,10 @@ class WriteWatch:
         DTensor.data = property(Tensor.data.__get__, _assign_data)  # type: ignore[attr-defined]
 
     def check(self) -> None:
-        """Raise LoopError if the script has written to a copy since the last call."""
-        copies, self._copies = self._copies, []
-        for copy in copies:
+        """Raise LoopError if the script has written to a copy. Free the copies of which no view is left."""
+        for copy in self._copies:
             copy.check()
+        self._copies = [copy for copy in self._copies if copy.has_views]
 
     def take_factors(self) -> list[float]:
         """Return the numbers by which the script has multiplied or divided DTensors in place since the last call."""
@@ -98,15 +99,10 @@ class WriteWatch:
                 gathered = call.local_args[0]
                 gathered = gathered.wait() if hasattr(gathered, "wait") else gathered
                 if not (gathered.is_meta or _is_alias(gathered, shard)):  # one process needs no copy
-                    self._note(_Copy(gathered, shard, (wanted.args_schema[0], call.flat_args_schema[0])))
+                    self.check()
+                    self._copies.append(_Copy(gathered, shard, (wanted.args_schema[0], call.flat_args_schema[0])))
 
         return noted
-
-    def _note(self, new: _Copy) -> None:
-        """Remember a copy, and free the earlier copies of which no view is left."""
-        in_use = [copy for copy in self._copies if copy.has_views]
-        self.check()
-        self._copies = [*in_use, new]
 
     def _writing_back(self, write: Function) -> Function:
         @functools.wraps(write)

@@ -118,6 +118,7 @@ class Loops:
     def settle(self) -> None:
         """Check the loops when the script ends without an exception, and wait for the end of training if it is due."""
         self.check()
+        self.context.mesh.writes.check()
         if self.batch_loop.in_inner and not self.batch_loop.inner_done:
             raise self.wrong(LEFT_EARLY)
 
