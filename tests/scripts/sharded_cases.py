@@ -153,7 +153,8 @@ def two_stages(run):
     model, optimizer = sharded(run, model)
 
     def backward(x, y):
-        cut = (hidden := model(x)).detach().requires_grad_()
+        hidden = model(x)
+        (cut := nn.Parameter(hidden.detach()) if run.step < 2 else hidden.detach().requires_grad_() + 0).retain_grad()
         F.mse_loss(cut.squeeze(1), y.float()).backward()
         hidden.backward(cut.grad) if run.step else (hidden * cut.grad).sum().backward()
 
@@ -176,6 +177,11 @@ def harmless_writes(run):
         for one in (weight, reference.model[0].weight):
             one[:, 0].zero_()
 
+    def backward(x, y):
+        for one in (weight, reference.model[0].weight):
+            one.data[8].zero_()
+        error(model, x, y).backward()
+
     def after():
         all_reduce(count := torch.ones(()), group=group)
         weight.grad.data *= count
@@ -183,7 +189,7 @@ def harmless_writes(run):
         torch.testing.assert_close(weight[1].full_tensor(), reference.model[0].weight[1])
         reference.compare(model)
 
-    train(run, model, optimizer, after=after)
+    train(run, model, optimizer, backward, after=after)
     assert len(run._session.mesh.writes._copies) < 3, "copies without a view are freed"
 
 
@@ -240,6 +246,7 @@ def meta_device(run):
         nn.init.trunc_normal_(model[2].weight)
         with torch.no_grad():
             nn.init.zeros_(model[0].weight[7])
+            nn.init.eye_(model[4].weight.data)
             for part in model[2].weight.chunk(3):
                 nn.init.xavier_uniform_(part)
         return model
@@ -263,6 +270,7 @@ def evaluation_and_exchanges(run):
                 run.log(error=error(model, x, y))
                 seen += index.tolist()
                 assert len(x) <= 3
+            assert len(evaluation) == 9
             assert abs(evaluation.means["error"] - error(model, X, Y)) < 1e-5
             assert run.map(lambda count: len(model(X[:count])), [1, 2]) == [1, 2]
         assert all(map(local_shards.is_sharded, model.parameters()))
@@ -374,6 +382,11 @@ def assigned_data(run):
 def divided_by_own_count(run):
     model, optimizer = sharded(run)
     train(run, model, optimizer, after=lambda: model[0].weight.grad.div_(torch.tensor(5 + dist.get_rank())))
+
+
+def divided_on_one_rank(run):
+    model, optimizer = sharded(run)
+    train(run, model, optimizer, after=lambda: dist.get_rank() and model[0].weight.grad.div_(2))
 
 
 def weighed_by_some(run):

@@ -78,6 +78,7 @@ def test_a_sharded_model_gives_the_results_of_the_whole_one(case, processes):
         thorough("indexed_gradient", "LoopError: .* written to a part of a sharded tensor"),
         thorough("assigned_data", "LoopError: an assignment to .data has no effect"),
         ("divided_by_own_count", "LoopError: .* by different numbers, 5.0 and 6.0"),
+        thorough("divided_on_one_rank", "LoopError: .* by different numbers, 1.0 and 2.0"),
         thorough("weighed_by_some", r"LoopError: only some .* have called run.weigh\(\)"),
         thorough("broadcast_to_the_world", "LoopError: .*broadcast.* only the processes of this worker"),
         thorough("step_on_one_rank", r"LoopError: .* different paths: .* step\(\) of optimizer 0"),

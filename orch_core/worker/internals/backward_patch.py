@@ -4,7 +4,7 @@ PyTorch has no hook for the start of a backward pass, so orch replaces the funct
 patch is installed when the first such loop begins, and stays for the life of the process. It calls the original
 function directly in every thread that has no live interceptor. ``torch.autograd.grad`` is not patched.
 
-In a worker with several processes, the patch also lets orch weigh the loss in both kinds of loop.
+In a worker with several processes, the patch also lets orch agree on the slices' weights, in both kinds of loop.
 """
 
 import functools

@@ -55,6 +55,7 @@ def install(meet: Callable[[str], object]) -> None:
     DTensor._op_dispatcher._custom_op_handlers[aten._local_scalar_dense.default] = _whole_item
     replace(DTensor, "__reduce_ex__", _refusing_local_shards)
     replace(nn.Module, "to_empty", _marking_uninitialized)
+    replace(nn.init, "eye_", _copying_the_identity)
     replace(nn.utils, "clip_grad_norm_", functools.partial(_after_meeting, meet=meet))
     for name in COMBINING:
         replace(dist, name, _refusing_the_world)
@@ -129,8 +130,25 @@ def _fill_randomly(operator: Any, args: Sequence[Any], options: Mapping[str, Any
     numbers also do not depend on how the tensor is sharded. The whole tensor exists only during this call.
     """
     tensor, *arguments = args
+    return _put(tensor, operator(tensor._local_tensor.new_empty(tensor.shape), *arguments, **options))
+
+
+def _copying_the_identity(eye: Function) -> Function:
+    """Return an ``eye_`` that does not make each local shard an identity matrix of its own."""
+
+    @functools.wraps(eye)
+    def filled(tensor: Any) -> Any:
+        if not hasattr(tensor, "_local_tensor"):
+            return eye(tensor)
+        with torch.no_grad():  # copy_, because `tensor` may be a part of a parameter
+            return tensor.copy_(_put(torch.empty_like(tensor), eye(tensor._local_tensor.new_empty(tensor.shape))))
+
+    return filled
+
+
+def _put(tensor: Any, whole: torch.Tensor) -> Any:
+    """Give a DTensor its part of `whole`, and return it."""
     shard = tensor._local_tensor
-    whole = operator(shard.new_empty(tensor.shape), *arguments, **options)
     index = tuple(slice(start, start + size) for start, size in zip(local_offsets(tensor), shard.shape, strict=True))
     shard.detach().copy_(whole[index])
     return tensor

@@ -4,8 +4,6 @@
   that initialize a model are passed on to the local shard, and others are refused.
 * An assignment to ``.data`` does not reach the local shard.
 * ``grad /= count`` scales each local shard by its own process's `count`.
-
-In a forward or backward pass, views and factors belong to activations, so nothing is recorded there.
 """
 
 import functools
@@ -20,6 +18,7 @@ from torch import Tensor
 
 from orch_core.contracts.errors import LoopError
 from orch_core.worker.internals.distributed_patches import TORCH, Function, replace
+from orch_core.worker.internals.torch_private import is_alias
 
 SCALING = ("mul_", "div_", "__imul__", "__itruediv__")
 INITIALIZING = ("zero_", "fill_", "copy_", "normal_", "uniform_")
@@ -60,10 +59,10 @@ class _Copy:
 
 
 class WriteWatch:
-    """The record of what a script has done to DTensors outside of forward and backward passes."""
+    """The record of what a script has done to DTensors. `is_state` returns False for an activation's local shard."""
 
     def __init__(self) -> None:
-        self.is_in_pass: Callable[[], bool] = lambda: False
+        self.is_state: Callable[[Tensor], bool] = lambda _: True
         self._copies: list[_Copy] = []
         self._factors: deque[Any] = deque(maxlen=FACTORS_KEPT)
 
@@ -86,19 +85,17 @@ class WriteWatch:
 
     def take_factors(self) -> list[float]:
         """Return the numbers by which the script has multiplied or divided DTensors in place since the last call."""
-        return [float(self._factors.popleft()) for _ in range(len(self._factors))]
-
-    def _is_watching(self) -> bool:
-        return not (torch.compiler.is_compiling() or self.is_in_pass())
+        factors = [float(self._factors.popleft()) for _ in range(len(self._factors))]
+        return [factor for factor in factors if factor != 1]
 
     def _noting_copies(self, redistribute: Function) -> Function:
         def noted(call: Any, wanted: Any, *args: Any, **options: Any) -> None:
             shard = call.local_args[0]
             redistribute(call, wanted, *args, **options)
-            if wanted.op.is_view and self._is_watching():
+            if wanted.op.is_view and not torch.compiler.is_compiling() and self.is_state(shard):
                 gathered = call.local_args[0]
                 gathered = gathered.wait() if hasattr(gathered, "wait") else gathered
-                if not (gathered.is_meta or _is_alias(gathered, shard)):  # one process needs no copy
+                if not (gathered.is_meta or is_alias(gathered, shard)):  # one process needs no copy
                     self.check()
                     self._copies.append(_Copy(gathered, shard, (wanted.args_schema[0], call.flat_args_schema[0])))
 
@@ -108,8 +105,8 @@ class WriteWatch:
         @functools.wraps(write)
         def written(view: Any, *args: Any, **options: Any) -> Any:
             result = write(view, *args, **options)
-            for copy in self._copies if self._is_watching() else ():
-                if _is_alias(copy.tensor, view._local_tensor):
+            for copy in () if torch.compiler.is_compiling() else self._copies:
+                if is_alias(copy.tensor, view._local_tensor):
                     copy.write_back()
             return result
 
@@ -118,14 +115,17 @@ class WriteWatch:
     def _noting_factors(self, scale: Function) -> Function:
         @functools.wraps(scale)
         def noted(*args: Any, **options: Any) -> Any:
-            if len(args) > 1 and self._is_watching() and not sys._getframe(1).f_code.co_filename.startswith(TORCH):
-                targets, factor = [args[0]] if isinstance(args[0], Tensor) else args[0], args[1]
-                is_number = isinstance(factor, int | float) or (type(factor) is Tensor and factor.numel() == 1)
-                if is_number and any(hasattr(target, "full_tensor") for target in targets):
-                    self._factors.append(factor.detach().clone() if isinstance(factor, Tensor) else factor)
+            if not (torch.compiler.is_compiling() or sys._getframe(1).f_code.co_filename.startswith(TORCH)):
+                self._note_factor(*(*args, *options.values())[:2])
             return scale(*args, **options)
 
         return noted
+
+    def _note_factor(self, targets: Any, factor: Any) -> None:
+        first = targets if isinstance(targets, Tensor) else next(iter(targets), None)
+        is_number = isinstance(factor, int | float) or (type(factor) is Tensor and factor.numel() == 1)
+        if is_number and (shard := getattr(first, "_local_tensor", None)) is not None and self.is_state(shard):
+            self._factors.append(factor.detach().clone() if isinstance(factor, Tensor) else factor)
 
 
 def _assign_data(tensor: Tensor, value: Tensor) -> None:
@@ -141,10 +141,6 @@ def _is_same(tensor: Any, value: Any) -> bool:
 
 def _checksum(tensor: Tensor) -> int:
     return zlib.crc32(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
-
-
-def _is_alias(one: Tensor, other: Tensor) -> bool:
-    return torch._C._is_alias_of(one, other)  # type: ignore[attr-defined,no-any-return]
 
 
 def _users(tensor: Tensor) -> int:

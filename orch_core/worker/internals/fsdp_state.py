@@ -1,10 +1,10 @@
-"""Queries about modules that ``fully_shard`` manages, for which PyTorch has only private interfaces."""
+"""Queries and hooks for modules that ``fully_shard`` manages, for which PyTorch has only private interfaces."""
 
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 
 def managed(modules: Iterable[nn.Module]) -> list[Any]:
@@ -21,6 +21,21 @@ def averaged_over(modules: Iterable[Any]) -> dict[int, set[int]]:
         ranks = {*group.mesh_info.mesh.mesh.flatten().tolist()}
         found |= {id(parameter.sharded_param): ranks for parameter in group.fsdp_params}
     return found
+
+
+def before_reduction(change: Callable[[list[Tensor]], None]) -> None:
+    """Let `change` modify the list of this process's whole gradients whenever FSDP is about to average some."""
+    for name, module in [*sys.modules.items()]:
+        if name.startswith("torch.distributed.") and name.endswith("._fsdp_param_group"):
+            vars(module)["foreach_reduce"] = _after(change, module.foreach_reduce)
+
+
+def _after(change: Callable[[list[Tensor]], None], reduce: Callable[..., Any]) -> Callable[..., Any]:
+    def changed(parameters: Any, gradients: list[Tensor], *args: Any, **options: Any) -> Any:
+        change(gradients)
+        return reduce(parameters, gradients, *args, **options)
+
+    return changed
 
 
 def reshard(modules: Sequence[Any]) -> None:

@@ -1,7 +1,7 @@
 """Queries and callbacks for which PyTorch has only private interfaces."""
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -25,15 +25,9 @@ def is_starting_backward() -> bool:
     return autograd[:2] == ["_make_grads", "backward"]
 
 
-def leaves_of(losses: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    """Return the tensors in whose `.grad` a backward pass from `losses` accumulates."""
-    waiting: list[Any] = [loss.grad_fn for loss in losses]
-    seen = set()
-    while waiting:
-        if (node := waiting.pop()) is not None and node not in seen:
-            seen.add(node)
-            waiting += [before for before, _ in node.next_functions]
-    return [node.variable for node in seen if node.name() == "torch::autograd::AccumulateGrad"]
+def is_alias(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """Return whether two tensors share their storage."""
+    return torch._C._is_alias_of(one, other)  # type: ignore[attr-defined,no-any-return]
 
 
 def local_offsets(tensor: Any) -> tuple[int, ...]:

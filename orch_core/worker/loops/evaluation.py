@@ -45,7 +45,7 @@ class Evaluation:
 
     def __len__(self) -> int:
         """Return the number of batches in the whole data set, not only this worker's."""
-        return len(self._loader)
+        return len(self._loader) * self._loader.slice.of
 
     def __iter__(self) -> Iterator[Any]:
         self._means = None

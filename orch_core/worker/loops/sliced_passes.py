@@ -1,26 +1,28 @@
 """The combination of the slices that a worker's processes compute into one pass over a shard.
 
-FSDP takes the plain mean of the slices' gradients inside the backward pass. Slices may differ in weight, so each loss
-is first multiplied by its slice's weight over the mean weight. When the pass ends, the processes merge what they have
-logged, and take the buffers of local rank 0. From then on they differ only in their local shards.
+FSDP takes the plain mean of the slices' gradients inside the backward pass. Slices may differ in weight, so just before
+that, each gradient is multiplied by its slice's weight over the mean weight. When the pass ends, the processes merge
+what they have logged, and take the buffers of local rank 0. From then on they differ only in their local shards.
 """
 
 import functools
 import math
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from orch_core.worker.data.loader import Loader
+from orch_core.worker.internals import fsdp_state
 from orch_core.worker.internals.backward_patch import Losses, wrap_backward
-from orch_core.worker.internals.torch_private import is_in_backward, leaves_of
+from orch_core.worker.internals.torch_private import is_alias, is_in_backward
 from orch_core.worker.local_mesh import LocalMesh
 from orch_core.worker.loops.reraise_caught_error import LoopGuard
+from orch_core.worker.state import local_shards
 from orch_core.worker.state.digests import digests_of
 from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.step.logged_means import Totals
@@ -76,15 +78,15 @@ class SlicedPasses:
     def __init__(self, mesh: LocalMesh, prepared: Prepared, current_pass: "CurrentPass", guard: LoopGuard) -> None:
         self._mesh, self._ranks, self._prepared = mesh, mesh.ranks, prepared
         self._pass, self._guard = current_pass, guard
-        self._is_in_backward = self._has_warned = False
+        self._factor: float | None = None  # for this process's gradients, during a backward pass
+        self._has_weighed = self._has_warned = False
 
     def start(self) -> None:
         """Install the hooks, once the prepared objects are fixed."""
         wrap_backward(self._backward)
-        self._mesh.writes.is_in_pass = self._is_computing
-        for parameter in self._prepared.parameters:
-            if parameter.requires_grad:
-                parameter.register_post_accumulate_grad_hook(self._check_weighed)
+        if self._mesh.slices > 1:
+            fsdp_state.before_reduction(self._weigh)
+        self._mesh.writes.is_state = self._is_state
         names = {id(module): name for name, module in self._prepared.modules}
         for module in self._prepared.fsdp_modules:
             place = f"the forward pass of {names[id(module)] or 'the model'} ({type(module).__name__})"
@@ -101,16 +103,18 @@ class SlicedPasses:
         if len({*orders}) > 1 or (None not in firsts and len({*firsts}) > 1):
             raise self._guard.wrong(OTHER_DATA_ON_RANKS)
 
-    def _is_computing(self) -> bool:
-        """Return whether the script is in a backward pass, or in a pass that has not had one yet."""
+    def _is_state(self, shard: Tensor) -> bool:
+        """Return whether a local shard may be a parameter or a gradient, and not an activation."""
         report = self._pass.report
-        return report is not None and (report.backward_weight is None or self._is_in_backward)
+        if report is None or (report.backward_weight is not None and self._factor is None):
+            return True
+        return any(is_alias(shard, local_shards.local(parameter)) for parameter in self._prepared.parameters)
 
     def _meet_to_step(self, index: int, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Fail if only some processes update their local shards, or if they do so with different factors."""
         rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
         place = f"step() of optimizer {index} with the learning rates {rates}"
-        for factors in zip(*self._ranks.gather(place, self._mesh.writes.take_factors()), strict=False):
+        for factors in zip_longest(*self._ranks.gather(place, self._mesh.writes.take_factors()), fillvalue=1.0):
             if not np.allclose(factors, factors[0], rtol=1e-5, atol=0, equal_nan=True):
                 raise self._guard.wrong(OWN_FACTORS.format(factors=" and ".join(map(str, dict.fromkeys(factors)))))
 
@@ -123,27 +127,27 @@ class SlicedPasses:
 
     def _backward(self, losses: Losses, run: Callable[[Losses], None]) -> None:
         report = self._pass.report
-        listed = [losses] if isinstance(losses, Tensor) else losses
-        if report is None:
+        if report is None or self._factor is not None:  # reentrant checkpointing calls backward() inside another
             run(losses)
             return
-        if self._is_in_backward:  # reentrant checkpointing passes on a gradient that is weighed already
-            with _corrected(listed, 1.0 if report.backward_weight else 0.0):
-                run(losses)
-            return
-        weight = self._weight(report)
+        weight = report.backward_weight = self._weight(report)
         weights = self._mesh.gather_slices("loss.backward()", weight)
-        report.backward_weight = weight
-        factor = weight * len(weights) / math.fsum(weights) if len({*weights}) > 1 else float(weight > 0)
-        if factor != 1:
-            with torch.enable_grad():
-                losses = [loss * factor for loss in listed]
-        self._is_in_backward = True
+        self._factor = weight * len(weights) / math.fsum(weights) if len({*weights}) > 1 else float(weight > 0)
         try:
-            with _corrected(listed, factor):
-                run(losses)
+            run(losses)
         finally:
-            self._is_in_backward = False
+            self._factor = None
+
+    def _weigh(self, gradients: list[Tensor]) -> None:
+        if self._pass.report is None:
+            return
+        if self._factor is None:
+            raise self._guard.wrong(UNWEIGHED)
+        self._has_weighed = True
+        if self._factor == 0:  # a mean over no tokens is NaN, and so is 0 times its gradient
+            torch._foreach_zero_(gradients)
+        elif self._factor != 1:
+            gradients[:] = torch._foreach_mul(gradients, self._factor)  # two of them may share memory
 
     def _weight(self, report: "PassReport") -> float:
         """Return the weight of this process's slice. Raises LoopError if a backward pass has used another one."""
@@ -151,10 +155,6 @@ class SlicedPasses:
         if self._mesh.slices > 1 and report.backward_weight not in (None, weight):
             raise self._guard.wrong(WEIGHED_LATE)
         return weight
-
-    def _check_weighed(self, _: Tensor) -> None:
-        if self._pass.report is not None and not self._is_in_backward and self._mesh.slices > 1:
-            raise self._guard.wrong(UNWEIGHED)
 
     # ---------------------------------------------------------------- the end of a pass
 
@@ -195,7 +195,7 @@ class SlicedPasses:
             name = next(name for name, *column in columns if len({*column}) > 1)
             raise self._guard.wrong(OTHER_PARAMETERS.format(name=name))
         if self._mesh.slices > 1 and any(everyone[0].has_gradient):
-            if report.backward_weight is None:
+            if report.backward_weight is None or not self._has_weighed:
                 raise self._guard.wrong(UNWEIGHED)
             for name in self._mesh.unaveraged:
                 if everyone[0].has_gradient[self._prepared.names.index(name)]:
@@ -208,19 +208,3 @@ class SlicedPasses:
             values = self._ranks.decided("the buffers", lambda: [one.tensor.detach().cpu() for one in differing])
             for buffer, value in zip(differing, values, strict=True) if self._ranks.rank else ():
                 buffer.put(value)
-
-
-@contextmanager
-def _corrected(losses: Sequence[Tensor], factor: float) -> Iterator[None]:
-    """Correct the gradients of a backward pass from `losses` that have been multiplied by `factor`.
-
-    Only parameters keep the factor: the script may pass the gradient of an activation to a second backward pass, which
-    is weighed again. A factor of 0 gives zeros, even for a mean over no tokens, which is NaN.
-    """
-    with ExitStack() as hooks:
-        for leaf in leaves_of(losses) if factor != 1 else ():
-            if not factor:
-                hooks.enter_context(leaf.register_hook(torch.zeros_like))
-            elif not isinstance(leaf, nn.Parameter):
-                hooks.enter_context(leaf.register_hook(lambda gradient: gradient / factor))
-        yield
