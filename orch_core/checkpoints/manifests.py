@@ -20,6 +20,7 @@ from orch_core.contracts.keep_best_metric import Metric
 FORMAT = 1
 SHARDED_FORMAT = 2  # written by workers with several processes: a tensor may be spread over several files
 MANIFEST = "manifest.json"
+LAST = "last"  # a manifest's first entry: whether its writers have saved the state because they end
 FINISHED = "steps"  # the value of Stepper.over when the script has done all its steps
 WEIGHTS = "model/"  # the key prefix of parameters and buffers
 
@@ -34,18 +35,19 @@ def whole(keys: Iterable[str]) -> list[str]:
     return [key.partition("/")[0] for key in keys if key.endswith(f"/{MANIFEST}")]
 
 
-def exists(store: CheckpointStore, name: str, *, listing: bool = False) -> bool:
+def exists(store: CheckpointStore, name: str, *, listing: bool = False, last: bool = False) -> bool:
     """Return whether the checkpoint `name` is complete, with one request whatever the number of its parts.
 
-    With `listing`, its files are listed instead, which bypasses a network file system's cache.
+    With `listing`, its files are listed first, which bypasses a network file system's cache. With `last`, only a final
+    checkpoint counts, and not an earlier save of the same step.
     """
-    if listing:
-        return name in whole(store.list(f"{name}/"))
+    if listing and name not in whole(store.list(f"{name}/")):
+        return False
+    mark = json.dumps({LAST: True}).removesuffix("}").encode()
     try:
-        store.get(f"{name}/{MANIFEST}", 0, 1)
+        return store.get(f"{name}/{MANIFEST}", 0, len(mark)) == mark or not last
     except KeyError:
         return False
-    return True
 
 
 def halves(keys: Iterable[str]) -> dict[str, list[str]]:
@@ -56,15 +58,16 @@ def halves(keys: Iterable[str]) -> dict[str, list[str]]:
     return {name: inside for name, inside in found.items() if f"{name}/{MANIFEST}" not in inside}
 
 
-def at_least_as_new(store: CheckpointStore, name: str) -> str:
+def at_least_as_new(store: CheckpointStore, name: str, *, last: bool = False) -> str:
     """Return a complete checkpoint of the same run whose step and view are at least those of `name`, or "".
 
     A checkpoint of an earlier view does not count: it may be damaged, so that the run has since gone back to an older
-    one.
+    one. `last` is as for :func:`exists`.
     """
     run, view, step = age_of(name)
     ages = ((other, age_of(other)) for other in reversed(found(store)))
-    return next((other for other, age in ages if age[0] == run and age[1] >= view and age[2] >= step), "")
+    newer = (other for other, age in ages if age[0] == run and age[1] >= view and age[2] >= step)
+    return next((other for other in newer if not last or exists(store, other, last=True)), "")
 
 
 def jobs(store: CheckpointStore) -> list[str]:

@@ -54,6 +54,7 @@ class PartWriter:
         self._connection, self._queue, self._schedule, self._reporter = connection, queue, schedule, reporter
         self._policy, self._news, self._origins = policy, news, origins
         self._cleanup: CheckpointCleanup | None = None
+        self._keys: list[str] = []  # of all saves under the newest name, if this process writes their manifests
 
     def write(self, queued: QueuedPart) -> None:
         """Write a queued part, and complete the checkpoint if that is this member's task. Errors are reported."""
@@ -94,6 +95,7 @@ class PartWriter:
         )
         if part.is_first:
             cleanup.tidy(part.name, begins=True)
+        replaced = self._replaced_by(part)
         if part.writers.has_part:
             self._find_room(cleanup, part, state_size)
             self._retry_if_full(
@@ -107,13 +109,28 @@ class PartWriter:
         if not part.writers.has_part:  # it has not measured the store's speed
             patience_s += state_size / JOINED_PER_S
         if self._await_parts(store, part, patience_s):
+            if not part.last and manifests.exists(store, part.name, last=True):
+                raise Abandoned("other members have saved the final state of this step")
             manifest = self._retry_if_full(lambda: complete(store, part), cleanup, part, state_size)
             written = cleanup.add(part.name, manifest)
             costs.whole(written.size)
             self._completed(part.name, part)
             for text in warnings(cleanup.there, manifest, self._policy.keep.best):
                 self._reporter.warn(text)
+            manifests.delete_keys(store, replaced)
             cleanup.tidy(part.name)
+
+    def _replaced_by(self, part: Part) -> list[str]:
+        """Record a new save, and return the keys of earlier ones under its name, to be deleted once it is complete.
+
+        Only the first member deletes them. A member that takes over from it must not: the first may have been frozen,
+        and may yet put a manifest that names those files.
+        """
+        if not part.is_first or part.alone:
+            return []
+        earlier = [key for key in self._keys if key.startswith(f"{part.name}/")]
+        self._keys = [*earlier, *part.all_keys]
+        return earlier
 
     def _inherits(self, store: CheckpointStore, part: Part, name: str, before: Sequence[WorkerId]) -> bool:
         """Wait to see whether this late joiner must write the final checkpoint because the members `before` are gone.
@@ -123,7 +140,7 @@ class PartWriter:
         until = time.monotonic() + PATIENCE_S
         while time.monotonic() < until:
             news = self._news()  # before listing the store, as in `_await_parts`
-            if manifests.at_least_as_new(store, name):
+            if manifests.at_least_as_new(store, name, last=True):
                 return False
             self._check(part, news)
             if are_gone(before, news):
@@ -181,7 +198,8 @@ class PartWriter:
                 return False
             follows = holds and left_to(part.writers, (), news) is None
             is_late = time.monotonic() > until
-            if follows and manifests.exists(store, part.name, listing=is_late or next(polls) % LIST_EVERY == 0):
+            listing = is_late or next(polls) % LIST_EVERY == 0
+            if follows and manifests.exists(store, part.name, listing=listing, last=True):
                 return False
             if follows and is_late and not part.writers.has_part:  # only those that write know what is too slow
                 return False
@@ -211,7 +229,8 @@ class PartWriter:
         queue = self._queue
         if part is not queue.alone and queue.heir_of is None:
             return False
-        if existing := manifests.at_least_as_new(store, part.name if queue.heir_of is None else queue.heir_of[0]):
+        name = part.name if queue.heir_of is None else queue.heir_of[0]
+        if existing := manifests.at_least_as_new(store, name, last=part is not queue.alone):
             self._completed(existing, part)
         return bool(existing)
 

@@ -12,17 +12,19 @@ In a worker with several processes, each writes its own pair of files, with its 
 
     NAME/part-0-of-3.save-7.rank-1.safetensors, NAME/part-0-of-3.save-7.rank-1.json
 
-A part is present when the files of all local ranks are. One step may be saved twice under one name, for example before
-and after an evaluation: the number of the save keeps the local shards of the two states apart.
+A part is present when the files of all local ranks are.
+
+One step may be saved twice under one name, for example at the end of the last epoch and after the code that follows it.
+The two states must not share a file, so at most one save has the plain file names. The others have their number in
+them, as all saves with several processes do. The new manifest then replaces the old one atomically.
 """
 
 import json
-import re
 import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain
+from itertools import chain, product
 from math import prod
 from typing import Any
 
@@ -79,6 +81,7 @@ class Part:
     ranks: int = 1  # the processes of each member
     offsets: Mapping[str, Sequence[int]] = field(default_factory=dict)  # of each local shard in its whole tensor
     alone: int = 0  # counts a worker's attempts to save the state by itself before it exits; 0: this is not one
+    is_tagged: bool = False  # the plain file names are reserved for another save of the same step
 
     @property
     def is_first(self) -> bool:
@@ -89,6 +92,17 @@ class Part:
     def save_number(self) -> int:
         """The number of the save request. The final checkpoint was never requested, so it takes the next one."""
         return self.save_order + self.last
+
+    @property
+    def tag(self) -> str:
+        """The label that distinguishes this save from the worker's other ones."""
+        return f"alone-{self.alone}" if self.alone else f"save-{self.save_number}"
+
+    @property
+    def all_keys(self) -> list[str]:
+        """The store keys of the files that all members and local ranks write for this save."""
+        files = product(range(self.writers.count), ("json", "safetensors"), range(self.ranks))
+        return [self.key(*file) for file in files]
 
     def copied(self, room: Tensor) -> "Part":
         """Return a part whose tensors are copies in the host buffer `room`."""
@@ -102,9 +116,9 @@ class Part:
 
     def key(self, index: int, kind: str, rank: int | None = None) -> str:
         """Return the store key of part `index` with the file extension `kind`, for local rank `rank` or this one."""
-        save = f"alone-{self.alone}" if self.alone else f"save-{self.save_number}"
-        process = f".{save}.rank-{self.rank if rank is None else rank}" if self.ranks > 1 else ""
-        return f"{self.name}/part-{index}-of-{self.writers.count}{process}.{kind}"
+        save = f".{self.tag}" if self.is_tagged or self.ranks > 1 else ""
+        process = f".rank-{self.rank if rank is None else rank}" if self.ranks > 1 else ""
+        return f"{self.name}/part-{index}-of-{self.writers.count}{save}{process}.{kind}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,13 +294,8 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
             f"no worker that writes to this store has the optimizer state of {lost[0]}: let all hosts write to one "
             f"place, with --checkpoint s3://... or a folder that they share"
         )
-    manifest = {**part.manifest, "written_at": time.time(), "parts": rows}
+    manifest = {manifests.LAST: part.last, **part.manifest, "written_at": time.time(), "parts": rows}
     store.put(f"{part.name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
-    if part.ranks > 1:
-        saves = (
-            (key, re.search(rf"-of-{part.writers.count}\.save-(\d+)\.", key)) for key in store.list(f"{part.name}/")
-        )
-        manifests.delete_keys(store, [key for key, save in saves if save and int(save[1]) < part.save_number])
     return manifest
 
 

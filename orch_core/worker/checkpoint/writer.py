@@ -101,6 +101,7 @@ class Checkpoints:
         self._script: Mapping[str, Any] = {}
         self._copy_buffer: Tensor | None = None
         self._newest: tuple[int, Part] | None = None  # the global step of the newest part, and the part without tensors
+        self._plain: tuple[ViewNumber, int] | None = None  # the view and step of the newest save with plain file names
         self._stopped = False
         self._is_mean = False
         self._times_alone = 0  # calls of `save_alone` that have built a part
@@ -227,6 +228,7 @@ class Checkpoints:
     def _copy_and_queue(self, writers: Writers, snapshot: Snapshot) -> None:
         began = time.monotonic()
         part, size = self._part_of(writers, snapshot)
+        part = replace(part, is_tagged=not self._take_plain_names(writers.view, snapshot))
         if not part.writers.has_part:
             return
         if earlier := self._queue.current_name():  # its tensors still occupy the copy buffer
@@ -250,6 +252,18 @@ class Checkpoints:
         self._newest = snapshot.made, replace(part, tensors={})
         return part, size
 
+    def _take_plain_names(self, view: ViewNumber, snapshot: Snapshot, *, last: bool = False) -> bool:
+        """Reserve the plain file names of a checkpoint for a save, and return False if they belong to another one.
+
+        After the last planned step they are kept for the final checkpoint. All members of `view` get the same result.
+        """
+        training = snapshot.history.training
+        is_provisional = not last and training is not None and snapshot.made == training.steps
+        if is_provisional or self._plain == (view, snapshot.made):
+            return False
+        self._plain = view, snapshot.made
+        return True
+
     def _queued(self, part: Part, state_size: int, copied_s: float = 0.0) -> QueuedPart:
         return QueuedPart(part, state_size, Costs(self._policy.facts, part, copied_s))
 
@@ -264,12 +278,7 @@ class Checkpoints:
         if self._stopped:
             return
         self._stopped = True
-        if (writers := self._agreement.last(ended_in)) is not None:
-            part, size = self._final_part_of(writers, snapshot())
-            buffer = empty_once(room_for(list(part.tensors.values())), torch.uint8)  # the usual one may be in use
-            self._queue.add(self._queued(part.copied(buffer), size))
-        else:
-            self._inherit(ended_in, snapshot)
+        self._queue_final(ended_in, snapshot, copies=True)
 
     def needs_state(self) -> bool:
         """Return whether the script must leave its state unchanged, so that this member can write for dead members.
@@ -287,12 +296,8 @@ class Checkpoints:
 
         The state is not copied, because nothing changes it before :meth:`close`.
         """
-        if self._stopped:
-            return
-        if (writers := self._agreement.last(ended_in)) is not None:
-            self._queue.add(self._queued(*self._final_part_of(writers, snapshot())))
-        else:
-            self._inherit(ended_in, snapshot)
+        if not self._stopped:
+            self._queue_final(ended_in, snapshot, copies=False)
 
     def save_alone(self, writers: Writers, snapshot: Callable[[], Snapshot], *, shares: bool = False) -> str:
         """Write the whole state and wait for it, when this process must exit and no other worker will keep the state.
@@ -313,6 +318,19 @@ class Checkpoints:
             return part.name
         return self._queue.write_and_wait(self._queued(part, size))
 
+    def _queue_final(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot], *, copies: bool) -> None:
+        due = self._agreement.take()
+        if (writers := self._agreement.last(ended_in)) is None:
+            self._inherit(ended_in, snapshot)
+            return
+        state = snapshot()
+        if due is not None:  # a member that has learned of the end later may have begun that save
+            self._take_plain_names(due.view, state)
+        part, size = self._final_part_of(writers, state)
+        if copies:  # the usual buffer may be in use
+            part = part.copied(empty_once(room_for(list(part.tensors.values())), torch.uint8))
+        self._queue.add(self._queued(part, size))
+
     def _inherit(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:
         """Queue the whole final state as a fallback, if this worker joined after the last barrier and has all of it."""
         if (heir := self._agreement.heir(ended_in)) is None or (state := snapshot()).owned:
@@ -324,6 +342,7 @@ class Checkpoints:
     def _final_part_of(self, writers: Writers, snapshot: Snapshot) -> tuple[Part, int]:
         """Return this member's final part and the state's size, and enable writing other members' parts."""
         part, size = self._part_of(writers, snapshot)
+        part = replace(part, last=True, is_tagged=not self._take_plain_names(writers.view, snapshot, last=True))
         bare, facts = replace(snapshot, shards={}, apart=()), self._policy.facts
 
         def make_part(index: int) -> Part:
@@ -331,10 +350,10 @@ class Checkpoints:
             dead = replace(part.writers, index=index)
             other = part_of(bare, dead, part.save_order, facts, self._names, self._layout)[0]
             # This thread's own event would not follow the script's work.
-            return replace(other, last=True, ready=part.ready)
+            return replace(other, last=True, is_tagged=part.is_tagged, ready=part.ready)
 
         self._queue.make_final_part = None if snapshot.owned else make_part  # sharded optimizer state may be lost, too
-        return replace(part, last=True), size
+        return part, size
 
     # ---------------------------------------------------------------- reading
 

@@ -2,6 +2,7 @@
 
 import errno
 import json
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import Pipe
@@ -248,6 +249,28 @@ def test_two_states_under_one_name_are_not_mixed(job, store):
     first.checkpoints.close()
     assert_same(load(store, name).model, {key: value + 1 for key, value in WHOLE.items()})
     assert not any("save-1" in key for key in store.list(""))
+
+
+def test_a_manifest_that_a_frozen_member_puts_late_names_no_deleted_file(job, store, monkeypatch):
+    processes, frozen, wakes, put = job(), threading.Event(), threading.Event(), store.put
+
+    def freezes_once(key, data):
+        if key.endswith(manifests.MANIFEST) and not frozen.is_set():
+            frozen.set()
+            assert wakes.wait(HANG_S)
+        put(key, data)
+
+    monkeypatch.setattr(store, "put", freezes_once)
+    for process in processes:
+        process.save(5, 1)
+    assert frozen.wait(HANG_S)
+    for process in processes[2:]:
+        process.news = News(0, (process.me,))
+        process.checkpoints.end(1, lambda process=process: process.snapshot(5, plus=1))
+    together(lambda process: process.checkpoints.close(), processes[2:])
+    wakes.set()
+    processes[0].checkpoints.close()
+    assert_same(load(store, processes[0].saved[0][0]).model, WHOLE)
 
 
 def test_a_worker_that_must_exit_saves_alone(job, store):

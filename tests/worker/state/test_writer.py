@@ -25,7 +25,7 @@ from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.sharding.shard_assignment import Position
 from orch_core.protocol.worker.view_plan import make_plan
 from orch_core.testing.checkpoint import MemoryStore, write_empty
-from orch_core.worker.checkpoint import store_connection, write_queue
+from orch_core.worker.checkpoint import part_writer, store_connection, write_queue
 from orch_core.worker.checkpoint.cleanup import RESERVE
 from orch_core.worker.checkpoint.storage_format import load, share
 from orch_core.worker.checkpoint.writer import Checkpoints, Policy
@@ -37,6 +37,7 @@ FACTS = {"job": "test", "started_at": 1.5, "seed": 7}
 TENSORS = [torch.arange(12.0).view(3, 4), torch.tensor(5), torch.zeros(0), torch.full((7,), 1.5, dtype=torch.bfloat16)]
 WORKERS = tuple(WorkerId(f"w{place}.1") for place in range(5))
 HANG_S = 20
+POLLS = 12  # more than the writing of a part takes
 
 
 def snapshot(step):
@@ -55,10 +56,16 @@ class Member:
     def __init__(self, place, workers, store, **options):
         self.saved, self.unsaved, self.warnings, self.news = [], [], (), News(0, workers)
         job = Policy(FACTS, Rule(options.pop("keep", 2), best=options.pop("best", None)), **options)
-        self.checkpoints = Checkpoints(lambda: store, job, self.tell, lambda: self.news)
+        self.polls, self.on_poll = 0, lambda: None
+        self.checkpoints = Checkpoints(lambda: store, job, self.tell, self.poll)
         self.number = self.checkpoints.open()
         self.checkpoints.start(["weight", "bias"])
         self.me = workers[place]
+
+    def poll(self):
+        self.polls += 1
+        self.on_poll()
+        return self.news
 
     def tell(self, *, saved=None, unsaved=None, warnings=()):
         self.saved += [saved] if saved else []
@@ -81,8 +88,9 @@ class Member:
 
 
 @pytest.fixture
-def job():
+def job(monkeypatch):
     """Yield a factory for members of view 1 that write to one store."""
+    monkeypatch.setattr(part_writer, "POLL_S", 0.005)
     members = []
 
     def make(count=2, store=None, **options):
@@ -276,6 +284,100 @@ def test_who_has_joined_after_the_last_barrier_writes_the_last_state_if_nobody_e
     assert (len(newcomer.saved), newcomer.unsaved) == (int(dies), [])
     [name] = manifests.found(store)
     assert load(store, name).snapshot.step == 15
+
+
+def changed(step):
+    """Return the state of `step` after the script has changed every tensor, as by loading its best weights."""
+    state = snapshot(step)
+    return replace(state, state=Blob(state.state.header, [tensor + 1 for tensor in state.state.tensors]))
+
+
+def assert_holds(store, state):
+    found = load(store, manifests.found(store)[-1]).snapshot
+    assert [tensor.tolist() for tensor in found.state.tensors] == [tensor.tolist() for tensor in state.state.tensors]
+
+
+def save_and_wait(members, step, order):
+    save(members, step, order)
+    wait_until(lambda: members[0].saved and not any(len(member.checkpoints._queue) for member in members))
+
+
+def await_polls(member):
+    """Wait until the writer thread of `member` has polled the store several times, or has nothing more to do."""
+    queue = member.checkpoints._queue
+    polled = member.polls
+    wait_until(lambda: member.polls > polled + POLLS or not len(queue))
+
+
+PLANNED = snapshot(0).history.training.steps
+
+
+@pytest.mark.parametrize("step", [4, PLANNED])
+@pytest.mark.parametrize("how", ["end", "stop", "begin"])
+def test_a_second_save_of_a_step_replaces_the_first_atomically(job, how, step):
+    class Checked(MemoryStore):
+        def put(self, key, data):
+            assert key not in self.objects or key.endswith(manifests.MANIFEST), "a kill would destroy the first"
+            super().put(key, data)
+
+    members, store = job(2, Checked())
+    save_and_wait(members, step, 1)
+    for member in members:
+        assert_holds(store, snapshot(step))
+        if how == "begin":
+            member.checkpoints.decide(2, ViewNumber(1), step)
+            member.checkpoints.begin(Step(step), lambda: changed(step), None)
+        else:
+            getattr(member.checkpoints, how)(ViewNumber(1), lambda: changed(step))
+        await_polls(member)
+    for member in members:
+        member.checkpoints.close()
+        assert not member.unsaved
+    assert_holds(store, changed(step))
+    files = [key.partition("/")[2] for key in store.list("") if key.endswith("tensors")]
+    tag = "" if step == PLANNED and how != "begin" else ".save-2"
+    assert files == [f"part-{index}-of-2{tag}.safetensors" for index in (0, 1)]
+
+
+def test_members_name_the_final_files_alike_if_only_one_has_begun_the_save_before(job):
+    (first, second), store = job()
+    first.checkpoints.decide(1, ViewNumber(1), 4)
+    second.save(4, 1)
+    for member in (first, second):
+        member.checkpoints.end(ViewNumber(1), lambda: changed(4))
+    for member in (first, second):
+        member.checkpoints.close()
+    assert_holds(store, changed(4))
+
+
+@pytest.mark.parametrize("is_heir", [False, True])
+def test_an_earlier_save_of_the_last_step_is_not_taken_for_the_final_one(job, is_heir):
+    members, store = job(1 if is_heir else 2)
+    save_and_wait(members, 4, 1)
+    survivor = Member(1, WORKERS[:2], store) if is_heir else members[1]
+    survivor.enter(2, WORKERS[:2])
+    survivor.checkpoints.end(ViewNumber(1), lambda: changed(4))
+    await_polls(survivor)
+    assert survivor.checkpoints.needs_state()
+    survivor.hear(living=WORKERS[1:2])
+    survivor.checkpoints.close()
+    assert_holds(store, changed(4))
+
+
+def test_a_member_that_wakes_late_does_not_replace_the_final_checkpoint(job):
+    (first, second), store = job()
+    frozen, wakes = threading.Event(), threading.Event()
+    first.save(4, 1)
+    wait_until(lambda: len(store.objects) == 2)
+    first.on_poll = lambda: (frozen.set(), wakes.wait(HANG_S))
+    assert frozen.wait(HANG_S)
+    second.save(4, 1)
+    second.hear(living=WORKERS[1:2])
+    second.checkpoints.end(ViewNumber(1), lambda: changed(4))
+    second.checkpoints.close()
+    wakes.set()
+    first.checkpoints.close()
+    assert_holds(store, changed(4))
 
 
 def test_nobody_writes_a_state_that_the_script_has_changed(job):
