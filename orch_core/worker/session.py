@@ -86,6 +86,7 @@ class Session:
             bridge.tell_now,
             lambda: bridge.news,
             curves.flush,
+            lambda: bridge.read().told.unwritten,
         )
         self.carried = CarriedValues(lambda: self.device)
         self.variables = LoopVariables()

@@ -213,6 +213,8 @@ class PartWriter:
                 return part.rank == 0
             if self._is_saved_by_others(store, part):
                 return False
+            if part.writers.index in absent and (why := self._reporter.why_unwritten(part)):
+                raise Abandoned(why)
             left = [part.writers.workers[index] for index in absent]
             self._check(
                 part, news, () if holds else [part.writers.workers[i] for i in absent if i != part.writers.index]

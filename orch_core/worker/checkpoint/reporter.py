@@ -1,12 +1,15 @@
 """Reports to the leader about checkpoints that were saved or failed."""
 
 import logging
+from collections.abc import Callable
 from typing import Protocol
 
 from orch_core.worker.checkpoint.storage_format import Part
 
 MISSING = "the last checkpoint is missing, and the older ones are good"
 WARNINGS_KEPT = 4
+
+ReadUnwritten = Callable[[], tuple[str, str] | None]
 
 logger = logging.getLogger(__name__)
 
@@ -20,14 +23,18 @@ class UpdateStatus(Protocol):
         saved: tuple[str, int] | None = None,
         unsaved: tuple[int, str] | None = None,
         warnings: tuple[str, ...] = (),
+        unwritten: tuple[str, str] | None = None,
     ) -> None: ...
 
 
 class CheckpointReporter:
-    """The source of the checkpoint results and warnings in a worker's status."""
+    """The source of the checkpoint results and warnings in a worker's status.
 
-    def __init__(self, update_status: UpdateStatus) -> None:
-        self._update_status = update_status
+    `read_unwritten` returns the value that the worker's other processes have last given to the field `unwritten`.
+    """
+
+    def __init__(self, update_status: UpdateStatus, read_unwritten: ReadUnwritten) -> None:
+        self._update_status, self._read_unwritten = update_status, read_unwritten
         self._warnings: tuple[str, ...] = ()
 
     def saved(self, name: str, order: int) -> None:
@@ -42,6 +49,13 @@ class CheckpointReporter:
         """Log and report that the checkpoint to which `part` belongs could not be written."""
         logger.warning("event=checkpoint-failed name=%s why=%r", part.name, why)
         self.unsaved(part.save_number, f"{why}: {MISSING}" if part.last else why)
+        if part.rank:
+            self._update_status(unwritten=(part.tag, f"local rank {part.rank}: {why}"))
+
+    def why_unwritten(self, part: Part) -> str:
+        """Return, on local rank 0, why another local rank has given up its file of `part`, or "" if none has."""
+        tag, why = self._read_unwritten() or ("", "")
+        return why if tag == part.tag else ""
 
     def warn(self, text: str) -> None:
         """Log and report a warning, unless it is among the last `WARNINGS_KEPT` warnings."""

@@ -39,7 +39,7 @@ from orch_core.worker.checkpoint.cost_metrics import Costs
 from orch_core.worker.checkpoint.local_layout import LocalLayout
 from orch_core.worker.checkpoint.part_writer import POLL_S, PartWriter
 from orch_core.worker.checkpoint.reader import CheckpointReader, ScriptSharder
-from orch_core.worker.checkpoint.reporter import CheckpointReporter, UpdateStatus
+from orch_core.worker.checkpoint.reporter import CheckpointReporter, ReadUnwritten, UpdateStatus
 from orch_core.worker.checkpoint.retention_settings import Policy
 from orch_core.worker.checkpoint.schedule import SaveSchedule
 from orch_core.worker.checkpoint.storage_format import Part, Stored, part_of
@@ -68,6 +68,7 @@ class Checkpoints:
         tell: Updates the status that this worker sends to the leader.
         news: Returns the latest information from the leader.
         before_part: Called by the writer thread before it writes a part.
+        read_unwritten: Returns the newest save that another local rank has failed to write, and the reason.
     """
 
     wants_results = False
@@ -79,6 +80,7 @@ class Checkpoints:
         tell: UpdateStatus = lambda **_: None,
         news: Callable[[], News] = News,
         before_part: Callable[[], None] = lambda: None,
+        read_unwritten: ReadUnwritten = lambda: None,
     ) -> None:
         self._before_part = before_part
         self._ranks = local_ranks.current()
@@ -91,7 +93,7 @@ class Checkpoints:
         self._queue = WriteQueue(changed)
         self._agreement = SaveAgreement()
         self._schedule = SaveSchedule(policy)
-        self._reporter = CheckpointReporter(tell)
+        self._reporter = CheckpointReporter(tell, read_unwritten)
         self._reader = CheckpointReader(self._connection, policy, news, self._ranks)
         self._writer = PartWriter(
             self._connection, self._queue, self._schedule, self._reporter, policy, news, lambda: self.origins

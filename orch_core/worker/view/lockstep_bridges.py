@@ -35,7 +35,7 @@ from orch_core.worker.view.local_rank_messages import Closed, Heard, Opened, Sta
 from orch_core.worker.view.shared_thread_state import ARRIVED_BYTES, ControlBridge, Ended, Lost
 
 NEXT_TASK = "the next task"
-FORWARDED = ("unsaved", "warnings")  # the fields of `Told` that any rank's checkpoint writer may set
+FORWARDED = ("unsaved", "unwritten", "warnings")  # the fields of `Told` that any rank's checkpoint writer may set
 
 PlanKey: TypeAlias = tuple[ViewNumber, bool]  # a worker that finishes alone reuses its view's number
 

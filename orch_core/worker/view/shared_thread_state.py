@@ -91,6 +91,7 @@ class Told(Struct, frozen=True):
     first_step_at: float | None = None
     applied_at: tuple[float, ...] = ()  # time.monotonic() of the newest applied steps, oldest first
     device: torch.device | None = None  # the accelerator that has the model's parameters, if any
+    unwritten: tuple[str, str] | None = None  # the tag of the newest save that failed on a local rank above 0, and why
 
 
 @dataclass(frozen=True, slots=True)

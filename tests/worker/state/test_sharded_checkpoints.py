@@ -84,12 +84,15 @@ class Process:
 
     def __init__(self, me, workers, ranks, store):
         self.me, self.workers, self.news, self.saved, self.unsaved = me, workers, News(0, workers), [], []
+        self.first, self.unwritten = self, None  # `first` is the worker's local rank 0
         self.parameters = {name: Sharded(WHOLE[name], at, ranks.rank, ranks.size) for name, at in DIMENSION.items()}
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(local_ranks, "_current", ranks)
-            self.checkpoints = Checkpoints(lambda: store, Policy(FACTS, Rule(2)), self.tell, lambda: self.news)
+            given = lambda: store, Policy(FACTS, Rule(2)), self.tell, lambda: self.news
+            self.checkpoints = Checkpoints(*given, read_unwritten=lambda: self.unwritten)
 
-    def tell(self, *, saved=None, unsaved=None, warnings=()):
+    def tell(self, *, saved=None, unsaved=None, warnings=(), unwritten=None):
+        self.first.unwritten = unwritten or self.first.unwritten
         self.saved += [saved] if saved else []
         self.unsaved += [unsaved] if unsaved else []
 
@@ -153,6 +156,7 @@ def job(store):
             channels.extend(end for pipe in pipes for end in pipe)
             for rank, ends in enumerate([[pipe[0] for pipe in pipes], *([pipe[1]] for pipe in pipes)]):
                 processes.append(Process(me, WORKERS[:workers], local_ranks.LocalRanks(rank, size, ends), store))
+                processes[-1].first = processes[-1 - rank]
         made.extend(processes)
         change(processes)
         together(Process.start, processes)
@@ -215,7 +219,6 @@ def test_a_full_disk_for_one_rank_is_reported_and_old_checkpoints_are_deleted(jo
     for process in processes:
         process.save(4, 1)
     wait_until(lambda: processes[1].unsaved)
-    processes[0].news = News(2, WORKERS)  # the leader orders the next one
     wait_until(lambda: not any(len(process.checkpoints._queue) for process in processes))
     assert not manifests.found(store)
     store.refuses, processes[0].saved = None, [None]
@@ -279,6 +282,23 @@ def test_a_worker_that_must_exit_saves_alone(job, store):
 
     name, _ = together(save_alone, job()[2:])
     assert_same(load(store, name).model, WHOLE)
+
+
+def test_a_write_error_of_another_rank_ends_only_that_attempt_to_save_alone(job, store):
+    def save_alone(process):
+        return process.checkpoints.save_alone(alone(process.me, 1), lambda: process.snapshot(5))
+
+    first, second = processes = job(1)
+    store.refuses = "rank-1"
+    with ThreadPoolExecutor(1) as pool:
+        failed = pool.submit(together, save_alone, processes)
+        assert failed.result(HANG_S) == ["", ""]
+        assert "No space left on device" in first.unsaved[-1][1]
+        store.refuses, listed = None, store.listed
+        saved = pool.submit(save_alone, first)
+        wait_until(lambda: store.listed > listed + 9 or saved.done())  # it is polling for the other file
+        save_alone(second)
+        assert_same(load(store, saved.result(HANG_S)).model, WHOLE)
 
 
 def test_what_a_failed_attempt_to_save_alone_has_left_does_not_complete_the_last_checkpoint(job, store):
