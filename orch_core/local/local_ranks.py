@@ -83,11 +83,6 @@ class LocalRanks:
         others = range(self.size - 1)
         return self.decided(place, lambda: combine([value, *(self._receive(at, place) for at in others)]))
 
-    def have_arrived(self, within_s: float) -> bool:
-        """On rank 0, return whether all other ranks reach their next `gather` or `combined` in time; elsewhere True."""
-        until = time.monotonic() + within_s
-        return bool(self.rank) or all(channel.poll(max(0.0, until - time.monotonic())) for channel in self._scripts)
-
     def post(self, message: object) -> None:
         """Send `message` from any thread to the control threads of the other ranks, or from those to that of rank 0."""
         data = pickle.dumps(message)

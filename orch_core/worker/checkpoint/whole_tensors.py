@@ -14,7 +14,7 @@ from orch_core.local.local_ranks import LocalRanks
 from orch_core.worker.state import local_shards
 from orch_core.worker.state.packing import tensors_in
 
-OTHERS_WITHIN_S = 120.0  # the ranks run in lockstep, so one that takes longer is waiting in a collective
+PLACE = "run.save() of a sharded model (do not put it under `if run.is_main`)"  # a rank that waits elsewhere shows this
 ALL_MUST_CALL = (
     "run.save() of a sharded model gathers its tensors, so all processes of a worker must call it with the same "
     "arguments: do not put it under `if run.is_main`; the file is written only once anyway"
@@ -28,11 +28,9 @@ def sharded_in(obj: Any) -> list[Any]:
 
 def meet(ranks: LocalRanks, path: str, sharded: list[Any]) -> None:
     """Raise LoopError unless all local ranks are saving the same tensors to `path`."""
-    if not ranks.have_arrived(OTHERS_WITHIN_S):
-        raise LoopError(ALL_MUST_CALL)
     mine = path, [tuple(tensor.shape) for tensor in sharded]
     try:
-        everybody = ranks.gather("run.save()", mine)
+        everybody = ranks.gather(PLACE, mine)
     except LoopError as error:
         raise LoopError(ALL_MUST_CALL) from error
     if any(theirs != mine for theirs in everybody):
