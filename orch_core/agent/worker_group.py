@@ -2,7 +2,8 @@
 
 A worker has one process, or several with ``--procs-per-worker``. Local rank 0 starts first, and stands for the worker:
 the worker has its PID, and is over when it exits. When any process dies or fails, the others are killed, and the worker
-ends with that process's exit code.
+ends with that process's exit code. A process that exits with code 0 may simply be done. So the others are only notified,
+and fail if they still need it.
 """
 
 import logging
@@ -20,6 +21,7 @@ from orch_core.contracts.ids import WorkerId, process_name, worker_and_local_ran
 from orch_core.local import local_ranks
 from orch_core.local.death_detection_lock import VARIABLE as LIFELINE
 from orch_core.local.death_detection_lock import Lifeline
+from orch_core.local.exit_report import ExitReport
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +69,7 @@ class WorkerGroup:
         self._holds_first = False  # see `follow_stops`
         self._lifelines: dict[int, Lifeline] = {}  # of the processes that have not started yet
         self._watches: dict[int, DeathWatch] = {}
+        self._exits: ExitReport | None = None  # names a local rank that has exited with code 0
 
     @property
     def pid(self) -> int:
@@ -83,6 +86,10 @@ class WorkerGroup:
         return [process_name(self.worker, rank) for rank in range(self.size)]
 
     def start(self) -> None:
+        try:
+            self._exits = ExitReport() if self.size > 1 else None
+        except OSError as error:
+            logger.warning("event=no-exit-report why=%r", str(error))  # an early exit is noticed later
         self._start(0)
 
     def follow_stops(self) -> int | None:
@@ -112,6 +119,9 @@ class WorkerGroup:
         self._group.kill()
         while self._lifelines:
             self._lifelines.popitem()[1].close()
+        if self._exits is not None:
+            self._exits.close()
+            self._exits = None
 
     def close(self) -> None:
         """Kill the processes, and stop watching them."""
@@ -125,6 +135,8 @@ class WorkerGroup:
         name, env = process_name(self.worker, rank), dict(self._environments[rank])
         if self.size > 1:
             env |= {local_ranks.RANK_VARIABLE: str(rank), local_ranks.ADDRESS_VARIABLE: self._address}
+        if self._exits is not None:
+            env[local_ranks.EXITS_VARIABLE] = self._exits.path
         try:
             self._lifelines[rank] = Lifeline()
             env[LIFELINE] = self._lifelines[rank].path
@@ -161,6 +173,8 @@ class WorkerGroup:
             self._end_with(child, code)
         elif self.exit_code == 0 and code not in (0, -signal.SIGKILL):  # rank 0 has exited while this one was failing
             self.exit_code, self.ended_by = code, rank
+        elif self._exits is not None and not self._exits.read():
+            self._exits.write(str(rank).encode())
         if not self._group.busy:
             self._owner.ended(self)
 

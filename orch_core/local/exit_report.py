@@ -19,5 +19,9 @@ class ExitReport:
         """Return what the worker has written to its exit report so far."""
         return os.pread(self._file, os.fstat(self._file).st_size, 0)
 
+    def write(self, data: bytes) -> None:
+        """Leave a report in the other direction, for the processes of a worker."""
+        os.pwrite(self._file, data, 0)
+
     def close(self) -> None:
         os.close(self._file)

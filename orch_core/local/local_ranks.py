@@ -22,7 +22,8 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
-from typing import Any, NoReturn, TypeVar
+from pathlib import Path
+from typing import Any, TypeVar
 
 import tenacity
 
@@ -31,7 +32,9 @@ from orch_core.local import proc
 
 RANK_VARIABLE = "ORCH_LOCAL_RANK"
 ADDRESS_VARIABLE = "ORCH_LOCAL_RANKS_ADDRESS"  # the name of rank 0's abstract Unix socket
+EXITS_VARIABLE = "ORCH_LOCAL_RANKS_EXITS"  # the file in which the agent names a rank that has exited with code 0
 REDIAL_S = 0.01
+POLL_S = 0.05
 REMIND_AFTER_MS = 1000
 KILLED_WITHIN_S = 30.0  # when one process dies, the agent kills the others much sooner than this
 SCRIPT, CONTROL = 0, 1
@@ -47,15 +50,21 @@ class LocalRanks:
     """One process's connections to the other processes of its worker.
 
     Rank 0 has a channel of each kind to every other rank, in order. The others have one of each kind, to rank 0.
+    `exits` is the value of `EXITS_VARIABLE`.
     """
 
     def __init__(
-        self, rank: int = 0, size: int = 1, scripts: Sequence[Connection] = (), controls: Sequence[Connection] = ()
+        self,
+        rank: int = 0,
+        size: int = 1,
+        scripts: Sequence[Connection] = (),
+        controls: Sequence[Connection] = (),
+        exits: str = "",
     ) -> None:
         self.rank, self.size = rank, size
         self.controls = tuple(controls)  # only one thread may read each of them; send with `post`
         self.pids: Sequence[int] = ()  # by rank
-        self._scripts = tuple(scripts)
+        self._scripts, self._exits = tuple(scripts), exits
         self._polls = [select.poll() for _ in self._scripts]
         for poll, channel in zip(self._polls, self._scripts, strict=True):
             poll.register(channel, select.POLLIN)
@@ -97,6 +106,14 @@ class LocalRanks:
         """Return whether another process of this worker has exited or is exiting."""
         return any(proc.is_ending(pid) for rank, pid in enumerate(self.pids) if rank != self.rank)
 
+    def await_kill(self, place: str) -> LoopError:
+        """Wait to be killed with a process that has died. If it has exited with code 0, return the error to raise."""
+        until = time.monotonic() + KILLED_WITHIN_S
+        while not (rank := self._exited()) and time.monotonic() < until:
+            time.sleep(POLL_S)
+        what = f"local rank {rank} has exited with code 0" if rank else "another local rank has exited"
+        return LoopError(f"{what}, while local rank {self.rank} is at {place}: all must run the script to its end")
+
     def await_exits(self) -> None:
         """Wait, on rank 0, until the other ranks have exited. Call this after the last meeting."""
         for channel in () if self.rank else self._scripts:
@@ -104,11 +121,11 @@ class LocalRanks:
 
     def _send(self, place: str, value: object) -> None:
         data = pickle.dumps((place, value))
-        for at, channel in enumerate(self._scripts):
+        for channel in self._scripts:
             try:
                 channel.send_bytes(data)
             except OSError:
-                self._lost(at, place)
+                raise self.await_kill(place) from None
 
     def _receive(self, at: int, place: str) -> Any:
         """Return the value that the other end of channel `at` sends at `place`. Raises LoopError if it is elsewhere.
@@ -122,7 +139,7 @@ class LocalRanks:
                     channel.send_bytes(pickle.dumps((place,)))
                 theirs, *values = pickle.loads(channel.recv_bytes())
             except (EOFError, OSError):
-                self._lost(at, place)
+                raise self.await_kill(place) from None
             if theirs != place:
                 raise LoopError(
                     f"the processes of one worker have taken different paths: local rank {self.rank} is at {place}, "
@@ -133,10 +150,11 @@ class LocalRanks:
     def _rank_at(self, at: int) -> int:
         return 0 if self.rank else at + 1
 
-    def _lost(self, at: int, place: str) -> NoReturn:
-        """Wait to be killed with the process that has died. If that does not happen, it has exited with code 0."""
-        time.sleep(KILLED_WITHIN_S)
-        raise LoopError(f"local rank {self._rank_at(at)} has exited, while local rank {self.rank} is at {place}")
+    def _exited(self) -> str:
+        try:
+            return Path(self._exits).read_text()
+        except OSError:
+            return ""
 
 
 _current = LocalRanks()
@@ -147,13 +165,13 @@ def current() -> LocalRanks:
     return _current
 
 
-def connect(rank: int, size: int, address: str) -> LocalRanks:
+def connect(rank: int, size: int, address: str, exits: str = "") -> LocalRanks:
     """Wait for the other processes of this worker, connect to them, and make the result :func:`current`."""
     global _current
     if size > 1:
         channels = _accept(size, f"\0{address}") if rank == 0 else _dial(rank, f"\0{address}")
         scripts, controls = ([Connection(sock.detach()) for sock in kind] for kind in channels)
-        _current = LocalRanks(rank, size, scripts, controls)
+        _current = LocalRanks(rank, size, scripts, controls, exits)
         _current.pids = _current.gather("the start", os.getpid())
         os.register_at_fork(after_in_child=lambda: _close([*scripts, *controls]))
     return _current

@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager
 
 from orch_core import failpoints, plugins, telemetry
 from orch_core.contracts.cluster_state import Failure
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.local import (
     death_detection_lock,
     local_ranks,
@@ -66,7 +66,7 @@ def main(argv: Sequence[str]) -> int:
     _share_journal()
     _show_stacks_on_signal(setting)
     setenv_race_workaround.make_safe()
-    ranks = local_ranks.connect(setting.local_rank, setting.spec.procs_per_worker, setting.local_address)
+    ranks = local_ranks.connect(setting.local_rank, setting.spec.procs_per_worker, setting.local_address, setting.local_exits)
     with _exporting(setting) as flush:
         bridge, control = _start_control(setting, ranks, lambda code, reason: leave(setting, code, reason, flush))
         session = Session(setting, bridge, guard)
@@ -201,7 +201,9 @@ def _execute(setting: WorkerSettings, control: Control, session: Session, argv: 
 
 def _fail(setting: WorkerSettings, control: Control, session: Session, error: BaseException) -> int:
     if local_ranks.current().has_lost_one():  # which a collective reports as an exception
-        time.sleep(local_ranks.KILLED_WITHIN_S)
+        lost = local_ranks.current().await_kill("this line")
+        if not isinstance(error, LoopError):
+            error.add_note(f"orch: the likely cause is that {lost}")
     if session.guard is not None:
         session.guard.exit_if_at_fault(error)
     at = time.time()

@@ -40,6 +40,7 @@ class WorkerSettings:
     local_rank: int = 0  # among the processes of this worker
     local_address: str = ""  # where they meet
     curves: str = ""  # the address of the buffer through which the agent receives logged values
+    local_exits: str = ""  # the path of the file in which the agent names a local rank that has exited with code 0
 
     @property
     def alone(self) -> bool:
@@ -102,6 +103,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         devices=brief,
         local_rank=_integer(environment, local_ranks.RANK_VARIABLE, 0),
         local_address=environment.get(local_ranks.ADDRESS_VARIABLE, ""),
+        local_exits=environment.get(local_ranks.EXITS_VARIABLE, ""),
         curves=environment.get(shared_buffer.VARIABLE, ""),
     )
 

@@ -10,7 +10,7 @@ import pytest
 from orch_core.agent.spawn.process import Spawner
 from orch_core.agent.worker_group import WorkerGroup
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.local import proc
+from orch_core.local import local_ranks, proc
 
 PROGRAM = """
 import os, signal, sys, time
@@ -18,7 +18,7 @@ rank = int(os.environ.get("ORCH_LOCAL_RANK", 0))
 signal.signal(signal.SIGTERM, lambda *_: print("terminated"))
 signal.signal(signal.SIGUSR1, lambda *_: os._exit(0))
 signal.signal(signal.SIGUSR2, lambda *_: os._exit(7))
-print("up", rank, os.environ.get("ORCH_LOCAL_RANKS_ADDRESS"))
+print("up", rank, os.environ.get("ORCH_LOCAL_RANKS_ADDRESS"), os.environ.get("ORCH_LOCAL_RANKS_EXITS"))
 while True:
     time.sleep(0.05)
 """
@@ -126,6 +126,17 @@ def test_only_the_exit_of_rank_0_ends_the_worker_with_code_0(run):
         assert await owner.end() == (0, None)
 
     assert run(scenario).events[3:] == ["ended"]
+
+
+def test_a_rank_does_not_wait_to_be_killed_after_another_has_exited_with_code_0(run):
+    async def scenario(owner):
+        group = await owner.up()
+        ranks = local_ranks.LocalRanks(0, 3, exits=owner.logs()[0].split()[3])
+        os.kill(group.pids[2], signal.SIGUSR1)
+        await until(lambda: not group.children[2].alive)
+        assert str(ranks.await_kill("a pass")).startswith("local rank 2 has exited with code 0, while local rank 0")
+
+    run(scenario)
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -1,6 +1,7 @@
 """A tiny sharded model whose processes hang or fail on request. While the file `slow` exists, steps are slow.
 
 HANG=w1.1:1 makes that process hang after its update of step 2. With RAISE=1 all ranks but 0 raise an exception there.
+With EXIT=1 local rank 1 exits there with code 0, and with EXIT=end all ranks do so after training, rank 0 last.
 """
 
 import os
@@ -13,6 +14,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
+from orch_core.local import local_ranks
 
 
 def hang():
@@ -37,6 +39,13 @@ for _ in run.epochs(steps=40):
             hang()
         if run.step == 2 and rank and "RAISE" in os.environ:
             raise ValueError(f"a mistake of rank {rank}")
+        if run.step == 2 and os.environ.get("EXIT") == str(rank):
+            os._exit(0)
         until = time.monotonic() + 0.15 * run.step  # two minutes in all
         while Path("slow").exists() and time.monotonic() < until:
             time.sleep(0.02)
+
+if os.environ.get("EXIT") == "end":
+    while not rank and not local_ranks.current().has_lost_one():
+        time.sleep(0.02)
+    os._exit(0)

@@ -110,3 +110,17 @@ def test_when_several_ranks_raise_the_job_shows_the_exception_of_one_of_them(tmp
     assert (ended.code, failure["message"]) == (1, f"ValueError: a mistake of rank {rank}"), ended.output
     assert "raise ValueError" in ended.output
     assert f"orch: w0.1, local rank {rank}" in ended.output
+
+
+@thorough
+def test_a_rank_that_exits_early_with_code_0_fails_the_job(tmp_path):
+    with start(tmp_path, workers=1, EXIT="1") as job:
+        ended = job.finish()
+    assert ended.code == 2, ended.output
+    assert "local rank 1 has exited with code 0, while local rank 0 is at" in ended.summary["failure"]["message"]
+
+
+@thorough
+def test_all_ranks_may_exit_with_code_0_after_training(tmp_path):
+    with start(tmp_path, workers=1, EXIT="end") as job:
+        finish(job)
